@@ -210,6 +210,8 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
     """`survives` if the service would be available without a person's help, `stops`, or `unknown`."""
     reason: str = ""
     """Why the service would or might stop, or why its replica would not be replaced, as a clause."""
+    dependency: str = ""
+    """The service that this one uses, if `outcome` and `blocked_by` come from there."""
 
 
 class StandbyInfo(msgspec.Struct, frozen=True):
@@ -265,6 +267,8 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     """A sentence that says when each standby last ran this version, or "" if there is no standby."""
     site_forecasts: dict[str, FailureForecastInfo] = {}
     """The forecast for the failure of each whole site, by its name. `outcome` covers only single nodes."""
+    cause: Finding | None = None
+    """Why it has no spare and what to do, unless it survives."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):

@@ -47,6 +47,7 @@ from colla.api.domains import (
     PortPublishRequest,
 )
 from colla.api.environments import AddEnvironmentRequest, EnvironmentSummary
+from colla.api.health import HealthResponse
 from colla.api.invites import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
 from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, OneOffRequest, SetJobRequest
 from colla.api.local_node import (
@@ -607,6 +608,10 @@ class Client:
             CollaError: `no_capacity` if none would. The message gives each node's reason.
         """
         await self._call("POST", "placement-check", EmptyResponse, request)
+
+    async def get_health(self) -> HealthResponse:
+        """Return what needs attention, grouped by cause, and how safe each service is."""
+        return await self._call("GET", "health", HealthResponse)
 
     async def get_fault_tolerance(self) -> tuple[FaultToleranceInfo, ...]:
         """Return for each running service whether it would survive the failure of any one node."""

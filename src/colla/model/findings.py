@@ -55,6 +55,9 @@ FixAction = Literal[
     "allow_https",
     "allow_forwarding",
     "allow_egress",
+    "allow_port_25",
+    "allow_environment",
+    "resume_node",
     "allow_name_server",
     "allow_public_ports",
     "set_address",
@@ -103,6 +106,9 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "allow_https": "Run `colla node contribute --https`{where}.",
     "allow_forwarding": "Run `colla node contribute --forwarding`{where}.",
     "allow_egress": "Run `colla node contribute --egress`{where}.",
+    "allow_port_25": "Run `colla node contribute --egress --port-25`{where}.",
+    "allow_environment": "Run `colla node contribute --environments +{value}`{where}.",
+    "resume_node": "Run `colla node resume`{where}.",
     "allow_name_server": "Run `colla node contribute --name-server`{where}.",
     "allow_public_ports": "Run `colla node contribute --public-ports`{where}.",
     "set_address": "If it has a fixed public address, run `colla node contribute --address ADDRESS`{where}.",
@@ -154,6 +160,7 @@ class Finding(msgspec.Struct, frozen=True):
         hint: What to do apart from the fixes. May be empty.
         service: The name of the service that the finding is about, if any.
         node: The name of the other node that it is about, if any.
+        services: The names of all affected services, if findings were grouped by their cause.
     """
 
     status: FindingStatus
@@ -163,6 +170,7 @@ class Finding(msgspec.Struct, frozen=True):
     fixes: tuple[Fix, ...] = ()
     service: str = ""
     node: str = ""
+    services: tuple[str, ...] = ()
 
     @property
     def advice(self) -> str:

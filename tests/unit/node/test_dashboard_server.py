@@ -31,6 +31,7 @@ READ_ROUTES = {
     "GET events",
     "GET domains",
     "GET fault-tolerance",
+    "GET health",
     "GET trash",
     "GET services/{name}/uptime",
     "GET services/{name}/why",

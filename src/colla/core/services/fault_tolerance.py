@@ -24,7 +24,7 @@ from colla.core.services.readiness import ReadinessReport, ServiceReadiness
 from colla.core.volumes import quorum
 from colla.core.volumes.messages import VoterSet
 from colla.core.volumes.placement import describe_candidate
-from colla.model.contribution import LAN_ADDRESS, PORT_25_LABEL, PORT_25_VALUE, AgentKind, Contribution
+from colla.model.contribution import LAN_ADDRESS, AgentKind, Contribution, PolicyRefusal
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.runtimes import describe_missing_runtimes
@@ -60,6 +60,8 @@ Blocker = Literal[
     "not_running",
     "unprepared",
 ]
+NODE_BLOCKERS = ("data", "quorum", "disks", "master", "capacity", "platform", "runtime")
+"""The blockers that one more suitable node would remove."""
 DataLoss = Literal["", "none", "last_writes", "replication_lag"]
 
 
@@ -69,11 +71,13 @@ class DomainAccess(msgspec.Struct, frozen=True):
     Attributes:
         dns_nodes: The nodes that could take a dead gateway out of DNS. None do if its records are manual.
         is_own_zone: Whether `dns_nodes` are the domain's name servers, without which no name resolves.
+        listed_gateways: All gateways in the domain's settings, including the offline ones.
     """
 
     gateways: tuple[NodeId, ...]
     dns_nodes: tuple[NodeId, ...]
     is_own_zone: bool
+    listed_gateways: tuple[NodeId, ...] = ()
 
 
 class GroupObservation(msgspec.Struct, frozen=True):
@@ -247,26 +251,57 @@ def _list_offers(context: Context, service: Service) -> list[NodeAnnouncement]:
     ]
 
 
-def list_nodes_without_egress(context: Context, service: Service) -> list[NodeId]:
-    """Return the online nodes that would be fit for the service if they allowed its egress or port 25."""
-    owner, found = context.membership.member(service.owner), []
-    for node in context.executors_for(service.id) if service.specification.needs_egress else ():
-        entry, member = context.presence.entry(node), context.membership.owner_of(node)
-        if entry is None or member is None:
-            continue
-        offer = entry.announcement
-        labels = (*offer.contribution.labels, (PORT_25_LABEL, PORT_25_VALUE))
-        reason, remaining = (
-            unfit_reason(
-                PlacementCandidate(node, member, one, offer.environments, None, True, 0),
-                service.specification,
-                owner.name if owner else "",
-            )
-            for one in (offer.contribution, replace(offer.contribution, egress=True, labels=labels))
-        )
-        if reason and not remaining and not offer.platform.find_mismatch(service.specification.platforms):
-            found.append(node)
-    return found
+def find_refusal(context: Context, service: Service, node: NodeId) -> PolicyRefusal | None:
+    """Return why what the node last announced rules out the service, or None if it does not or is unknown."""
+    entry, member = context.presence.entry(node), context.membership.owner_of(node)
+    if entry is None or member is None:
+        return None
+    offer, owner = entry.announcement, context.membership.member(service.owner)
+    candidate = PlacementCandidate(
+        node, member, offer.contribution, offer.environments, None, True, 0, platform=offer.platform
+    )
+    return unfit_reason(candidate, service.specification, owner.name if owner else "")
+
+
+def list_missed_nodes(
+    context: Context, observed: GroupObservation, service: Service, blocker: str
+) -> tuple[NodeId, ...]:
+    """Return the offline nodes whose absence is the reason for `blocker`.
+
+    Args:
+        blocker: What keeps the service from surviving a failure, or "" if it is down now.
+    """
+    presence, volume = context.presence, observed.volumes.get(service.id)
+    offline = [one.id for one in context.membership.nodes() if not presence.is_present(one.id)]
+    if blocker in ("gateway", "name_server", "dns"):
+        domains = observed.domains.get(service.id, ())
+        return tuple(node for node in offline if any(node in one.listed_gateways for one in domains))
+    if blocker and blocker not in NODE_BLOCKERS:
+        return ()
+    voters = [one.node for one in volume.replicas if one.role != "former"] if volume else []
+    lacks_voters = blocker in ("data", "quorum", "disks") or (not blocker and volume and volume.trouble)
+    if lacks_voters and (missing := tuple(node for node in offline if node in voters)):
+        return missing
+    if blocker == "data" and service.volume_replicas == 1:
+        return ()
+    if not blocker and any(
+        not find_refusal(context, service, one) for one in context.executors_for(service.id)
+    ):
+        return ()  # An online node could run it, so something else keeps it down.
+
+    def could_run(node: NodeId) -> bool:
+        if (entry := presence.entry(node)) is None:
+            return True
+        # A node announces that it is draining before an orderly stop, which hides any other refusal.
+        refusal = find_refusal(context, service, node)
+        is_fit = refusal is None or refusal.code == "draining"
+        return is_fit and entry.announcement.contribution.has_agent(AgentKind.EXECUTOR)
+
+    fit = [
+        node for node in offline if quorum.is_eligible_voter(context, service.id, node) and could_run(node)
+    ]
+    stable = [node for node in fit if (entry := presence.entry(node)) is None or entry.announcement.stable]
+    return tuple(stable if stable or blocker in ("quorum", "disks") else fit)
 
 
 def is_current_replica(volume: VolumeStatus, replica: VolumeReplicaStatus) -> bool:

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from colla.api.health import NodeDependency
 from colla.api.local_node import AbsenceQuery
 from colla.api.services import FailureForecastInfo, FaultToleranceInfo
+from colla.core.node import Core
 from colla.core.services.fault_tolerance import forecast_ignoring_uses
-from colla.model.findings import Finding, warn_about_service
-from colla.node.api.routes import ApiCall, RouteTable
+from colla.model.contribution import LAN_ADDRESS
+from colla.model.findings import Finding, Fix, warn_about_service
+from colla.node.api.alerts import describe_subscription
+from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.monitoring.causes import format_names
 from colla.node.monitoring.fault_tolerance import assess_fault_tolerance, describe_absence, observe_group
+from colla.node.runner import now
 
 routes = RouteTable()
 
@@ -36,3 +44,43 @@ async def _describe_absence(call: ApiCall[AbsenceQuery]) -> tuple[Finding, ...]:
             name = core.display_name(service)
             findings.append(warn_about_service(name, "node_needed", f"Without this node, {name} {effect}."))
     return tuple(findings)
+
+
+def list_dependencies(node: NodeComponents) -> tuple[NodeDependency, ...]:
+    """Return the nodes on which the local member's alerts and backups depend, and the phones on a LAN."""
+    core = node.core
+    found = [*_find_alert_dependency(core), *_list_backup_dependencies(node)]
+    if any(one.state == "valid" for one in core.access_tokens.list_all(now())):
+        # A phone knows one address, so a second gateway on the LAN does not help it.
+        found += (
+            NodeDependency(
+                "phones", (core.node_name(one.node),), "phones that use its address would lose access"
+            )
+            for one in filter(None, map(core.presence.entry, core.presence.present()))
+            if one.announcement.contribution.gateway.startswith(f"{LAN_ADDRESS}:")
+        )
+    return tuple(found)
+
+
+def _find_alert_dependency(core: Core) -> Iterator[NodeDependency]:
+    subscriptions = [describe_subscription(core, one) for one in core.subscriptions.list_own()]
+    alerting = [one for one in subscriptions if not one.heartbeat]
+    if ready := sorted({at.node for one in alerting for at in one.senders if at.state == "ready"}):
+        fixes = [fix for one in alerting for finding in one.findings for fix in finding.fixes]
+        yield NodeDependency("alerts", tuple(ready), "no alert would be sent", tuple(fixes[:1]))
+
+
+def _list_backup_dependencies(node: NodeComponents) -> Iterator[NodeDependency]:
+    """Yield the member's online nodes, of which any can make backups, and each node that stores some."""
+    core, me = node.core, node.core.membership.owner_of(node.core.identity.node)
+    if not (schedules := [one for one in node.backups.list_schedules() if one.interval_s]):
+        return
+    online = {core.node_name(one): core.membership.owner_of(one) for one in core.presence.present()}
+    own = tuple(sorted(name for name, owner in online.items() if owner == me))
+    yield NodeDependency("backups", own, "backups would stop", (Fix("invite_own_node"),) * (len(own) == 1))
+    for name in sorted(online):
+        stored = [one.service for one in schedules if one.repository == f"node:{name}"]
+        if stored and (name,) != own:
+            yield NodeDependency(
+                "backups", (name,), f"the backups of {format_names(stored, 'apps')} would stop"
+            )

@@ -79,8 +79,15 @@ _RENAME_ERRORS = (*_CHANGE_ERRORS, "bad_name", "name_taken", "no_change")
 async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
     """Get an overview of the group: this node, all nodes, services and warnings."""
     services = await list_services(call)
+    findings, upgrade = await list_findings(call, services), describe_upgrade(call.node)
+    return GroupStatusResponse(
+        await get_local_node(call), list_nodes(call.node), services, findings, upgrade=upgrade
+    )
+
+
+async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) -> tuple[Finding, ...]:
+    """Return the warnings about this node, the group and `services`, apart from their fault tolerance."""
     node, core = call.node, call.core
-    upgrade = describe_upgrade(node)
     findings = [
         *_check_membership(node),
         *_list_confirmation_requests(core),
@@ -96,17 +103,14 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
         *(finding for one in node.backups.list_schedules() for finding in one.findings),
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *warn_about_missing_links(core),
-        *list_upgrade_warnings(core, upgrade),
+        *list_upgrade_warnings(core, describe_upgrade(node)),
         *check_accepted_releases(node),
         *list_alert_warnings(core),
         *await list_missing_backup_warnings(call),
         *await node.backup_host.list_warnings(),
     ]
     # The same event can be logged several times.
-    unique = tuple(dict.fromkeys(findings))
-    return GroupStatusResponse(
-        await get_local_node(call), list_nodes(node), services, unique, upgrade=upgrade
-    )
+    return tuple(dict.fromkeys(findings))
 
 
 def _check_membership(node: NodeComponents) -> list[Finding]:

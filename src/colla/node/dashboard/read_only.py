@@ -14,6 +14,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from colla.api.dashboard import RollbackPreview
+from colla.api.health import HealthResponse
 from colla.api.jobs import JobListResponse
 from colla.api.members import GroupStatusResponse
 from colla.api.messaging import EventsQuery
@@ -22,6 +23,7 @@ from colla.api.volumes import VolumeStatusResponse
 from colla.model.errors import CollaError
 from colla.model.service import Specification
 from colla.node.api.routes import ApiCall, ApiRoute
+from colla.node.monitoring.causes import RISK_CODES
 
 
 def make_read_only_error() -> CollaError:
@@ -60,6 +62,14 @@ def _redact(response: object) -> object:
                 replace(response.node, addresses=(), connect_back=None, pid=0),
                 response.nodes,
                 tuple(map(_redact_service, response.services)),
+            )
+        case HealthResponse():
+            # The other findings, the alerts and the backups are those of the node's owner.
+            public = (*RISK_CODES, *(one.code for at in response.fault_tolerance for one in at.findings))
+            return replace(
+                response,
+                causes=tuple(one for one in response.causes if one.code in public),
+                dependencies=tuple(one for one in response.dependencies if one.kind == "phones"),
             )
         case WhyResponse():
             # Failures quote the service's logs, and warnings name files in its volume.

@@ -5,6 +5,7 @@
 - `usage`: samples this node's resource usage and keeps a bounded history of it.
 - `sites`: chooses this node's site, and checks it against the LAN.
 - `fault_tolerance`: asks the nodes, and reports whether each service would survive a failure.
+- `causes`: says why services are down or have no spare, once for each cause.
 - `standbys`: the part of that report that says when each standby last ran a service.
 
 These are imported only when they are used:

@@ -26,13 +26,11 @@ from colla.core.services.fault_tolerance import (
     is_current_replica,
     list_eligible_sites,
     list_missing_runtimes,
-    list_nodes_without_egress,
     list_unstable_nodes,
     list_unsupported_nodes,
 )
 from colla.core.services.job_consensus import FetchJobLedger
 from colla.core.volumes.requests import DescribeVolume
-from colla.model.contribution import PORT_25_LABEL
 from colla.model.domains import DNS_OWN_ZONE
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
@@ -40,8 +38,8 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Service
-from colla.model.text import ELSEWHERE
 from colla.model.volume import VolumeStatus
+from colla.node.monitoring.causes import find_risk, group_by_cause
 from colla.node.monitoring.standbys import describe_standbys, list_standbys
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
@@ -185,6 +183,7 @@ def _describe_forecast(core: Core, name: str, forecast: ServiceForecast) -> Fail
         forecast.data_loss,
         forecast.outcome,
         _explain(forecast),
+        forecast.dependency,
     )
 
 
@@ -259,6 +258,7 @@ def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
             tuple(one.node for one in core.domains.list_serving(domain, now())),
             tuple(servers if is_own_zone else list_writers(domain, gateways)),
             is_own_zone,
+            tuple(domain.settings.gateways),
         )
         hosted = [one.id for one in core.domains.list_hosts(domain).values()]
         for service in dict.fromkeys((*hosted, *(one.service for one in domain.settings.ports))):
@@ -289,10 +289,7 @@ async def _describe_tolerance(
         nodes = " or ".join(at_risk[:NODES_NAMED_MAX]) + " or another node" * (len(at_risk) > NODES_NAMED_MAX)
         where = f"without {at_risk[0]}, " if len(at_risk) > 1 else ""
         summary = f"{name} {verb} if {nodes} failed: {where}{infos[at_risk[0]].reason}."
-        cause = next(one for node, one in forecasts.items() if node_name(node) == at_risk[0])
-        if cause.blocked_by in ("capacity", "data", "quorum", "disks") and not cause.dependency:
-            summary += _describe_missing_egress(local.core, service)
-        elif cause.blocked_by == "unprepared":
+        if infos[at_risk[0]].blocked_by == "unprepared":
             summary += _describe_unprepared(local.core, observed, service)
     else:
         lossy = any(one.data_loss not in ("", "none") for one in infos.values())
@@ -303,11 +300,13 @@ async def _describe_tolerance(
     findings += [_describe_unsupported(name, service, unsupported)] if unsupported else []
     findings += _check_runtimes(local.core, service)
     findings += [_describe_unstable(name, unstable, without_unstable)] if unstable else []
+    findings += await _check_jobs(local, service)
+    risk = find_risk(local.core.context, observed, service, name, infos.values())
     standbys = list_standbys(local.core, observed, service)
     return FaultToleranceInfo(
         name,
         "stops" if critical else "unknown" if uncertain else "survives",
-        " ".join((summary, *await _describe_jobs(local, service))),
+        summary,
         tuple(critical),
         tuple(uncertain),
         infos,
@@ -316,6 +315,7 @@ async def _describe_tolerance(
         often_offline_nodes=tuple(unstable),
         standbys=standbys,
         standby_summary=describe_standbys(name, standbys),
+        cause=group_by_cause(local.core.context, [risk])[0] if risk else None,
     )
 
 
@@ -340,7 +340,7 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     return [*check_availability(name, volume), *over_limit, *shown]
 
 
-async def _describe_jobs(local: ObservingNode, service: Service) -> list[str]:
+async def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:
     if not service.specification.jobs:
         return []
     from colla.node.replicas.jobs.report import lacks_job_quorum, list_job_problems
@@ -348,17 +348,9 @@ async def _describe_jobs(local: ObservingNode, service: Service) -> list[str]:
     if lacks_job_quorum(local.core, service):
         with contextlib.suppress(CollaError):  # This node's copy of the ledger is reported instead.
             await local.core_client.submit(FetchJobLedger(service.id))
-    return list_job_problems(local.core, service, now().wall_s)
-
-
-def _describe_missing_egress(core: Core, service: Service) -> str:
-    """Return a sentence, after a space, that says which nodes could run the service if they had egress."""
-    if not (nodes := sorted(map(core.node_name, list_nodes_without_egress(core.context, service)))):
-        return ""
-    where = " or ".join(nodes[:NODES_NAMED_MAX])
-    if PORT_25_LABEL in service.specification.labels:
-        return f" It needs port 25, so run `colla node contribute --egress --port-25`{ELSEWHERE}on {where}."
-    return f" It needs Internet access, so run `colla node contribute --egress`{ELSEWHERE}on {where}."
+    name, texts = local.core.display_name(service), list_job_problems(local.core, service, now().wall_s)
+    code = "jobs_skipped" if lacks_job_quorum(local.core, service) else "jobs_at_risk"
+    return [warn_about_service(name, code, text, Fix("explain_service")) for text in texts]
 
 
 def _describe_unprepared(core: Core, observed: GroupObservation, service: Service) -> str:

@@ -1,0 +1,138 @@
+"""The API route for the group's health, which `colla status` and the dashboard show (decision 0141).
+
+Invariant: a finding is left out only if a cause that is shown concerns the same service, and `colla why`
+still shows that finding.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from colla.api.health import HealthResponse, SafetyLevel, ServiceSafety
+from colla.api.services import FaultToleranceInfo
+from colla.core.alerts.conditions import is_first_start_under_way
+from colla.model.findings import Finding
+from colla.node.api.fault_tolerance import list_dependencies
+from colla.node.api.members import list_findings
+from colla.node.api.routes import ApiCall, RouteTable
+from colla.node.api.services import list_services
+from colla.node.monitoring.causes import find_risk, format_names, group_by_cause
+from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
+
+URGENCY: Final = ("problem", "warning", "waiting", "ok")
+CAUSE_CODES: Final = ("secrets_missing", "owner_left")
+"""The findings that already say why a service is down."""
+SYMPTOM_CODES: Final = (
+    "replicas_missing",
+    "volume_unavailable",
+    "guarantee_pending",
+    "site_needed",
+    "nodes_often_offline",
+    "jobs_at_risk",
+)
+"""The findings that add nothing while a service is down or has no spare."""
+DETAIL_CODES: Final = ("platform_unsupported", "runtime_missing")
+"""The findings about nodes that cannot run a service. They matter only as the cause of a missing spare."""
+SHARED_TEXTS: Final = {
+    "no_backup": "{} have all their copies at one site, and no backup.",
+    "site_needed": "{} would stop if one whole site failed.",
+    "single_disk": "{} store new writes on only one disk.",
+    "guarantee_pending": "{} may lose the latest writes if a node fails.",
+    "nodes_often_offline": "{} depend on nodes that are often offline.",
+    "replicas_missing": "{} have fewer replicas than they should.",
+    "backups_missed": "{} have missed several backups.",
+    "backup_problem": "The backups of {} have a problem.",
+    "backups_stopped": "The backups of {} have stopped.",
+    "owner_left": "{} have stopped, because their owner is no longer a member.",
+    "jobs_skipped": "The jobs of {} are being skipped, because too few nodes are online.",
+    "jobs_at_risk": "The jobs of {} may be skipped.",
+}
+"""How to word the findings with these codes once for several services."""
+SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
+    "survives": ("safe", "Safe if a node fails"),
+    "site_needed": ("partly_safe", "Depends on one site"),
+    "lossy": ("partly_safe", "May lose its latest writes"),
+    "unknown": ("unconfirmed", "Spare not confirmed"),
+    "stops": ("no_spare", "No spare"),
+    "starting": ("starting", "Starting"),
+    "down": ("down", "Down"),
+    "inactive": ("inactive", "Stopped"),
+}
+
+routes = RouteTable()
+
+
+@routes.get("health", dashboard="read")
+async def _get_health(call: ApiCall[None]) -> HealthResponse:
+    """Get what needs attention, grouped by cause, and how safe each service is."""
+    core = call.core
+    services, observed = await asyncio.gather(list_services(call), observe_group(call.node))
+    own, reports = await asyncio.gather(
+        list_findings(call, services), describe_fault_tolerance(call.node, observed)
+    )
+    findings = [*own, *(one for report in reports for one in report.findings)]
+    explained = [one.service for one in findings if one.code in CAUSE_CODES]
+    by_name, states, risks = (
+        {one.service: one for one in reports},
+        {one.name: "inactive" for one in services},
+        [],
+    )
+    for service in (one for one in core.catalog.services() if one.active):
+        name, timeline = core.display_name(service), call.node.monitoring.history.get_timeline(service.id)
+        report = by_name.get(name)
+        risk = find_risk(core.context, observed, service, name, report.forecasts.values() if report else ())
+        if report is None and is_first_start_under_way(core.context, service, observed, timeline):
+            states[name] = "starting"
+        elif risk is not None:
+            states[name] = risk.effect
+            risks += [risk] * (name not in explained)
+        else:
+            states[name] = _classify_survivor(report) if report else "unknown"
+    covered = [name for name, state in states.items() if state in ("starting", "down", "stops", "unknown")]
+    shown = [
+        one
+        for one in findings
+        if one.code not in DETAIL_CODES and not (one.code in SYMPTOM_CODES and one.service in covered)
+        if not (one.code == "single_disk" and any(risk.name == one.service for risk in risks))
+    ]
+    causes = [*group_by_cause(core.context, risks), *merge_findings(shown)]
+    here = core.node_name(core.identity.node)
+    return HealthResponse(
+        tuple(_localize(one, here) for one in sorted(causes, key=lambda one: URGENCY.index(one.status))),
+        tuple(ServiceSafety(name, *SAFETY_TEXTS[state]) for name, state in sorted(states.items())),
+        reports,
+        list_dependencies(call.node),
+    )
+
+
+def _classify_survivor(report: FaultToleranceInfo) -> str:
+    """Return the key in `SAFETY_TEXTS` for a service that survives the failure of any one node."""
+    if any(one.data_loss not in ("", "none") for one in report.forecasts.values()):
+        return "lossy"
+    return "site_needed" if any(one.code == "site_needed" for one in report.findings) else "survives"
+
+
+def merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Yield each finding once, and one finding for those that differ only in their service."""
+    groups: dict[object, list[Finding]] = {}
+    for one in dict.fromkeys(findings):
+        key = (one.status, one.code, one.hint, tuple(replace(fix, service="") for fix in one.fixes))
+        groups.setdefault(key if one.code in SHARED_TEXTS else one, []).append(one)
+    for group in groups.values():
+        first = min(group, key=lambda one: one.service)
+        names = tuple(sorted({one.service for one in group if one.service}))
+        if len(names) > 1:
+            text = SHARED_TEXTS[first.code].format(format_names(names, "apps"))
+            yield replace(first, text=text, service="", services=names)
+        else:
+            yield from (replace(one, services=names) for one in group)
+
+
+def _localize(finding: Finding, here: str) -> Finding:
+    """Return the finding with the fixes for the node `here` marked as being for the caller's node."""
+    fixes = tuple(replace(one, node="") if one.node == here else one for one in finding.fixes)
+    return replace(finding, fixes=fixes)

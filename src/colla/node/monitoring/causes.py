@@ -1,0 +1,222 @@
+"""Finds out why a service is down or has no spare, and words each cause once for all services that share it.
+
+`status`, `why`, the dashboard and alerts take their sentences from here (decision 0141).
+
+Invariant: whether a service is at risk comes only from `forecast_failure`. This module chooses the obstacle
+that a person should remove first. Another one may appear after that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, Literal, get_args
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.api.services import FailureForecastInfo
+from colla.core.contract.context import Context
+from colla.core.services.fault_tolerance import (
+    NODE_BLOCKERS,
+    GroupObservation,
+    find_refusal,
+    list_missed_nodes,
+)
+from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, describe_candidate
+from colla.model.contribution import PolicyRefusal
+from colla.model.findings import Finding, FindingStatus, Fix
+from colla.model.ids import NodeId
+from colla.model.runtimes import describe_missing_runtimes, explain_runtime_search
+from colla.model.service import Service
+
+NAMED_MAX: Final = 3
+RiskCode = Literal[
+    "nodes_offline",
+    "site_offline",
+    "single_node",
+    "few_nodes",
+    "few_volume_replicas",
+    "single_gateway",
+    "node_setting",
+    "runtime_missing",
+    "node_unfit",
+    "spare_unconfirmed",
+    "no_spare",
+    "volume_unavailable",
+    "service_down",
+]
+RISK_CODES: Final = get_args(RiskCode)
+RiskEffect = Literal["down", "stops", "unknown"]
+EFFECTS: Final[dict[RiskEffect, tuple[FindingStatus, str, str]]] = {
+    "down": ("problem", "is down", "are down"),
+    "stops": ("warning", "has no spare", "have no spare"),
+    "unknown": ("warning", "may have no spare", "may have no spare"),
+}
+"""The status of each effect and its wording for one and for several services, most urgent first."""
+REFUSAL_FIXES: Final[dict[str, tuple[str, Fix]]] = {
+    "paused": ("is paused", Fix("resume_node")),
+    "no_egress": ("does not allow Internet access", Fix("allow_egress")),
+    "port_25": ("does not allow port 25", Fix("allow_port_25")),
+    "environment_not_given": ("does not offer the environment {environment}", Fix("allow_environment")),
+}
+"""The codes of `PolicyRefusal` that one setting of the node removes, each with what to say about the node."""
+
+
+class RiskCause(msgspec.Struct, frozen=True):
+    """Why a service is down or has no spare. Services with equal causes share one finding.
+
+    Attributes:
+        clause: The cause as the start of a sentence, or "" if only `reason` is known.
+        reason: A clause about one service that can follow `because`.
+        offline: The offline nodes that the service misses, if they are the cause.
+    """
+
+    code: RiskCode
+    clause: str = ""
+    hint: str = ""
+    fixes: tuple[Fix, ...] = ()
+    node: str = ""
+    reason: str = ""
+    offline: tuple[NodeId, ...] = ()
+
+
+class ServiceAtRisk(msgspec.Struct, frozen=True):
+    """A service that is down or would not certainly survive a failure, by its display name."""
+
+    name: str
+    effect: RiskEffect
+    cause: RiskCause
+
+
+def format_names(names: Sequence[str], plural: str) -> str:
+    """Return `a`, `a and b` or `a, b and c`, or for more names their count with `plural`."""
+    if len(names) > NAMED_MAX:
+        return f"{len(names)} {plural}"
+    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+
+
+def find_risk(
+    context: Context,
+    observed: GroupObservation,
+    service: Service,
+    name: str,
+    forecasts: Iterable[FailureForecastInfo],
+) -> ServiceAtRisk | None:
+    """Return why the active service `name` is down or has no spare, or None if it survives `forecasts`."""
+    volume, explain = observed.volumes.get(service.id), (Fix("explain_service"),)
+    trouble = volume.trouble if volume else ""
+    if trouble or not observed.locations.get(service.id):
+        if offline := list_missed_nodes(context, observed, service, ""):
+            return ServiceAtRisk(name, "down", RiskCause("nodes_offline", offline=offline))
+        cause = RiskCause("volume_unavailable" if trouble else "service_down", fixes=explain, reason=trouble)
+        return ServiceAtRisk(name, "down", cause)
+    failing = [one for one in forecasts if one.outcome != "survives"]
+    if (worst := min(failing, key=lambda one: one.outcome != "stops", default=None)) is None:
+        return None
+    used = context.catalog.by_name(worst.dependency) if worst.dependency else None
+    found = _find_obstacle(context, observed, used or service, worst)
+    cause = found or RiskCause("no_spare", fixes=explain, reason=worst.reason)
+    return ServiceAtRisk(name, "stops" if worst.outcome == "stops" else "unknown", cause)
+
+
+def _find_obstacle(
+    context: Context, observed: GroupObservation, service: Service, forecast: FailureForecastInfo
+) -> RiskCause | None:
+    blocker, nodes = forecast.blocked_by, context.membership.nodes()
+    if len(nodes) == 1:
+        return RiskCause("single_node", "This group has only one node", fixes=(Fix("invite"),))
+    if blocker and (offline := list_missed_nodes(context, observed, service, blocker)):
+        return RiskCause("nodes_offline", offline=offline)
+    if blocker in ("unverified", "unprepared"):
+        clause = "No other node has confirmed yet that it could take over"
+        return RiskCause("spare_unconfirmed", clause, fixes=(Fix("explain_service"),))
+    if blocker in ("gateway", "name_server") and service.id in observed.domains:
+        clause = f"A domain has only one working {blocker.replace('_', ' ')}"
+        return RiskCause("single_gateway", clause, fixes=(Fix("explain_service"), Fix("show_domains")))
+    if blocker not in NODE_BLOCKERS or forecast.outcome != "stops":
+        return None
+    needed = CONSISTENT_VOTERS_MIN if blocker in ("quorum", "disks") else 2
+    is_about_volume = blocker in ("data", "quorum", "disks")
+    if is_about_volume and service.volume_replicas < (needed if blocker == "disks" else 2):
+        fix = Fix("scale_volume", value=str(CONSISTENT_VOTERS_MIN))
+        return RiskCause("few_volume_replicas", "Too few nodes are asked to store the data", fixes=(fix,))
+    if is_about_volume:
+        candidates = (describe_candidate(context, service, one) for one in context.presence.present())
+        if sum(bool(one and one.stable and one.willing) for one in candidates) >= needed:
+            return None  # The copies are still being made, or the volume's own findings say what is wrong.
+    if refusal := _find_refusing_node(context, service):
+        return refusal
+    if not is_about_volume and len(context.executors_for(service.id)) >= needed:
+        return None
+    clause = f"Fewer than {'three' if needed > 2 else 'two'} nodes are available and usually on"
+    return RiskCause("few_nodes", clause, fixes=(Fix("invite"),))
+
+
+def _find_refusing_node(context: Context, service: Service) -> RiskCause | None:
+    """Return the online node that is easiest to make fit for the service, if any is unfit."""
+    causes = [
+        _describe_refusal(context, service, node, refusal)
+        for node in sorted(context.executors_for(service.id), key=context.node_name)
+        if (refusal := find_refusal(context, service, node))
+    ]
+    return min(causes, key=lambda one: one.code == "node_unfit", default=None)
+
+
+def _describe_refusal(context: Context, service: Service, node: NodeId, refusal: PolicyRefusal) -> RiskCause:
+    name, specification = context.node_name(node), service.specification
+    if refusal.code in REFUSAL_FIXES:
+        predicate, fix = REFUSAL_FIXES[refusal.code]
+        value = specification.environment * (fix.action == "allow_environment")
+        clause = f"{name} {predicate.format(environment=value)}"
+        return RiskCause("node_setting", clause, fixes=(replace(fix, node=name, value=value),), node=name)
+    if refusal.code == "runtime" and (entry := context.presence.entry(node)):
+        required = specification.runtimes or {}
+        missing = describe_missing_runtimes(entry.announcement.contribution.runtimes, required)
+        hint = f"Install it there. {explain_runtime_search(required)}".strip()
+        return RiskCause("runtime_missing", f"{name} lacks {missing}", hint, node=name)
+    clause = f"{name} cannot take over ({refusal.reason})"
+    return RiskCause("node_unfit", clause, fixes=(Fix("explain_service"),), node=name)
+
+
+def group_by_cause(context: Context, risks: Iterable[ServiceAtRisk]) -> list[Finding]:
+    """Return one finding for each cause of `risks`, most urgent first. All offline nodes are one cause."""
+    groups: dict[RiskCause, list[ServiceAtRisk]] = {}
+    for risk in sorted(risks, key=lambda one: (list(EFFECTS).index(one.effect), one.name)):
+        groups.setdefault(replace(risk.cause, offline=()), []).append(risk)
+    findings = []
+    for cause, affected in groups.items():
+        offline = dict.fromkeys(node for one in affected for node in one.cause.offline)
+        is_down = affected[0].effect == "down"
+        findings.append(
+            _describe(_describe_offline(context, offline, is_down) if offline else cause, affected)
+        )
+    return findings
+
+
+def _describe_offline(context: Context, offline: Mapping[NodeId, None], is_down: bool) -> RiskCause:
+    names, sites = sorted(map(context.node_name, offline)), list(dict.fromkeys(map(context.site_of, offline)))
+    fixes = (Fix("explain_service"),) * is_down
+    if len(names) == 1:
+        return RiskCause("nodes_offline", f"{names[0]} is offline", "Switch it on.", fixes, names[0])
+    listed, online = format_names(names, "nodes"), context.presence.present()
+    if len(sites) == 1 and sites[0] not in ("", *map(context.site_of, online)):
+        clause, hint = f"The site {sites[0]} ({listed}) is offline", "Check its power and its network."
+        return RiskCause("site_offline", clause, hint, fixes)
+    hint = "Switch them on." if len(online) > 1 else "Switch them on, or check this node's network."
+    return RiskCause("nodes_offline", f"{listed} are offline", hint, fixes)
+
+
+def _describe(cause: RiskCause, affected: Sequence[ServiceAtRisk]) -> Finding:
+    """Return the finding for the services `affected`, which are sorted by urgency."""
+    effects = " and ".join(
+        f"{format_names(names, 'apps')} {plural if len(names) > 1 else singular}"
+        for effect, (_, singular, plural) in EFFECTS.items()
+        if (names := [one.name for one in affected if one.effect == effect])
+    )
+    because = f", {'each ' * (len(affected) > 1)}because {cause.reason}" if cause.reason else ""
+    text = f"{cause.clause}, so {effects}." if cause.clause else f"{effects}{because}."
+    status = "waiting" if cause.code == "spare_unconfirmed" else EFFECTS[affected[0].effect][0]
+    names = [one.name for one in affected]
+    fixes = tuple(one if one.node else replace(one, service=names[0]) for one in cause.fixes)
+    only = names[0] if len(names) == 1 else ""
+    return Finding(status, cause.code, text, cause.hint, fixes, only, cause.node, tuple(names))
