@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from colla.api.health import HealthResponse
 from colla.api.local_node import LocalNodeInfo
-from colla.api.services import FaultToleranceInfo, ServiceInfo
+from colla.api.services import ServiceInfo
 from colla.api.upgrades import UpgradeStatus
 from colla.model.findings import Finding
 
@@ -93,8 +94,8 @@ class GroupStatusResponse(msgspec.Struct, frozen=True):
     nodes: tuple[NodeSummary, ...]
     services: tuple[ServiceInfo, ...]
     findings: tuple[Finding, ...] = ()
-    fault_tolerance: tuple[FaultToleranceInfo, ...] = ()
-    """Empty in the API, because it needs queries to other nodes. `colla status --json` fills it in."""
+    health: HealthResponse | None = None
+    """None in the API, because it needs queries to other nodes. `colla status --json` fills it in."""
     upgrade: UpgradeStatus | None = None
 
 

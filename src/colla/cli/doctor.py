@@ -8,8 +8,9 @@ from pathlib import Path
 
 from colla.api.paths import list_group_directories
 from colla.cli.autostart import check_autostart
+from colla.cli.command import VerboseOption
 from colla.cli.context import CommandContext
-from colla.cli.output import MIB, format_size
+from colla.cli.output import MIB, format_count, format_size
 from colla.client.client import Client
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
@@ -47,12 +48,14 @@ async def show_version(context: CommandContext) -> None:
     context.out.print_result({"version": build_version(), "nodes": nodes}, "\n".join(lines))
 
 
-async def doctor(context: CommandContext) -> None:
+async def doctor(context: CommandContext, verbose: VerboseOption = False) -> None:
     """Check this node and its connections for problems. The exit code is 1 if it finds any.
+
+    With --verbose, the output also lists the checks that passed.
 
     Examples:
         colla doctor
-        colla doctor --json
+        colla doctor --verbose
     """
     directory = context.find_group_directory()
     lines = [*run_local_checks(directory)]
@@ -67,8 +70,10 @@ async def doctor(context: CommandContext) -> None:
     lines.append(check_autostart(directory, pid))
     if context.out.json:
         context.out.print_json(lines)
-    else:
+    elif verbose:
         context.out.print_checks(lines)
+    else:
+        _show_failed_checks(context, lines)
     problems = dict.fromkeys(line.code for line in lines if line.status == "problem")
     if problems:
         raise CollaError(
@@ -76,6 +81,14 @@ async def doctor(context: CommandContext) -> None:
             f"These checks found problems: {', '.join(problems)}.",
             "Take the action that is listed for each, then run `colla doctor` again.",
         )
+
+
+def _show_failed_checks(context: CommandContext, checks: list[Finding]) -> None:
+    failed = sorted((one for one in checks if one.status != "ok"), key=lambda one: one.status != "problem")
+    if failed:
+        context.out.print_checks(failed)
+    passed = format_count(len(checks) - len(failed), "other check" if failed else "check")
+    context.out.note(f"{'' if failed else 'All '}{passed} passed. `colla doctor --verbose` lists them.")
 
 
 def run_local_checks(directory: Path) -> list[Finding]:

@@ -1,11 +1,15 @@
-"""Fetches the services' fault tolerance for `colla deploy`, and shows it for `colla why`."""
+"""Fetches the services' fault tolerance for `colla deploy`, and words it for `status` and `why`."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from colla.api.health import NodeDependency
 from colla.api.services import FaultToleranceInfo
 from colla.cli.context import CommandContext, poll_until
 from colla.client.client import Client
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 
 SETTLE_S, SETTLE_POLL_S = 5.0, 0.25
 """How long a deploy waits for other nodes to get what they need to take over, and how often it asks."""
@@ -26,9 +30,39 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
     if context.out.json:
         return
     report, may_improve = await poll_until(assess, lambda found: not found[1], SETTLE_S * wait, SETTLE_POLL_S)
-    if report is not None:
-        later = f"Other nodes may still be preparing. Check again with `colla why {service}`." * may_improve
-        context.out.note(" ".join(filter(None, (report.summary, *map(str, report.findings), later))))
+    if report is None:
+        return
+    if report.cause is not None and report.cause.code == "single_node":
+        context.out.note(f"{service} has no spare until you add a node with `colla invite`.")
+        return
+    later = f"Other nodes may still be preparing. Check again with `colla why {service}`." * may_improve
+    cause = None if may_improve else report.cause
+    context.out.note(f"{describe_tolerance(report.summary, cause, report.findings)} {later}".strip())
+
+
+def describe_tolerance(summary: str, cause: Finding | None, findings: Iterable[Finding]) -> str:
+    """Return a service's fault tolerance as a paragraph that gives each piece of advice once."""
+    # Without a cause of its own, the finding only repeats the summary.
+    shown = [cause] if cause and cause.code not in ("no_spare", "spare_unconfirmed") else []
+    shown += [one for one in findings if cause is None or one.code != cause.code]
+    sentences = (
+        text
+        for one in shown
+        for text in (one.text, one.hint, *(str(fix) for fix in one.fixes if fix.action != "explain_service"))
+    )
+    return " ".join(filter(None, dict.fromkeys((summary, *sentences))))
+
+
+def describe_dependencies(dependencies: Iterable[NodeDependency]) -> list[str]:
+    """Return for each node what its failure would stop apart from services, with the first fix."""
+    by_node: dict[str, list[NodeDependency]] = {}
+    for one in (one for one in dependencies if len(one.nodes) == 1):
+        by_node.setdefault(one.nodes[0], []).append(one)
+    return [
+        f"If {node} failed, {', and '.join(one.effect for one in found)}. "
+        f"{next((fix for one in found for fix in one.fixes), '')}".strip()
+        for node, found in by_node.items()
+    ]
 
 
 def note_site_forecasts(context: CommandContext, report: FaultToleranceInfo) -> None:

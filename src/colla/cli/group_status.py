@@ -1,4 +1,4 @@
-"""`colla status`, which shows the state of all nodes and services."""
+"""`colla status`, which shows how safe each service is and what needs attention."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import asyncio
 
 import msgspec
 
+from colla.api.health import HealthResponse
 from colla.api.members import GroupStatusResponse, NodeSummary
 from colla.api.services import ServiceInfo
 from colla.cli.context import CommandContext
+from colla.cli.fault_tolerance import describe_dependencies
 from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client.client import Client
 from colla.model.contribution import AgentKind
@@ -20,7 +22,9 @@ FAILURE_QUERIES_MAX, FAILURE_QUERY_TIMEOUT_S, RECENT_FAILURE_S = 32, 1.0, 3600.0
 
 
 async def status(context: CommandContext) -> None:
-    """Show the state of all nodes and services. The exit code is 1 if an active service is down.
+    """Show how safe each service is, and what needs attention.
+
+    Each cause appears once, and `colla why` has the details. The exit code is 1 if an active service is down.
 
     Examples:
         colla status
@@ -28,16 +32,13 @@ async def status(context: CommandContext) -> None:
     """
     async with context.open_client() as client:
         report = await client.get_status()
-        failures, tolerance = await asyncio.gather(
-            _find_recent_failures(client, report), client.get_fault_tolerance()
-        )
-    findings = (*report.findings, *failures, *(finding for one in tolerance for finding in one.findings))
-    report = msgspec.structs.replace(report, findings=findings, fault_tolerance=tolerance)
-    down = [item.name for item in report.services if item.active and not _count_ready(report, item)]
+        failures, health = await asyncio.gather(_find_recent_failures(client, report), client.get_health())
+    health = msgspec.structs.replace(health, causes=(*health.causes, *failures))
+    down = [one.service for one in health.services if one.level == "down"]
     if context.out.json:
-        context.out.print_json(report)
+        context.out.print_json(msgspec.structs.replace(report, health=health))
     else:
-        _show_status(context, report)
+        _show_status(context, report, health)
     if not report.node.joined:
         raise CollaError(
             "not_joined",
@@ -47,14 +48,6 @@ async def status(context: CommandContext) -> None:
     if down:
         hint = f"Run `colla why {down[0]}` for details."
         raise CollaError("service_down", f"No replica of {format_list(down)} is ready.", hint)
-
-
-def _count_ready(report: GroupStatusResponse, service: ServiceInfo) -> int:
-    """Return how many replicas can respond. One whose volume is not writable runs, but cannot."""
-    is_blocked = any(
-        one.code == "volume_unavailable" and one.service == service.name for one in report.findings
-    )
-    return 0 if is_blocked else len(service.locations)
 
 
 async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> list[Finding]:
@@ -85,38 +78,31 @@ async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> 
     return list(filter(None, await asyncio.gather(*map(describe_failure, own[:FAILURE_QUERIES_MAX]))))
 
 
-def _show_status(context: CommandContext, report: GroupStatusResponse) -> None:
-    node = report.node
-    online = sum(item.status == "online" for item in report.nodes)
-    nodes = format_count(sum(item.status != "left" for item in report.nodes), "node")
-    context.out.print_text(
-        f"{node.group_name}: {online} of {nodes} online. This node is {node.name} (owner: "
-        f"{node.member_name})."
+def _show_status(context: CommandContext, report: GroupStatusResponse, health: HealthResponse) -> None:
+    out, nodes = context.out, [one for one in report.nodes if one.status != "left"]
+    online = sum(one.status == "online" for one in nodes)
+    by_status: dict[str, list[str]] = {}
+    for one in report.nodes:
+        by_status.setdefault(format_node_status(one), []).append(one.name)
+    unusual = "; ".join(f"{key}: {format_list(names)}" for key, names in by_status.items() if key != "online")
+    out.print_text(
+        f"{report.node.group_name}: {online} of {format_count(len(nodes), 'node')} online"
+        f"{f' ({unusual})' * bool(unusual)}. This node is {report.node.name}."
     )
-    context.out.print_table(
-        ("NODE", "MEMBER", "STATUS"),
-        [(item.name, item.member, format_node_status(item)) for item in report.nodes],
-    )
-    if report.services:
-        if context.out.is_terminal:
-            context.out.print_text("")
-        context.out.print_table(
-            ("SERVICE", "STATUS", "REPLICAS", "URL"),
-            [
-                (
-                    item.name,
-                    "active" if item.active else "inactive",
-                    f"{_count_ready(report, item)}/{item.desired_replicas}" if item.active else "–",
-                    item.url,
-                )
-                for item in report.services
-            ],
-        )
-        for tolerance in report.fault_tolerance:
-            context.out.note(tolerance.summary)
-    for text in _describe_forwarding(report):
-        context.out.note(text)
-    context.out.warn(*report.findings)
+    if health.services:
+        urls = {one.name: one.url or "–" for one in report.services}
+        rows = [
+            (one.service, one.text.lower(), "–", urls.get(one.service, ""))
+            if one.level in ("starting", "down", "inactive")
+            else (one.service, "running", one.text.lower(), urls.get(one.service, ""))
+            for one in health.services
+        ]
+        out.print_table(("SERVICE", "STATUS", "SAFETY", "URL"), rows)
+    for cause in health.causes:
+        (out.note if cause.status == "waiting" else out.warn)(str(cause))
+    dependencies = describe_dependencies(health.dependencies) if len(report.nodes) > 1 else []
+    for text in (*dependencies, *_describe_forwarding(report)):
+        out.note(text, "dim")
 
 
 def _describe_forwarding(report: GroupStatusResponse) -> list[str]:

@@ -34,7 +34,7 @@ from colla.cli.deploy import (
     warn_about_unpersisted_files,
     warn_if_no_dispatcher,
 )
-from colla.cli.fault_tolerance import note_site_forecasts
+from colla.cli.fault_tolerance import describe_tolerance, note_site_forecasts
 from colla.cli.output import (
     format_count,
     format_duration,
@@ -606,8 +606,10 @@ async def explain_service(
         context.out.print_text(str(finding))
     if (tolerance := report.fault_tolerance) is not None:
         shown = {one.code for one in report.findings}
-        others = [str(one) for one in tolerance.findings if one.code not in shown]
-        context.out.note(" ".join(filter(None, (tolerance.summary, tolerance.standby_summary, *others))))
+        others = [one for one in tolerance.findings if one.code not in shown]
+        context.out.note(describe_tolerance(tolerance.summary, tolerance.cause, others))
+        if tolerance.standby_summary:
+            context.out.note(tolerance.standby_summary)
         if not context.out.hides_details(verbose):
             note_site_forecasts(context, tolerance)
     if not context.out.json:
