@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from colla.core.alerts.conditions import (
     classify_tolerance,
     find_incident_cause,
@@ -16,7 +18,7 @@ from colla.core.alerts.conditions import (
 )
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, ServicesSurveyed
-from colla.core.services.fault_tolerance import GroupObservation, forecast_failure
+from colla.core.services.fault_tolerance import GroupObservation, forecast_failure, list_missed_nodes
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.ids import NodeId
 from colla.model.volume import VolumeStatus
@@ -101,5 +103,10 @@ class SimAlertService:
             known = core.catalog.service(service)
             is_starting = known is not None and is_first_start_under_way(core.context, known, observed, spans)
             single_disk = find_single_disk_warning(observed.volumes.get(service))
-            risks.append(ServiceRisk(service, tolerance, "", trouble, "", incident, is_starting, single_disk))
+            risk = ServiceRisk(service, tolerance, "", trouble, "", incident, is_starting, single_disk)
+            blockers = [blocker for outcome, blocker in own if outcome == "stops"]
+            if known is not None and (trouble or not own or blockers):
+                blocker = "" if trouble or not own else blockers[0]
+                risk = replace(risk, missed_nodes=list_missed_nodes(core.context, observed, known, blocker))
+            risks.append(risk)
         process.post(ServicesSurveyed(effect.id, tuple(risks)))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import shutil
 import sys
 import time
@@ -49,9 +50,9 @@ async def colla(node: RealNode, *words: object, code: int = 0) -> str:
 
 
 def list_items(messages: list[tuple[str, str]]) -> list[str]:
-    """Return the first sentence of each alert and resolution in the messages."""
+    """Return the title of each alert and resolution in the messages."""
     paragraphs = [one for _, text in messages for one in text.split("\n\n")]
-    return [one.partition(". ")[0].rstrip(".") for one in paragraphs if one.startswith(("Alert", "Resolved"))]
+    return [re.split(r"\.( |$)|, so ", one)[0] for one in paragraphs if one.startswith(("Alert", "Resolved"))]
 
 
 class AlertCluster:
@@ -134,16 +135,44 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
         await eventually(lambda: has_logged(0))  # A sender that dies before that may repeat its message.
         victim.cut_power()
         beats = sum(one.path == "/beat" for one in servers.requests)
-        at_risk = ["Alert: pair no longer tolerates a node failure"] * is_paired
-        await cluster.expect(inboxes, f"Alert: on-{victim.name} is down", *at_risk)
-        await eventually(lambda count=1 + is_paired: has_logged(count))
+        await cluster.expect(inboxes, f"Alert: on-{victim.name} is down", f"Alert: {victim.name} is offline")
+        assert is_paired == ("pair has no spare" in servers.hooks[-1][1])
+        await eventually(lambda: has_logged(2))
         assert f"on-{victim.name} is down" in await colla(survivor, "alert", "ls")
         await eventually(lambda beats=beats: sum(one.path == "/beat" for one in servers.requests) > beats)
         await victim.up()
-        safe = ["Resolved: pair tolerates a node failure again"] * is_paired
-        await cluster.expect(inboxes, f"Resolved: on-{victim.name} is up again", *safe)
+        back = f"Resolved: {victim.name} is back or no longer needed"
+        await cluster.expect(inboxes, f"Resolved: on-{victim.name} is up again", back)
     files = [path for node in cluster.nodes for path in node.home.rglob("*") if path.is_file()]
     assert not [path for path in files if b"secret-path" in path.read_bytes()]
+
+
+@pytest.mark.timeout(600)
+async def test_dead_node_with_five_services_is_one_cause_everywhere(cluster: AlertCluster) -> None:
+    for name in ("attic", "cellar", "loft"):
+        await cluster.add(name, everything(("process",)))
+    attic, _, loft = cluster.nodes
+    (project := cluster.base / "app").mkdir()
+    (project / "colla.toml").write_text(JOB_PROJECT.partition("[jobs")[0])
+    names = ["calendar", "files", "notes", "photos", "wiki"]
+    for name in names:
+        await colla(attic, "deploy", project, "--name", name, "--watch", "0")
+
+    async def has_level(level: str) -> bool:
+        health = await attic.ask(lambda client: client.get_health())
+        return [one.level for one in health.services] == [level] * len(names)
+
+    await eventually(lambda: has_level("safe"))
+    await colla(attic, "alert", "add", cluster.servers.make_http_url("hook"))
+    assert "spare" not in await colla(attic, "status")
+    loft.cut_power()
+    await cluster.expect([cluster.servers.hooks], "Alert: loft is offline")
+    await eventually(lambda: has_level("no_spare"))
+    status, sentence = await colla(attic, "status"), "loft is offline, so 5 apps have no spare. Switch it on."
+    assert status.count(sentence) == 1 and "quorum" not in status
+    assert "If attic failed" not in status, "cellar can send alerts too"
+    assert "loft is offline, so wiki has no spare" in await colla(attic, "why", "wiki")
+    assert len(cluster.servers.hooks) == 1
 
 
 @pytest.mark.timeout(900)

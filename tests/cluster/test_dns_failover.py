@@ -89,7 +89,7 @@ async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certifica
         assert "secure: true" in await internet.browse(f"https://{WIKI}/")
         assert WIKI not in (internet.directory / "pebble.log").read_text(), "a wildcard covers the name"
         await run(internet, vps, "domain", "check", DOMAIN)
-        assert "wiki survives the failure of any one node" in await run(internet, vps, "status")
+        assert "wiki survives the failure of any one node" in await run(internet, vps, "why", "wiki")
 
         # A name server loses power while its order waits for an authority that is down.
         internet.pause_daemon("pebble")
@@ -100,7 +100,7 @@ async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certifica
         assert "secure" in (await internet.fetch(f"https://{WIKI}/")).stdout
         internet.pause_daemon("pebble", paused=False)
         await wait_until_served(internet, other, "vps", "attic")
-        assert "no other name server" in await run(internet, vps, "status")
+        assert "no other name server" in await run(internet, vps, "why", "wiki")
 
         internet.pause_daemon("pebble")
         expire_certificates(cloud)

@@ -181,7 +181,7 @@ async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> N
         (location,) = (await cluster.nodes[0].ask(lambda client: client.get_service("bot"))).locations
         primary = cluster.named(location.node_name)
         (other,) = cluster.running_except(primary)
-        for text in (printed, await colla(other, "status"), await colla(other, "job", "ls", "bot")):
+        for text in (printed, await colla(other, "why", "bot"), await colla(other, "job", "ls", "bot")):
             assert f"would be skipped while {primary.name} is offline" in " ".join(text.split())
 
         # The owner of the replica's node needs no consent, and input waits for a command that is busy.

@@ -78,7 +78,7 @@ async def test_group_that_began_in_one_home_spreads_and_survives_the_loss_of_eac
         await cluster.wait_for_primary(3)
         await add_node(cluster, "ben")
         await add_node(cluster, "carla")
-        assert "wiki would stop if the site anna failed" in await run_colla(first, "status")
+        assert "wiki would stop if the site anna failed" in await run_colla(first, "why", "wiki")
         async with cluster.background_writes([first], 0.2):
             await wait_until_any_home_may_fail(first)
 
@@ -108,5 +108,5 @@ async def test_group_that_began_in_one_home_spreads_and_survives_the_loss_of_eac
         await run_colla(cluster.nodes[1], "node", "contribute", "--label", "site=attic")
         assert "appears to share a LAN with" in await run_colla(cluster.nodes[1], "doctor")
         await run_colla(cluster.nodes[1], "node", "contribute", "--label", "site=")
-        assert "This node is at the site anna." in await run_colla(cluster.nodes[1], "doctor")
+        assert "This node is at the site anna." in await run_colla(cluster.nodes[1], "doctor", "-v")
         await run_colla(first, "node", "ls")

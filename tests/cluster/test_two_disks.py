@@ -94,7 +94,7 @@ async def test_status_says_that_writes_wait_while_both_standbys_are_paused(tmp_p
         for node in cluster.running_except(primary):
             await run_colla(node, "node", "pause")
         await cluster.wait_for_volume(primary, lambda data: "paused" in data.error)
-        assert "wiki: each write needs two disks" in await run_colla(primary, "status")
+        assert "wiki is down, because each write needs two disks" in await run_colla(primary, "status")
 
 
 async def test_writes_survive_the_loss_of_the_primary_while_both_standbys_drain(tmp_path: Path) -> None:

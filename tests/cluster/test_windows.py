@@ -169,7 +169,7 @@ async def test_node_stops_and_starts_again(group: MixedGroup) -> None:
     assert not [one for one in laptop.find_processes() if "python" in one.name()]
     await laptop.up()
     await eventually(lambda: sees_nodes(laptop, 3), "the laptop sees all")
-    assert "node\tThe node is running" in (await laptop.colla("doctor")).stdout
+    assert "node\tThe node is running" in (await laptop.colla("doctor", "-v")).stdout
 
 
 async def test_objects_are_stored_on_windows_byte_for_byte(group: MixedGroup) -> None:
@@ -267,7 +267,7 @@ async def test_node_starts_at_login_after_a_power_cut(group: MixedGroup) -> None
     await laptop.boot()
     await laptop.log_in()
     await eventually(lambda: sees_nodes(laptop, 3), "the laptop is back")
-    assert "The node starts when you log in." in (await laptop.colla("doctor")).stdout
+    assert "The node starts when you log in." in (await laptop.colla("doctor", "-v")).stdout
 
 
 async def test_release_upgrades_the_node_and_its_command(group: MixedGroup) -> None:

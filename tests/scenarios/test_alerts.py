@@ -61,6 +61,8 @@ BOUND_S = 120.0
 DOWN, UP = "Alert: {} is down", "Resolved: {} is up again"
 AT_RISK, SAFE = "Alert: {} no longer tolerates a node failure", "Resolved: {} tolerates a node failure again"
 
+OFFLINE, BACK = "Alert: {} is offline", "Resolved: {} is back or no longer needed"
+
 
 class ReceivedItem(NamedTuple):
     at_s: float
@@ -186,9 +188,9 @@ def check_kill(seed: int) -> None:
 
     bystanders = [one for one in group.hosts if one not in (victim, partner)]
     kill(victim)
-    run_phase([DOWN.format("pinned"), AT_RISK.format("pair")], bystanders)
+    run_phase([DOWN.format("pinned"), OFFLINE.format(victim.name)], bystanders)
     group.restart(*group.hosts)
-    run_phase([UP.format("pinned"), SAFE.format("pair")], bystanders)
+    run_phase([UP.format("pinned"), BACK.format(victim.name)], bystanders)
 
 
 @pytest.mark.parametrize(
@@ -310,10 +312,36 @@ def test_sleeping_laptop_alerts_only_if_a_service_is_at_risk() -> None:
     group.crash(group[2])
     expect_silence(group)
     laptop.suspend()
-    expect(group, AT_RISK.format("wiki"))
+    expect(group, OFFLINE.format(laptop.name), OFFLINE.format(group[2].name))
     laptop.resume()
-    expect(group, SAFE.format("wiki"))
+    expect(group, BACK.format(laptop.name), BACK.format(group[2].name))
     expect_silence(group)
+
+
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.extended)])
+def test_dead_node_with_five_services_causes_one_message(seed: int) -> None:
+    group = start_group(3, seed)
+    for name in "abcd":
+        group.deploy(name, 1, volume=VolumeSpec(consistency="consistent"))
+    deploy_on(group, "pinned", group[2])
+    group.run(30.0)
+    subscribe(group, group[0])
+    group.run(20.0)
+    group.crash(group[2])
+    expect(group, OFFLINE.format(group[2].name), DOWN.format("pinned"))
+    expect_silence(group)
+    assert sum(len(host.alerts.delivered) for host in group.hosts) == 1
+
+
+def test_service_that_loses_its_spare_to_a_setting_is_reported() -> None:
+    group = start_group(2)
+    group.deploy("web", 1)
+    subscribe(group, group[0])
+    group.run(20.0)
+    group[1].contribute(replace(WITH_EGRESS, paused=True))
+    expect(group, AT_RISK.format("web"))
+    group[1].contribute(WITH_EGRESS)
+    expect(group, SAFE.format("web"))
 
 
 @pytest.mark.extended
@@ -323,7 +351,7 @@ def test_lost_quorum_is_reported_as_down() -> None:
     group.run(20.0)
     subscribe(group, group[0])
     group.crash(group[0], group[1])
-    expect(group, DOWN.format("wiki"))
+    expect(group, DOWN.format("wiki"), OFFLINE.format(group[0].name), OFFLINE.format(group[1].name))
 
 
 @pytest.mark.extended
@@ -335,9 +363,9 @@ def test_writes_on_one_disk_are_reported() -> None:
     subscribe(group, primary)
     expect_silence(group, 60.0)
     standby.stop()
-    expect(group, "Alert: The writes of wiki are on only one disk")
+    expect(group, "Alert: The writes of wiki are on only one disk", OFFLINE.format(standby.name))
     standby.start()
-    expect(group, "Resolved: The writes of wiki are on two disks again")
+    expect(group, "Resolved: The writes of wiki are on two disks again", BACK.format(standby.name))
 
 
 @pytest.mark.extended

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -21,6 +21,7 @@ from colla.core.services.requests import CreateService, ModifyService
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import EGRESS_USE, VolumeSpec
 from colla.model.text import ELSEWHERE
+from colla.node.monitoring.causes import group_by_cause, list_risks
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
 from colla.node.replicas import standby
 from sim.consistency import watch_active_services
@@ -157,7 +158,8 @@ async def test_report_says_how_to_let_another_node_run_a_service_with_egress(
 
     before = await report()
     assert before.outcome == ("stops" if options else "survives")
-    assert before.summary.endswith(f"run `colla node contribute {options}`{ELSEWHERE}on n1.") == bool(options)
+    advice = before.cause.advice if before.cause else ""
+    assert advice == f"Run `colla node contribute {options}`{ELSEWHERE}on n1." * bool(options)
     other.contribute(is_open)
     assert (await report()).summary == "a survives the failure of any one node."
 
@@ -311,3 +313,64 @@ def test_update_does_not_move_a_volume_to_a_standby_that_is_ready_first() -> Non
     group.call(group[0], ModifyService(service.id, service.specification))
     group.run(20.0)
     assert [one.environment.launches for one in group.hosts] == [2, 0, 0]
+
+
+CONSISTENT = VolumeSpec(consistency="consistent")
+
+
+async def list_causes(group: SimGroup) -> list[str]:
+    """Let the group settle, and return the causes that its first node reports."""
+    for _ in range(4):
+        watch_active_services(group, renew=True)
+        group.run(10.0)
+    core, observed = group[0].core, observe_group(group, group[0])
+    node = SimpleNamespace(core=core, snapshot_service=None)
+    with patch("colla.node.monitoring.fault_tolerance._check_volume", AsyncMock(side_effect=lambda *_: [])):
+        reports = await describe_fault_tolerance(node, observed)
+    causes = group_by_cause(core.context, list_risks(core, observed, reports).values())
+    return [str(one).replace(ELSEWHERE, " ") for one in causes]
+
+
+async def test_offline_nodes_are_one_cause() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, names="abcde", volume=CONSISTENT)
+    assert await list_causes(group) == []
+    group.crash(group[2])
+    assert await list_causes(group) == ["n2 is offline, so 5 apps have no spare. Switch it on."]
+    group.crash(group[1])
+    (cause,) = await list_causes(group)
+    assert cause.startswith("n1 and n2 are offline, so 5 apps are down. Switch them on, or check this node")
+
+
+async def test_offline_site_is_one_cause() -> None:
+    shed = replace(DEFAULT_CONTRIBUTION, labels=(("site", "shed"),))
+    group = make_group(shed, shed, names="ab")
+    group.crash(group[1], group[2])
+    assert await list_causes(group) == [
+        "The site shed (n1 and n2) is offline, so a and b have no spare. Check its power and its network."
+    ]
+
+
+async def test_offline_node_that_could_not_help_is_not_the_cause() -> None:
+    group = make_group(replace(DEFAULT_CONTRIBUTION, environments=("wasm",)))
+    group.crash(group[1])
+    (cause,) = await list_causes(group)
+    assert cause.startswith("Fewer than two nodes")
+
+
+@pytest.mark.parametrize(
+    ("others", "volume", "expected"),
+    [
+        ((), None, "This group has only one node, so a and b have no spare. Run `colla invite`"),
+        (({},), CONSISTENT, "Fewer than three nodes"),
+        (({}, {}), replace(CONSISTENT, replicas=1), "Only one node is meant to store the data, so a and b"),
+        (({"paused": True},), None, "n1 is paused, so a and b have no spare. Run `colla node resume` on n1."),
+        (({"environments": ("wasm",)},), None, "n1 does not offer the environment static, so a and b"),
+        (({"cpus": 0.0},), None, "n1 cannot take over (it contributes no CPU), so a and b"),
+    ],
+)
+async def test_services_that_share_an_obstacle_share_a_finding(
+    others: tuple[dict[str, Any], ...], volume: VolumeSpec | None, expected: str
+) -> None:
+    group = make_group(*(replace(DEFAULT_CONTRIBUTION, **one) for one in others), names="ab", volume=volume)
+    (cause,) = await list_causes(group)
+    assert cause.startswith(expected)

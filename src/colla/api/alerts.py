@@ -56,7 +56,7 @@ class SentAlertInfo(msgspec.Struct, frozen=True):
     """The latest message about one alert.
 
     Attributes:
-        cause: `down`, `tolerance`, `volume`, `disk`, `backup`, `job`, `certificate` or `upgrade`.
+        cause: Such as `down`, `offline`, `tolerance`, `volume`, `disk`, `backup`, `job` or `certificate`.
         service: The name of the service that it concerns, if that exists.
         sent_s: When it was sent, in Unix seconds.
     """

@@ -10,6 +10,8 @@ from colla.api.services import FaultToleranceInfo
 from colla.model.findings import Finding, Fix
 
 SafetyLevel = Literal["safe", "partly_safe", "unconfirmed", "no_spare", "starting", "down", "inactive"]
+UNSPECIFIC_CODES = ("no_spare", "spare_unconfirmed")
+"""The codes of causes that say no more than the summary of a service's fault tolerance."""
 
 
 class ServiceSafety(msgspec.Struct, frozen=True):

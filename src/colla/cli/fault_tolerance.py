@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from colla.api.health import NodeDependency
+from colla.api.health import UNSPECIFIC_CODES, NodeDependency
 from colla.api.services import FaultToleranceInfo
 from colla.cli.context import CommandContext, poll_until
 from colla.client.client import Client
@@ -42,8 +42,7 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
 
 def describe_tolerance(summary: str, cause: Finding | None, findings: Iterable[Finding]) -> str:
     """Return a service's fault tolerance as a paragraph that gives each piece of advice once."""
-    # Without a cause of its own, the finding only repeats the summary.
-    shown = [cause] if cause and cause.code not in ("no_spare", "spare_unconfirmed") else []
+    shown = [cause] if cause and cause.code not in UNSPECIFIC_CODES else []
     shown += [one for one in findings if cause is None or one.code != cause.code]
     sentences = (
         text

@@ -99,7 +99,9 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
         ]
         out.print_table(("SERVICE", "STATUS", "SAFETY", "URL"), rows)
     for cause in health.causes:
-        (out.note if cause.status == "waiting" else out.warn)(str(cause))
+        # Every group starts with one node, so that is nothing to warn about.
+        is_expected = cause.status == "waiting" or cause.code == "single_node"
+        (out.note if is_expected else out.warn)(str(cause))
     dependencies = describe_dependencies(health.dependencies) if len(report.nodes) > 1 else []
     for text in (*dependencies, *_describe_forwarding(report)):
         out.note(text, "dim")

@@ -17,6 +17,7 @@ from aiohttp import web
 from api_samples import Samples
 from typer.testing import CliRunner, Result
 
+from colla.api.health import HealthResponse
 from colla.api.protocol import (
     API_VERSION,
     SOCKET_NAME,
@@ -43,6 +44,7 @@ class FakeNode:
             ("GET", "environments"): [()],
             ("GET", "node/absence"): [()],
             ("GET", "fault-tolerance"): [()],
+            ("GET", "health"): [HealthResponse()],
             ("POST", "placement-check"): [EmptyResponse()],
         }
         self._started = threading.Event()

@@ -15,10 +15,11 @@ import msgspec
 import pytest
 from typer.testing import Result
 
+from colla.api.health import HealthResponse, NodeDependency, ServiceSafety
 from colla.api.local_node import NodeEventInfo
 from colla.api.members import GroupStatusResponse, MemberSummary
 from colla.api.protocol import ApiError
-from colla.api.services import FaultToleranceInfo, NodePlacementInfo, PortForwardResponse, WhyResponse
+from colla.api.services import NodePlacementInfo, PortForwardResponse, WhyResponse
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.service import EGRESS_USE, Specification, VolumeSpec
 
@@ -54,37 +55,31 @@ def test_control_characters_in_names_are_escaped(colla: RunColla, node: Any) -> 
     assert "\x1b]" not in shown and "\x9b" not in shown and "[red]y" in shown
 
 
-def test_status_reports_missing_nodes_and_replicas(colla: RunColla, node: Any, samples: Any) -> None:
+def test_status_shows_the_safety_of_each_service_and_each_cause(
+    colla: RunColla, node: Any, samples: Any
+) -> None:
     services = (samples.service("blog", "vps"), samples.service("shop", active=False))
     gone = msgspec.structs.replace(samples.nodes[2], name="sold", status="left")
-    nodes = (*samples.nodes, gone)
-    report = GroupStatusResponse(
-        samples.node, nodes, services, (Finding("warning", "replicas_missing", "blog: 1 of 3 copies answer"),)
-    )
-    node.respond("GET status", report)
-    result = colla("status")
-    assert (
-        result.exit_code == 0
-        and "blog\tactive\t1/3" in result.stdout
-        and "shop\tinactive\t–" in result.stdout
-    )
-    assert "2 of 3 nodes online" in result.stdout and "warning: blog: 1 of 3" in result.stderr
-
-
-@pytest.mark.parametrize(
-    ("code", "ready", "exit_code"), [("volume_unavailable", 0, 1), ("single_disk", 1, 0)]
-)
-def test_status_counts_a_service_with_an_unavailable_volume_as_down(
-    colla: RunColla, node: Any, samples: Any, code: str, ready: int, exit_code: int
-) -> None:
-    finding = warn_about_service("blog", code, "Any text.", Fix("explain_service"))
+    symptom = Finding("warning", "replicas_missing", "A symptom.")
     node.respond(
-        "GET status", GroupStatusResponse(samples.node, samples.nodes, (samples.service("blog", "vps"),))
+        "GET status", GroupStatusResponse(samples.node, (*samples.nodes, gone), services, (symptom,))
     )
-    node.respond("GET fault-tolerance", (FaultToleranceInfo("blog", "stops", "", findings=(finding,)),))
+    health = HealthResponse(
+        (warn_about_service("blog", "no_spare", "A cause.", Fix("explain_service")),),
+        (ServiceSafety("blog", "no_spare", "No spare"), ServiceSafety("shop", "inactive", "Stopped")),
+        dependencies=(
+            NodeDependency("alerts", ("vps",), "no alert would be sent"),
+            NodeDependency("backups", ("vps",), "backups would stop"),
+            NodeDependency("backups", ("vps", "old"), "two must fail"),
+        ),
+    )
+    node.respond("GET health", health)
     result = colla("status")
-    assert result.exit_code == exit_code and f"blog\tactive\t{ready}/3" in result.stdout
-    assert "warning: Any text. Run `colla why blog" in result.stderr
+    assert result.exit_code == 0 and "2 of 3 nodes online (offline: old; left: sold)" in result.stdout
+    assert "blog\trunning\tno spare" in result.stdout and "shop\tstopped\t–" in result.stdout
+    cause, dependency = result.stderr.splitlines()[:2]
+    assert cause.startswith("warning: A cause. Run `colla why blog") and "symptom" not in result.stderr
+    assert dependency == "If vps failed, no alert would be sent, and backups would stop."
 
 
 def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
@@ -93,6 +88,7 @@ def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
     down = GroupStatusResponse(samples.node, (), (samples.service("blog"),))
     outside = msgspec.structs.replace(samples.node, joined=False, join_error="The join token was used.")
     node.respond("GET status", down, GroupStatusResponse(outside, (), ()))
+    node.respond("GET health", HealthResponse(services=(ServiceSafety("blog", "down", "Down"),)))
     result = colla("status")
     assert (
         result.exit_code == 1
@@ -202,6 +198,8 @@ def test_doctor_with_a_node(colla: RunColla, node: Any) -> None:
     node.respond("GET doctor", (Finding("warning", "nat", "No way in.", "Forward a port."),))
     result = colla("doctor")
     assert result.exit_code == 0 and "warning\tnat\tNo way in.\tForward a port." in result.stdout
+    assert "ok\t" not in result.stdout and "other checks passed" in result.stderr
+    assert "ok\tnode\t" in colla("doctor", "--verbose").stdout
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,10 @@
 """Evaluates the causes of alerts, as this node sees them now. It decides nothing about messages.
 
 A condition is failing, fine, or unknown. Missing information is always unknown, which neither starts nor
-resolves an alert. A node that is offline is not a cause in itself, so a sleeping laptop matters only through
-the services that depend on it. Backups, jobs and certificates are also watched from outside, because the node
-that would report their failure may be the one that is missing.
+resolves an alert. A node that is offline is a cause only while a service misses it, so a sleeping laptop
+alerts nobody otherwise. Its alert then replaces those about the services' fault tolerance. Backups, jobs and
+certificates are also watched from outside, because the node that would report their failure may be the one
+that is missing.
 """
 
 from __future__ import annotations
@@ -193,6 +194,7 @@ class ConditionEvaluator:
             self._is_surveying = True
             context.outbox.put(SurveyServices(context.outbox.new_id(self._on_surveyed)))
         conditions = [one for service in active for one in self._evaluate_service(service, now)]
+        conditions += self._evaluate_offline_nodes(active, now)
         problems = self._problems.list_open()
         conditions += self._evaluate_backups(problems, now)
         conditions += (self._evaluate_renewal(one, now) for one in self._domains.list_all())
@@ -246,9 +248,10 @@ class ConditionEvaluator:
         starting_s = now.boot_s - self._first_seen_s[service.id]
         reason = reason or (f"it has been starting for {_format_period(starting_s)}" * is_starting)
         is_failing = None if is_starting and starting_s < self._find_start_limit_s(service) else is_down
-        yield make(
-            "down", is_failing, hold_s, f"It cannot serve: {reason or 'no replica is ready'}. {advice}"
-        )
+        text = f"It cannot serve: {reason or 'no replica is ready'}. {advice}"
+        if risk.missed_nodes and (risk.volume_trouble or not risk.tolerance):
+            hold_s, text = self._find_hold_s(risk.missed_nodes, now), risk.cause or text
+        yield make("down", is_failing, hold_s, text)
         if service.specification.jobs and (ledger := self._jobs.replicas.get(service.id)) is not None:
             missing = self._name_nodes(ledger.missing_voters)
             text = (
@@ -258,15 +261,51 @@ class ConditionEvaluator:
             yield make("scheduler", not ledger.has_quorum, config.hold_s, text)
         is_assessed = bool(risk.tolerance) and not is_down
         hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
-        is_intolerant = risk.tolerance != "tolerant" if is_assessed else None
-        yield make("tolerance", is_intolerant, hold_s, f"{risk.summary} {advice}")
+        is_intolerant = risk.tolerance != "tolerant" if is_assessed and not risk.missed_nodes else None
+        yield make("tolerance", is_intolerant, hold_s, risk.cause or f"{risk.summary} {advice}")
         if service.volume_replicas:
             is_full = bool(risk.volume_warning) if is_assessed else None
             yield make("volume", is_full, config.hold_s, risk.volume_warning)
         if service.volume_replicas > 1 and not (is_assessed and risk.single_disk_warning is None):
             is_single = bool(risk.single_disk_warning) if is_assessed else None
             text = f"No standby is current, so {risk.single_disk_warning}. {advice}"
-            yield make("redundancy", is_single, config.hold_s, text)
+            text = risk.cause if risk.missed_nodes and risk.cause else text
+            yield make("redundancy", is_single, self._find_hold_s(risk.missed_nodes, now), text)
+
+    def _evaluate_offline_nodes(self, active: Sequence[Service], now: Instant) -> Iterator[AlertCondition]:
+        """Yield for each node whether it is offline while a service misses it."""
+        context, hold_s = self._context, self._config.hold_s
+        risks = [(one, self._risks.get(one.id, ServiceRisk(one.id))) for one in active]
+        is_unknown = any(one.tolerance in ("", "unverified") and not one.missed_nodes for _, one in risks)
+        # Whoever was told of the failure must be told of its end.
+        everyone = tuple(one.id for one in context.membership.members())
+        for node in context.membership.nodes():
+            key, is_online = make_alert_key("offline", node.id), context.presence.is_present(node.id)
+            condition = AlertCondition(key, "offline", ServiceId(b""), node.name, everyone, False, hold_s)
+            if is_online:
+                yield condition
+            elif affected := [(one, risk) for one, risk in risks if node.id in risk.missed_nodes]:
+                owners = (member for one, _ in affected for member in (one.owner, *one.delegates))
+                yield replace(
+                    condition,
+                    members=(node.member, *owners),
+                    is_failing=True,
+                    hold_s=self._find_hold_s((node.id,), now),
+                    text=affected[0][1].cause,
+                )
+            else:
+                yield replace(condition, is_failing=None if is_unknown else False)
+
+    def _find_hold_s(self, missed: Sequence[NodeId], now: Instant) -> float:
+        """Return the hold time of a failure that the absence of the nodes `missed` has caused.
+
+        It counts from their departure, so that all its effects share one message although they are noticed
+        one after another. An effect that appears much later waits for the whole time again.
+        """
+        presence, hold_s = self._context.presence, self._config.hold_s
+        entries = [presence.entry(node) for node in missed if not presence.is_present(node)]
+        absent_s = min((now.boot_s - one.since_s for one in entries if one), default=0.0)
+        return 0.0 if hold_s <= absent_s < hold_s + self._config.survey_interval_s else hold_s
 
     def _find_start_limit_s(self, service: Service) -> float:
         """Return for how long a first start may last. This ends waits that have no deadline of their own."""

@@ -32,6 +32,7 @@ EXEMPT_MS, TOLERANT_MS = 1, 2
 
 TITLES = {
     "down": ("{} is down", "{} is up again"),
+    "offline": ("{} is offline", "{} is back or no longer needed"),
     "tolerance": ("{} no longer tolerates a node failure", "{} tolerates a node failure again"),
     "volume": ("The volume of {} is filling up", "The volume of {} has enough space again"),
     "redundancy": ("The writes of {} are on only one disk", "The writes of {} are on two disks again"),
@@ -46,6 +47,8 @@ TITLES = {
     "upgrade": ("An upgrade to {} is available", "The upgrade to {} is no longer pending"),
 }
 """Cause -> the titles of the firing and the resolved alert. Entries with other causes are left alone."""
+SHARED_CAUSES = ("down", "offline", "tolerance", "redundancy")
+"""The alerts whose text can be about several services."""
 
 AlertKey = Annotated[bytes, Meta(min_length=ALERT_KEY_BYTES, max_length=ALERT_KEY_BYTES)]
 
@@ -131,13 +134,17 @@ def trim_entries(
 def format_message(group: str, sender: str, changes: Sequence[AlertChange]) -> tuple[str, str]:
     """Return the title and the plain text of one message about all `changes`, of which there is at least one.
 
-    Each change is one paragraph that starts with `Alert:` or `Resolved:`.
+    Each change is one paragraph that starts with `Alert:` or `Resolved:`. A cause that several of them share
+    is explained once.
     """
     changes = sorted(changes, key=lambda one: not one.entry.is_firing)
     first, more = changes[0].entry, f" (and {len(changes) - 1} more)" * (len(changes) > 1)
-    lines = [
-        escape_controls(f"{'Alert' if entry.is_firing else 'Resolved'}: {entry.title}. {text}".rstrip())
-        for entry, text in changes
-    ]
+    lines, said = [], list[str]()
+    for entry, text in changes:
+        is_repeated = entry.cause in SHARED_CAUSES and text in said
+        said.append(text)
+        body = text if text.startswith(entry.title) else f"{entry.title}. {text}"
+        body = f"{entry.title}." if is_repeated else body.rstrip()
+        lines.append(escape_controls(f"{'Alert' if entry.is_firing else 'Resolved'}: {body}"))
     title = f"[{group}] {'' if first.is_firing else 'Resolved: '}{first.title}{more}"
     return title, "\n\n".join([*lines, f"Sent by {sender}."])

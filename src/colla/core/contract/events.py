@@ -490,6 +490,9 @@ class ServiceRisk(msgspec.Struct, frozen=True):
         is_starting: The result of `is_first_start_under_way`.
         single_disk_warning: Says that its volume acknowledges writes from one disk, or is "". It is None
             unless the volume is in `consistent` mode.
+        cause: Sentences that say why it is down or has no spare, and what to do, or "". Services with the
+            same cause have the same sentences.
+        missed_nodes: The offline nodes that are that cause.
     """
 
     service: ServiceId
@@ -500,6 +503,8 @@ class ServiceRisk(msgspec.Struct, frozen=True):
     incident: str = ""
     is_starting: bool = False
     single_disk_warning: str | None = None
+    cause: str = ""
+    missed_nodes: tuple[NodeId, ...] = ()
 
 
 class ServicesSurveyed(EffectOutcome, frozen=True):

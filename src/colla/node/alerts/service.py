@@ -17,12 +17,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
+from colla.api.health import UNSPECIFIC_CODES
 from colla.core.alerts.conditions import (
     classify_tolerance,
     find_incident_cause,
     find_single_disk_warning,
     is_first_start_under_way,
 )
+from colla.core.contract.context import Context
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
 from colla.http.destinations import PORTS_REFUSED
@@ -33,6 +37,7 @@ from colla.model.volume import unsent_writes_warning
 from colla.node.domains.service import HttpsService
 from colla.node.install.upgrades.report import UpgradingNode, check_upgrade, describe_upgrade
 from colla.node.links import Links
+from colla.node.monitoring.causes import NAMED_MAX, ServiceAtRisk, group_by_cause, list_risks
 from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
 from colla.node.monitoring.service import MonitoringService
 from colla.node.runner import CoreRunner, now
@@ -47,8 +52,6 @@ FILLING_SHARE, RECOVERED_SHARE = 0.90, 0.85
 """A disk is filling up from the first share of use, until it falls below the second."""
 AMPLE_BYTES: Final = 100 << 30
 """A disk with this much free space is not filling up, however large it is."""
-PLACEMENT_CODES: Final = ("platform_unsupported", "runtime_missing", "nodes_often_offline")
-"""The findings that an alert about fault tolerance includes."""
 FULLNESS_CODES: Final = ("volume_nearly_full", "over_limit")
 """The findings that cause an alert about a volume."""
 
@@ -58,6 +61,28 @@ def is_filling(total_bytes: int, free_bytes: int, was_filling: bool) -> bool:
     share = RECOVERED_SHARE if was_filling else FILLING_SHARE
     ample_bytes = AMPLE_BYTES * (1 - share) / (1 - FILLING_SHARE)
     return total_bytes > 0 and free_bytes <= total_bytes * (1 - share) and free_bytes < ample_bytes
+
+
+def _add_causes(
+    risks: list[ServiceRisk], context: Context, found: dict[ServiceId, ServiceAtRisk]
+) -> tuple[ServiceRisk, ...]:
+    """Return `risks` with the sentences that `colla status` has for their causes."""
+    troubles = {at.name: one.volume_trouble for one in risks if (at := found.get(one.service))}
+    texts: dict[str, str] = {}
+    for cause in group_by_cause(context, found.values()):
+        first, sentences = cause.services[0], [str(cause)]
+        if len(cause.services) > NAMED_MAX:
+            sentences.append(f"Affected: {', '.join(cause.services)}.")
+        if troubles.get(first):  # It says how to continue if the nodes are lost for good.
+            sentences.append(f"For {first}, {troubles[first]}.")
+        if cause.code not in UNSPECIFIC_CODES:
+            texts |= dict.fromkeys(cause.services, " ".join(sentences))
+    return tuple(
+        replace(one, cause=texts.get(at.name, ""), missed_nodes=at.cause.offline)
+        if (at := found.get(one.service))
+        else one
+        for one in risks
+    )
 
 
 class InspectedNode(ObservingNode, UpgradingNode, Protocol):
@@ -117,14 +142,13 @@ class AlertService:
                 risks.append(ServiceRisk(service.id, "", "", trouble, "", incident, is_starting))
                 continue
             tolerance = classify_tolerance((one.outcome, one.blocked_by) for one in report.forecasts.values())
-            causes = [str(one) for one in report.findings if one.code in PLACEMENT_CODES]
-            summary = " ".join((report.summary, *causes))
             fullness = " ".join(str(one) for one in report.findings if one.code in FULLNESS_CODES)
             single_disk = find_single_disk_warning(volume)
+            summary = report.summary
             risks.append(
                 ServiceRisk(service.id, tolerance, summary, trouble, fullness, incident, False, single_disk)
             )
-        return tuple(risks)
+        return _add_causes(risks, core.context, list_risks(core, observed, reports.values()))
 
     async def inspect_periodically(self) -> None:
         """Tell the core about this node's problems. Runs until canceled."""

@@ -1,7 +1,7 @@
 """The API route for the group's health, which `colla status` and the dashboard show (decision 0141).
 
-Invariant: a finding is left out only if a cause that is shown concerns the same service, and `colla why`
-still shows that finding.
+Invariant: a finding is left out only if `colla why` shows it, and either a cause is shown for the same
+service or the finding does not change how safe the service is.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.services import list_services
-from colla.node.monitoring.causes import find_risk, format_names, group_by_cause
+from colla.node.monitoring.causes import format_names, group_by_cause, list_risks
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
 
 URGENCY: Final = ("problem", "warning", "waiting", "ok")
@@ -29,6 +29,7 @@ CAUSE_CODES: Final = ("secrets_missing", "owner_left")
 SYMPTOM_CODES: Final = (
     "replicas_missing",
     "volume_unavailable",
+    "single_disk",
     "guarantee_pending",
     "site_needed",
     "nodes_often_offline",
@@ -58,6 +59,7 @@ SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
     "lossy": ("partly_safe", "May lose its latest writes"),
     "unknown": ("unconfirmed", "Spare not confirmed"),
     "stops": ("no_spare", "No spare"),
+    "single_disk": ("no_spare", "No spare, and only one disk"),
     "starting": ("starting", "Starting"),
     "down": ("down", "Down"),
     "inactive": ("inactive", "Stopped"),
@@ -76,30 +78,25 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     )
     findings = [*own, *(one for report in reports for one in report.findings)]
     explained = [one.service for one in findings if one.code in CAUSE_CODES]
-    by_name, states, risks = (
-        {one.service: one for one in reports},
-        {one.name: "inactive" for one in services},
-        [],
-    )
-    for service in (one for one in core.catalog.services() if one.active):
-        name, timeline = core.display_name(service), call.node.monitoring.history.get_timeline(service.id)
-        report = by_name.get(name)
-        risk = find_risk(core.context, observed, service, name, report.forecasts.values() if report else ())
-        if report is None and is_first_start_under_way(core.context, service, observed, timeline):
-            states[name] = "starting"
-        elif risk is not None:
-            states[name] = risk.effect
-            risks += [risk] * (name not in explained)
-        else:
-            states[name] = _classify_survivor(report) if report else "unknown"
-    covered = [name for name, state in states.items() if state in ("starting", "down", "stops", "unknown")]
+    risks = {one.name: one for one in list_risks(core, observed, reports).values()}
+    states = {one.name: "unknown" if one.active else "inactive" for one in services}
+    states |= {one.service: _classify(one) for one in reports}
+    states |= {name: "down" for name, one in risks.items() if one.effect == "down"}
+    for service in (
+        one for one in core.catalog.services() if one.active and not observed.locations.get(one.id)
+    ):
+        timeline = call.node.monitoring.history.get_timeline(service.id)
+        if is_first_start_under_way(core.context, service, observed, timeline):
+            states[core.display_name(service)] = "starting"
+    unexplained = [
+        one for name, one in risks.items() if name not in explained and states.get(name) != "starting"
+    ]
     shown = [
         one
         for one in findings
-        if one.code not in DETAIL_CODES and not (one.code in SYMPTOM_CODES and one.service in covered)
-        if not (one.code == "single_disk" and any(risk.name == one.service for risk in risks))
+        if one.code not in DETAIL_CODES and not (one.code in SYMPTOM_CODES and one.service in risks)
     ]
-    causes = [*group_by_cause(core.context, risks), *merge_findings(shown)]
+    causes = [*group_by_cause(core.context, unexplained), *merge_findings(shown)]
     here = core.node_name(core.identity.node)
     return HealthResponse(
         tuple(_localize(one, here) for one in sorted(causes, key=lambda one: URGENCY.index(one.status))),
@@ -109,11 +106,14 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     )
 
 
-def _classify_survivor(report: FaultToleranceInfo) -> str:
-    """Return the key in `SAFETY_TEXTS` for a service that survives the failure of any one node."""
+def _classify(report: FaultToleranceInfo) -> str:
+    """Return the key in `SAFETY_TEXTS` for a running service."""
+    codes = [one.code for one in report.findings]
+    if report.outcome != "survives":
+        return "single_disk" if report.outcome == "stops" and "single_disk" in codes else report.outcome
     if any(one.data_loss not in ("", "none") for one in report.forecasts.values()):
         return "lossy"
-    return "site_needed" if any(one.code == "site_needed" for one in report.findings) else "survives"
+    return "site_needed" if "site_needed" in codes else "survives"
 
 
 def merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:

@@ -14,8 +14,9 @@ from typing import Final, Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.services import FailureForecastInfo
+from colla.api.services import FailureForecastInfo, FaultToleranceInfo
 from colla.core.contract.context import Context
+from colla.core.node import Core
 from colla.core.services.fault_tolerance import (
     NODE_BLOCKERS,
     GroupObservation,
@@ -25,7 +26,7 @@ from colla.core.services.fault_tolerance import (
 from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, describe_candidate
 from colla.model.contribution import PolicyRefusal
 from colla.model.findings import Finding, FindingStatus, Fix
-from colla.model.ids import NodeId
+from colla.model.ids import NodeId, ServiceId
 from colla.model.runtimes import describe_missing_runtimes, explain_runtime_search
 from colla.model.service import Service
 
@@ -95,6 +96,18 @@ def format_names(names: Sequence[str], plural: str) -> str:
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
+def list_risks(
+    core: Core, observed: GroupObservation, reports: Iterable[FaultToleranceInfo]
+) -> dict[ServiceId, ServiceAtRisk]:
+    """Return the active services that are down or, according to `reports`, may have no spare."""
+    forecasts, risks = {one.service: tuple(one.forecasts.values()) for one in reports}, {}
+    for service in (one for one in core.catalog.services() if one.active):
+        name = core.display_name(service)
+        if risk := find_risk(core.context, observed, service, name, forecasts.get(name, ())):
+            risks[service.id] = risk
+    return risks
+
+
 def find_risk(
     context: Context,
     observed: GroupObservation,
@@ -139,7 +152,8 @@ def _find_obstacle(
     is_about_volume = blocker in ("data", "quorum", "disks")
     if is_about_volume and service.volume_replicas < (needed if blocker == "disks" else 2):
         fix = Fix("scale_volume", value=str(CONSISTENT_VOTERS_MIN))
-        return RiskCause("few_volume_replicas", "Too few nodes are asked to store the data", fixes=(fix,))
+        count = "one node is" if service.volume_replicas == 1 else "two nodes are"
+        return RiskCause("few_volume_replicas", f"Only {count} meant to store the data", fixes=(fix,))
     if is_about_volume:
         candidates = (describe_candidate(context, service, one) for one in context.presence.present())
         if sum(bool(one and one.stable and one.willing) for one in candidates) >= needed:
