@@ -294,11 +294,11 @@ def domain_belongs_to_another_service(user: AdviceUser) -> None:
 @covers("member role", "group recovery export", "invite revoke")
 def group_has_one_administrator(user: AdviceUser) -> None:
     warning = "the only administrator"
-    user.follow(user.wait_for_output("status", warning), "member role", NAME="member-of-home2")
+    user.follow(user.wait_for_output("doctor", warning), "member role", NAME="member-of-home2")
     assert warning not in user.run("status")
     user.run("member role member-of-home2 member")
     file = str(user.directory.with_name("circle.recovery"))
-    output = user.follow(user.wait_for_output("doctor", warning), "group recovery export", FILE=file)
+    output = user.follow(user.wait_for_output("status", warning), "group recovery export", FILE=file)
     assert warning not in user.run("status")
     user.follow(output, "invite revoke")
     assert warning in user.run("status")

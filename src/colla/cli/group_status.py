@@ -101,7 +101,9 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
     for cause in health.causes:
         # Every group starts with one node, so that is nothing to warn about.
         is_expected = cause.status == "waiting" or cause.code == "single_node"
-        (out.note if is_expected else out.warn)(str(cause))
+        # `colla doctor` lists the other ways to replace an administrator.
+        fixes = cause.fixes[:1] if cause.code == "administrator" else cause.fixes
+        (out.note if is_expected else out.warn)(str(msgspec.structs.replace(cause, fixes=fixes)))
     dependencies = describe_dependencies(health.dependencies) if len(report.nodes) > 1 else []
     for text in (*dependencies, *_describe_forwarding(report)):
         out.note(text, "dim")

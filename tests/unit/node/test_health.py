@@ -1,0 +1,82 @@
+"""Findings that differ only in their service become one, and the report names what else needs a node."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from colla.api.backups import BackupScheduleInfo
+from colla.api.health import HealthResponse, NodeDependency
+from colla.core.alerts.notification_log import AlertChange, NotificationEntry, format_message
+from colla.model.contribution import Contribution
+from colla.model.findings import Finding, Fix, warn_about_service
+from colla.model.ids import NodeId, ServiceId
+from colla.node.api.fault_tolerance import list_dependencies
+from colla.node.api.health import merge_findings
+from colla.node.dashboard.read_only import _redact
+
+
+def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
+    def warn(name: str, code: str, action: Any) -> Finding:
+        return warn_about_service(name, code, f"About {name}.", Fix(action))
+
+    merged = merge_findings(
+        [
+            *(warn(name, "backups_missed", "run_backup") for name in "bab"),
+            warn("c", "backups_missed", "show_backups"),
+            *(warn(name, "name_conflict", "rename_service") for name in "ab"),
+        ]
+    )
+    assert [(one.text, one.services, one.fixes[0].service) for one in merged] == [
+        ("a and b have missed several backups.", ("a", "b"), "a"),
+        ("About c.", ("c",), "c"),
+        ("About a.", ("a",), "a"),
+        ("About b.", ("b",), "b"),
+    ]
+
+
+def test_backups_and_phones_depend_on_nodes() -> None:
+    owners, gateways, tokens = {"attic": "anna", "loft": "ben"}, {"attic": "", "loft": "lan:8642"}, []
+
+    def find_entry(node: str) -> SimpleNamespace:
+        offer = SimpleNamespace(contribution=Contribution(gateway=gateways[node]))
+        return SimpleNamespace(node=node, announcement=offer)
+
+    core = SimpleNamespace(
+        node_name=str,
+        identity=SimpleNamespace(node="attic"),
+        membership=SimpleNamespace(owner_of=owners.get),
+        presence=SimpleNamespace(present=lambda: list(owners), entry=find_entry),
+        subscriptions=SimpleNamespace(list_own=list),
+        access_tokens=SimpleNamespace(list_all=lambda now: tokens),
+    )
+    schedules = [BackupScheduleInfo("wiki", "node:loft", 60.0), BackupScheduleInfo("old", "node:loft", 0.0)]
+    node: Any = SimpleNamespace(core=core, backups=SimpleNamespace(list_schedules=lambda: schedules))
+    assert [(one.nodes, one.effect) for one in list_dependencies(node)] == [
+        (("attic",), "backups would stop"),
+        (("loft",), "the backups of wiki would stop"),
+    ]
+    schedules.clear()
+    tokens.append(SimpleNamespace(state="valid"))
+    assert [(one.kind, one.nodes) for one in list_dependencies(node)] == [("phones", ("loft",))]
+
+
+def test_read_only_dashboard_gets_nothing_about_the_owner_of_its_node() -> None:
+    public, private = Finding("warning", "nodes_offline", ""), Finding("warning", "backup_problem", "")
+    health = HealthResponse((public, private), dependencies=(NodeDependency("alerts", ("attic",), ""),))
+    assert _redact(health) == HealthResponse((public,))
+
+
+def test_message_explains_a_shared_cause_once() -> None:
+    text = "loft is offline, so a and b are down."
+    changes = [
+        AlertChange(
+            NotificationEntry(bytes(16), cause, ServiceId(b""), label, "firing", 3, NodeId(b"")), text
+        )
+        for cause, label in (("down", "a"), ("down", "b"), ("offline", "loft"))
+    ]
+    assert format_message("club", "attic", changes)[1].split("\n\n")[:-1] == [
+        f"Alert: a is down. {text}",
+        "Alert: b is down.",
+        "Alert: loft is offline.",
+    ]
