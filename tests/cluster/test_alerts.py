@@ -135,14 +135,14 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
         await eventually(lambda: has_logged(0))  # A sender that dies before that may repeat its message.
         victim.cut_power()
         beats = sum(one.path == "/beat" for one in servers.requests)
-        await cluster.expect(inboxes, f"Alert: on-{victim.name} is down", f"Alert: {victim.name} is offline")
-        assert is_paired == ("pair has no spare" in servers.hooks[-1][1])
-        await eventually(lambda: has_logged(2))
+        offline = [f"Alert: {victim.name} is offline"] * is_paired
+        await cluster.expect(inboxes, f"Alert: on-{victim.name} is down", *offline)
+        await eventually(lambda count=1 + is_paired: has_logged(count))
         assert f"on-{victim.name} is down" in await colla(survivor, "alert", "ls")
         await eventually(lambda beats=beats: sum(one.path == "/beat" for one in servers.requests) > beats)
         await victim.up()
-        back = f"Resolved: {victim.name} is back or no longer needed"
-        await cluster.expect(inboxes, f"Resolved: on-{victim.name} is up again", back)
+        back = [f"Resolved: {victim.name} is back or no longer needed"] * is_paired
+        await cluster.expect(inboxes, f"Resolved: on-{victim.name} is up again", *back)
     files = [path for node in cluster.nodes for path in node.home.rglob("*") if path.is_file()]
     assert not [path for path in files if b"secret-path" in path.read_bytes()]
 

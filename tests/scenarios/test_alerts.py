@@ -351,7 +351,7 @@ def test_lost_quorum_is_reported_as_down() -> None:
     group.run(20.0)
     subscribe(group, group[0])
     group.crash(group[0], group[1])
-    expect(group, DOWN.format("wiki"), OFFLINE.format(group[0].name), OFFLINE.format(group[1].name))
+    expect(group, DOWN.format("wiki"))
 
 
 @pytest.mark.extended
@@ -671,9 +671,9 @@ def test_alert_that_is_sent_after_its_cause_has_ended_says_so() -> None:
     subscribe(group, group[0], allows_any_node=False)
     group.run(20.0)
     group[0].alerts.error = "the server is down"
-    group[1].kill()
+    group[1].contribute(replace(WITH_EGRESS, paused=True))
     group.run(50.0)
-    group.restart(group[1])
+    group[1].contribute(WITH_EGRESS)
     group.run(30.0)
     group[0].alerts.error = ""
     expect(group, SAFE.format("web"))

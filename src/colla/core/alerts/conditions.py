@@ -261,7 +261,8 @@ class ConditionEvaluator:
             yield make("scheduler", not ledger.has_quorum, config.hold_s, text)
         is_assessed = bool(risk.tolerance) and not is_down
         hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
-        is_intolerant = risk.tolerance != "tolerant" if is_assessed and not risk.missed_nodes else None
+        is_covered = risk.tolerance == "intolerant" and bool(risk.missed_nodes)
+        is_intolerant = risk.tolerance != "tolerant" if is_assessed and not is_covered else None
         yield make("tolerance", is_intolerant, hold_s, risk.cause or f"{risk.summary} {advice}")
         if service.volume_replicas:
             is_full = bool(risk.volume_warning) if is_assessed else None
@@ -273,18 +274,22 @@ class ConditionEvaluator:
             yield make("redundancy", is_single, self._find_hold_s(risk.missed_nodes, now), text)
 
     def _evaluate_offline_nodes(self, active: Sequence[Service], now: Instant) -> Iterator[AlertCondition]:
-        """Yield for each node whether it is offline while a service misses it."""
+        """Yield for each node whether it is offline while a running service has no spare without it."""
         context, hold_s = self._context, self._config.hold_s
         risks = [(one, self._risks.get(one.id, ServiceRisk(one.id))) for one in active]
-        is_unknown = any(one.tolerance in ("", "unverified") and not one.missed_nodes for _, one in risks)
+        assessed = [
+            (one, risk)
+            for one, risk in risks
+            if risk.tolerance in ("tolerant", "intolerant") and not risk.volume_trouble
+        ]
         # Whoever was told of the failure must be told of its end.
         everyone = tuple(one.id for one in context.membership.members())
         for node in context.membership.nodes():
-            key, is_online = make_alert_key("offline", node.id), context.presence.is_present(node.id)
+            key = make_alert_key("offline", node.id)
             condition = AlertCondition(key, "offline", ServiceId(b""), node.name, everyone, False, hold_s)
-            if is_online:
+            if context.presence.is_present(node.id):
                 yield condition
-            elif affected := [(one, risk) for one, risk in risks if node.id in risk.missed_nodes]:
+            elif affected := [(one, risk) for one, risk in assessed if node.id in risk.missed_nodes]:
                 owners = (member for one, _ in affected for member in (one.owner, *one.delegates))
                 yield replace(
                     condition,
@@ -294,7 +299,7 @@ class ConditionEvaluator:
                     text=affected[0][1].cause,
                 )
             else:
-                yield replace(condition, is_failing=None if is_unknown else False)
+                yield replace(condition, is_failing=False if len(assessed) == len(risks) else None)
 
     def _find_hold_s(self, missed: Sequence[NodeId], now: Instant) -> float:
         """Return the hold time of a failure that the absence of the nodes `missed` has caused.
