@@ -39,6 +39,7 @@ from colla.core.domains.registry import (
 )
 from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
+from colla.core.services.outages import is_starting
 from colla.core.services.requests import CreateService, TransferService
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
@@ -777,6 +778,13 @@ def start_slowly(group: SimGroup, step: str, release: str = "true") -> ServiceId
     return group.call(group[0], replace(request, release="run") if step == "release" else request).service
 
 
+def is_shown_as_starting(group: SimGroup, service: ServiceId) -> bool:
+    """Return what the API of the service's master would report while no replica is ready."""
+    core = group.get_master(service).core
+    known, spans = core.catalog.service(service), core.dispatcher.list_observations(service)
+    return is_starting(core.context, known, spans, group.get_master(service).clock.now().wall_ms)
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("step", ["program", "volume", "release"])
 def test_slow_first_start_is_neither_an_alert_nor_an_incident(step: str) -> None:
@@ -784,8 +792,9 @@ def test_slow_first_start_is_neither_an_alert_nor_an_incident(step: str) -> None
     new = start_slowly(group, step)
     subscribe(group, group[1])
     expect_silence(group, 190.0)
-    assert not group.count_serving(new)
+    assert not group.count_serving(new) and is_shown_as_starting(group, new)
     expect_silence(group, 60.0)
+    assert not is_shown_as_starting(group, new)
     assert [one.state for one in group.get_master(new).core.dispatcher.list_observations(new)] == ["up"]
 
 
@@ -811,6 +820,7 @@ def test_slow_first_start_is_reported_when_it_fails(step: str) -> None:
     for host in group.hosts:
         host.environment.crash(new)
     expect(group, DOWN.format("new"))
+    assert not is_shown_as_starting(group, new)
 
 
 @pytest.mark.extended

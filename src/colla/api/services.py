@@ -31,7 +31,7 @@ class ServiceInfo(msgspec.Struct, frozen=True):
         active: Whether the service is meant to be running.
         version: The specification's version number, which increases with each update.
         object: The ID of the object (content-addressed directory tree) that holds the service's files.
-        url: The service's address at this node's loopback gateway.
+        url: The service's address at this node's loopback gateway. Empty if it serves no HTTP.
         master: The node that is elected to schedule the service's replicas. Empty if it is unknown or the
             service is inactive.
         locations: The running replicas.
@@ -81,6 +81,13 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """A sentence about the latest deploy if its release phase is pending or has failed, and otherwise ""."""
     preferred_node: str = ""
     """The node to which it returns once that node is stable, or "" for none."""
+    is_starting: bool = False
+    """Whether it has neither served nor failed since its activation. It does not count as down then."""
+
+    @property
+    def status(self) -> str:
+        """`active`, `starting` or `inactive`."""
+        return "starting" if self.is_starting else "active" if self.active else "inactive"
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):

@@ -259,7 +259,7 @@ async def restore_backup(
         f"({format_time(restored.backup.at_s)}). It has no backups of its own until you run "
         f"`colla backup enable {service.name} --to REPOSITORY`."
     )
-    context.out.print_result(restored, service.url)
+    context.out.print_result(restored, service.url or service.name)
 
 
 async def manage_hosted_repositories(

@@ -42,7 +42,6 @@ from colla.cli.secret import read_secret_values
 from colla.cli.volume_import import show_import
 from colla.client.client import Client
 from colla.model.errors import CollaError
-from colla.model.processes import get_main_worker
 from colla.model.service import REPLICAS_MAX
 from colla.model.service_settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
 from colla.model.single_sign_on import OIDC_CLIENT_ID, OIDC_CLIENT_SECRET, OIDC_PORT, OIDC_URL_VARIABLE
@@ -594,14 +593,14 @@ def _print_deploy_result(
         )
     for url in report.https_urls:
         context.out.note(f"Its address is {url}. Test it with `colla domain check {urlsplit(url).hostname}`.")
-    if not report.active or get_main_worker(report.specification):
+    if not report.active:
         return
     if report.specification.raw_tcp:
         context.out.note(
             f"Connect to it with `colla port-forward {report.name}`, or list it under `uses` in the "
             "colla.toml of another service."
         )
-    else:
+    elif report.url:
         context.out.print_text(report.url)
 
 
@@ -695,10 +694,10 @@ async def _watch_startup(
     Raises as `RolloutMonitor.check`.
     """
     from colla.project.egress_diagnosis import format_blocked_warning
-    from colla.project.home_page import diagnose_home_page, has_home_page, request_home_page
+    from colla.project.home_page import diagnose_home_page, request_home_page
 
     monitor.was_ready, specification = True, report.specification
-    page = await request_home_page(report.url) if has_home_page(specification) else None
+    page = await request_home_page(report.url) if report.url else None
     while True:
         await asyncio.sleep(FAILURE_CHECK_INTERVAL_S)
         await monitor.check()

@@ -111,6 +111,9 @@ async def open_service(
     async with context.open_client() as client:
         report = await client.get_service(name)
         check_active(report)
+        if not report.url:
+            hint = f"If it listens on a port, connect to that with `colla port-forward {report.name}`."
+            raise CollaError("not_http", f"{report.name} serves no HTTP, so a browser cannot open it.", hint)
         opening = context.out.is_terminal and not print_only
         login_link = await client.create_login_link(report.name) if login or opening else None
         if login and login_link is not None:

@@ -93,12 +93,12 @@ async def list_services(context: CommandContext) -> None:
         lambda item: (
             item.name,
             item.owner,
-            "active" if item.active else "inactive",
+            item.status,
             _format_replica_count(item),
             item.specification.environment,
             str(item.version),
             format_size(item.object_bytes),
-            item.url,
+            item.url or "–",
         ),
     )
 
@@ -187,7 +187,7 @@ async def inspect_service(
             ("service", report.name),
             *(() if plain else (("id", report.id),)),
             ("owner", report.owner),
-            ("status", "active" if report.active else "in the trash" if report.purge_at_s else "inactive"),
+            ("status", "in the trash" if report.purge_at_s else report.status),
             ("environment", report.specification.environment),
             ("version", str(report.version)),
             ("size", size) if plain else ("object", f"{shorten_id(report.object)} ({size})"),
@@ -207,7 +207,7 @@ async def inspect_service(
                 (f"on {item.node_name}", "ready" if plain else shorten_id(item.replica))
                 for item in report.locations
             ),
-            *(("url", url) for url in (report.url, *report.https_urls)),
+            *(("url", url) for url in (report.url, *report.https_urls) if url),
         )
     )
     for domain in (one for one in report.lost_domains if f"https://{one}/" not in report.https_urls):

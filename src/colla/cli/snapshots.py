@@ -319,7 +319,7 @@ async def clone_snapshot(
             clone = await client.get_service((await client.clone_volume(name, state, clone_name)).name)
             await wait_until_serving(context, client, clone, require_new=False)
     context.out.note(f"Cloned {name} as {clone.name}. Remove the clone with `colla rm {clone.name} --purge`.")
-    context.out.print_result(clone, clone.url)
+    context.out.print_result(clone, clone.url or clone.name)
 
 
 async def remove_snapshot(context: CommandContext, reference: StateArgument, yes: YesOption = False) -> None:

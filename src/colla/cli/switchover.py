@@ -180,12 +180,10 @@ async def _plan_drill(context: CommandContext, client: Client, name: str | None)
 async def _drill_service(
     context: CommandContext, client: Client, name: str, standbys: list[str]
 ) -> list[DrillStep]:
-    from colla.project.home_page import has_home_page, request_home_page
+    from colla.project.home_page import request_home_page
 
     report, steps = await _wait_until_running(client, name), []
-    usual_status = (
-        (await request_home_page(report.url)).status if has_home_page(report.specification) else None
-    )
+    usual_status = (await request_home_page(report.url)).status if report.url else None
     home = [one.node_name for one in report.locations[:1]]
     try:
         for node in [*(one for one in standbys if one not in home), *home]:

@@ -584,6 +584,8 @@ class Service(msgspec.Struct, frozen=True):
     """The epoch and the first voter of its job ledger. The epoch is 0 if it has never had a job."""
     preferred_node: NodeId | None = None
     """The node to which it returns once that node is stable."""
+    activated_ms: int = 0
+    """When it was last activated or deactivated (Unix time in milliseconds, by the clock of that writer)."""
 
     @property
     def pending_imports(self) -> list[str]:

@@ -82,6 +82,20 @@ def test_status_shows_the_safety_of_each_service_and_each_cause(
     assert dependency == "If vps failed, no alert would be sent, and backups would stop."
 
 
+def test_starting_service_is_not_down_and_one_without_http_has_no_url(
+    colla: RunColla, node: Any, samples: Any
+) -> None:
+    service = samples.service("db", is_starting=True, url="")
+    node.respond("GET status", GroupStatusResponse(samples.node, samples.nodes, (service,)))
+    node.respond("GET services", (service,))
+    node.respond("GET services/db", service)
+    for command in (("status",), ("ls",), ("inspect", "db")):
+        result = colla(*command)
+        assert result.exit_code == 0 and "starting" in result.stdout and "url" not in result.stdout
+    result = colla("open", "db")
+    assert result.exit_code == 1 and "colla port-forward db" in result.stderr
+
+
 def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
     colla: RunColla, node: Any, samples: Any
 ) -> None:

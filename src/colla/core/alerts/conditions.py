@@ -27,7 +27,7 @@ from colla.core.domains.registry import DomainRegistry, IssuedCertificate
 from colla.core.services.discovery import UserAgent
 from colla.core.services.fault_tolerance import GroupObservation
 from colla.core.services.job_consensus import JobLedgers
-from colla.core.services.outages import has_majority, is_release_running
+from colla.core.services.outages import find_start_limit_s, has_majority, is_release_running
 from colla.model.availability import AvailabilitySpan
 from colla.model.domains import GroupDomain, covers_host
 from colla.model.ids import MemberId, NodeId, ServiceId
@@ -247,7 +247,9 @@ class ConditionEvaluator:
         is_starting = is_down and risk.is_starting and service.id not in self._seen_ready
         starting_s = now.boot_s - self._first_seen_s[service.id]
         reason = reason or (f"it has been starting for {_format_period(starting_s)}" * is_starting)
-        is_failing = None if is_starting and starting_s < self._find_start_limit_s(service) else is_down
+        is_failing = (
+            None if is_starting and starting_s < find_start_limit_s(self._context, service) else is_down
+        )
         text = f"It cannot serve: {reason or 'no replica is ready'}. {advice}"
         if risk.missed_nodes and (risk.volume_trouble or not risk.tolerance):
             hold_s, text = self._find_hold_s(risk.missed_nodes, now), risk.cause or text
@@ -311,12 +313,6 @@ class ConditionEvaluator:
         entries = [presence.entry(node) for node in missed if not presence.is_present(node)]
         absent_s = min((now.boot_s - one.since_s for one in entries if one), default=0.0)
         return 0.0 if hold_s <= absent_s < hold_s + self._config.survey_interval_s else hold_s
-
-    def _find_start_limit_s(self, service: Service) -> float:
-        """Return for how long a first start may last. This ends waits that have no deadline of their own."""
-        specification = service.specification
-        release_s = specification.release_timeout_s if specification.release_command else 0.0
-        return release_s + self._context.config.supervision.preparing_timeout_s
 
     def _name_nodes(self, nodes: Iterable[NodeId]) -> str:
         names = sorted(map(self._context.node_name, nodes))

@@ -180,6 +180,7 @@ def merge_service(
         delegates=records.delegates,
         secrets=secrets,
         trashed_ms=decode_activation(wanted[0].body).trashed_ms if wanted else 0,
+        activated_ms=wanted[0].stamp.wall_ms if wanted else 0,
         frontiers=allowed_nodes.frontiers
         + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
         origin=_merge_origin(records, KIND_ORIGIN),

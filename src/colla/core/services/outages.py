@@ -23,7 +23,7 @@ from colla.core.contract.views import PresencePhase
 from colla.core.services.mastership import SERVING, Mastership, MastershipPhase, VacancyKind
 from colla.core.services.outage_state import AvailabilityState, OpenOutage
 from colla.core.services.placement import PlacementVerdict
-from colla.model.availability import CAUSE_CHARS_MAX, AvailabilitySpan
+from colla.model.availability import CAUSE_CHARS_MAX, CLOCK_SKEW_MS, AvailabilitySpan
 from colla.model.ids import NodeId
 from colla.model.location import Replica, ReplicaPhase
 from colla.model.service import Service
@@ -55,6 +55,34 @@ def is_release_running(context: Context, service: Service) -> bool:
     """Return whether an online node has been given the service's release command, and has not declined it."""
     phase = service.release
     return phase.state == "pending" and not phase.reason and context.presence.is_present(phase.node)
+
+
+def find_start_limit_s(context: Context, service: Service) -> float:
+    """Return for how long a first start may last. This ends waits that have no deadline of their own."""
+    specification = service.specification
+    release_s = specification.release_timeout_s if specification.release_command else 0.0
+    return release_s + context.config.supervision.preparing_timeout_s
+
+
+def is_starting(
+    context: Context, service: Service, timeline: Sequence[AvailabilitySpan], now_ms: int
+) -> bool:
+    """Return whether a service without a ready replica is still in its first start since its activation.
+
+    That start ends when the `timeline` shows it as up or down, so a service is never starting during an
+    incident. It also ends after `find_start_limit_s`, in case no observation reaches this node.
+    """
+    age_ms = now_ms - service.activated_ms
+    return (
+        service.active
+        and not service.unset_secrets
+        and bool(context.dispatchers_for(service.id))
+        and -CLOCK_SKEW_MS <= age_ms < 1000 * find_start_limit_s(context, service)
+        and not any(
+            one.is_trusted and one.state != "inactive" and one.end_ms > service.activated_ms
+            for one in timeline
+        )
+    )
 
 
 def find_blocking_failure(context: Context, mastership: Mastership, version: int) -> str:

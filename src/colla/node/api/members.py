@@ -177,7 +177,7 @@ def _list_service_warnings(services: tuple[ServiceInfo, ...], *, alone: bool) ->
             warnings.append(
                 warn_about_service(name, "secrets_missing", f"{name} is waiting for secrets.", fix)
             )
-        elif service.active and running < (1 if alone else service.desired_replicas):
+        elif service.status == "active" and running < (1 if alone else service.desired_replicas):
             noun = "replica is ready" if service.desired_replicas == 1 else "replicas are ready"
             text = f"{name}: {running} of {service.desired_replicas} {noun}."
             warnings.append(warn_about_service(name, "replicas_missing", text, Fix("explain_service")))

@@ -40,6 +40,7 @@ from colla.core.services.catalog import may_change
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
+from colla.core.services.outages import is_starting
 from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.requests import (
     CreateService,
@@ -110,6 +111,7 @@ from colla.node.runner import now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.service import purge_at_s
 from colla.project.diagnosis import diagnose_failure, no_capacity_error
+from colla.project.home_page import has_home_page
 
 STATIC_ENVIRONMENT: Final = "static"
 """The environment kind that only serves files and therefore cannot use secrets."""
@@ -165,6 +167,8 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         ReplicaLocationInfo(item.replica.hex(), item.node.hex(), core.node_name(item.node))
         for item in core.user.locations(service.id)
     )
+    timeline = node.monitoring.history.get_timeline(service.id)
+    serves_http = has_home_page(specification.unsigned)
     return ServiceInfo(
         id=service.id.hex(),
         name=name,
@@ -175,7 +179,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         object=specification.object.hex(),
         object_bytes=specification.object_bytes,
         specification=specification.unsigned,
-        url=f"http://{name}.localhost:{port}/",
+        url=f"http://{name}.localhost:{port}/" if serves_http else "",
         master=core.node_name(master) if master and service.active else "",
         locations=locations if service.active else (),
         conflicts=service.conflicts,
@@ -187,11 +191,12 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         dispatcher_missing=not core.context.dispatchers_for(service.id),
         origins=service.origins,
         lost_domains=service.lost_domains,
-        https_urls=tuple(f"https://{host}/" for host in core.domains.list_hosts_of(service)),
+        https_urls=tuple(f"https://{host}/" for host in core.domains.list_hosts_of(service) if serves_http),
         sign_in_page=find_sign_in_page(core, service),
         has_guarded_release=service.release.is_guarded,
         release_notice=service.release.notice,
         preferred_node=core.node_name(service.preferred_node) if service.preferred_node else "",
+        is_starting=not locations and is_starting(core.context, service, timeline, now().wall_ms),
     )
 
 

@@ -33,7 +33,8 @@ const standbyNodes = (service, volumes) => (volumes[service.name]?.replicas || [
 /** Summarize the group's health as `[severity, headline, detail]`. The severity is a CSS class. */
 function assessHealth({ services }, tolerance) {
   const active = services.filter(service => service.active)
-  const down = active.filter(service => !service.locations.length)
+  const down = active.filter(service => !service.locations.length && !service.is_starting)
+  const starting = active.filter(service => service.is_starting)
   if (!active.length) return ['', ...labels.noServices]
   if (down.length && down.every(service => service.secrets_missing.length)) {
     return ['warn', ...labels.secretsMissing(namesOf(down))]
@@ -41,6 +42,7 @@ function assessHealth({ services }, tolerance) {
   if (down.length) return ['bad', ...labels.down(namesOf(down))]
   const blocked = listUnavailable(tolerance)
   if (blocked.length) return ['bad', ...labels.unavailable(blocked)]
+  if (starting.length) return ['', labels.starting(namesOf(starting)), '']
   const withOutcome = outcome =>
     (tolerance || []).filter(one => one.outcome === outcome).map(one => one.service)
   const stopping = withOutcome('stops'), uncertain = withOutcome('unknown')

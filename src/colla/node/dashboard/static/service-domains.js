@@ -63,7 +63,7 @@ export default function ServiceDomains({ service, status, refresh: refreshStatus
       return html`<div class="row">
         <${Card} title=${labels.title}><ul class="list divided">
           ${[...new Set([...led, ...claimed])].map(host => renderHost(host, domains))}
-          ${!session.member && html`<${Item} detail=${labels.local}
+          ${!session.member && service.url && html`<${Item} detail=${labels.local}
             title=${html`<a href=${service.url} target="_blank" rel="noopener">
               ${new URL(service.url).host}</a>`} />`}
         </ul><//>

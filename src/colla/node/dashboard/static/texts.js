@@ -110,6 +110,7 @@ export const texts = {
     unavailable: names => [`${list(names)} ${isOrAre(names.length)} unavailable.`,
       `${names.length === 1 ? 'Its volume' : 'Their volumes'} cannot store writes.`],
     secretsMissing: names => [`${list(names)} cannot start.`, 'A required secret is not set.'],
+    starting: names => `${list(names)} ${isOrAre(names.length)} starting.`,
     healthy: 'All services are running.',
     redundant: 'They can survive a node failure.',
     notRedundant: names => `${names.length === 1 ? `${names[0]} depends` : `${names.length} services depend`}`
