@@ -146,7 +146,7 @@ async def test_logs_are_followed_searched_and_downloaded(club: DashboardGroup) -
     tab = club.tab
     await sign_guestbook(club, "Hello from before")
     await club.visit(f"service/{GUESTBOOK}")
-    await tab.get_by_role("link", name="Follow and search").click()
+    await tab.get_by_role("link", name="Logs").click()
     log = tab.locator("pre.log")
     await log.get_by_text("signed: Hello from before").wait_for()
     await sign_guestbook(club, "\x1b[31m<b>Soup (a+b)</b>\x1b[0m")
@@ -368,9 +368,10 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await deploy_guestbook(club, tmp_path / "first", "first", "diary", volume=VolumeSpec(replicas=1))
     await sign_guestbook(club, "Monday", "diary")
     await club.visit("service/diary")
+    await tab.get_by_role("link", name="Set up a backup").click()
     await club.button("Take a snapshot").click()
-    await club.wait_for_text("manual")
-    await tab.get_by_role("link", name="Backups", exact=True).click()
+    await club.wait_for_text("Manual snapshot")
+    await tab.get_by_label("Where").select_option("")
     await club.fill({"Repository": "not a repository"})
     await club.button("Turn on backups").click()
     await tab.get_by_role("alert").wait_for()
@@ -382,15 +383,16 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
         str(tmp_path / "repository"), await tab.evaluate("navigator.clipboard.readText()")
     )
     await club.button("I have saved it").click()
-    await club.button("Restore").first.wait_for()  # The first backup starts by itself.
+    await club.button("Restore as a copy").wait_for()  # The first backup starts by itself.
     await sign_guestbook(club, "Tuesday", "diary")
     await tab.get_by_text("Running on", exact=False).locator("xpath=self::dd").wait_for(state="detached")
     await club.button("Back up now").click()
     await club.wait_for_text("Backed up ")
-    await club.button("Restore").nth(1).wait_for()
+    await tab.get_by_role("button", name="Show all").click()
+    await club.button("Restore as a copy").nth(1).wait_for()
     query = BackupListRequest("diary", repository)
     assert len(await attic.ask(lambda client: client.list_backups(query))) == 2
-    await club.button("Restore").first.click()
+    await club.button("Restore as a copy").first.click()
     await club.check_accessibility("backups")
     await club.fill({"Name of the restored service": "old-diary"})
     await club.button("Restore backup").click()
@@ -416,7 +418,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await club.button("Turn on backups").click()
     await wait_for_api(club, schedules, lambda found: any(one.interval_s for one in found))
     await tab.get_by_text("Change the schedule").click()
-    await club.fill({"Repository": "member:ben"})
+    await tab.get_by_label("Where").select_option(label="On a node of ben")
     await club.button("Save schedule").click()
     await wait_for_api(club, schedules, lambda found: found[0].repository == "node:cellar")
     async with show_warnings(club, offer(Fix("disable_backups", "diary"))):
@@ -432,6 +434,43 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     restored = await wait_for_program(club, lambda it: it["edition"] == "first", "diary")
     assert restored["entries"] == ["Monday", "Tuesday"]
     await attic.ask(lambda client: client.remove_service("diary", purge=True))
+
+
+@pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed")
+async def test_a_newcomer_restores_yesterday_and_backs_up_to_a_friend(
+    club: DashboardGroup, tmp_path: Path
+) -> None:
+    tab, attic = club.tab, club.nodes["attic"]
+    await deploy_guestbook(club, tmp_path / "first", "first", "journal", volume=VolumeSpec(replicas=1))
+    for entry in ("morning", "evening", *["mistake"] * 3):
+        await sign_guestbook(club, entry, "journal")
+        newest = await attic.ask(lambda client: client.create_snapshot("journal"))
+        if entry == "evening":
+            evening_s = newest.at_s
+
+    def backdate(volume: Any) -> Any:
+        older = [one for one in volume["snapshots"] if one["at_s"] <= evening_s]
+        for one in older:
+            one["at_s"] -= 86400
+        return volume
+
+    async with alter_responses(club, {"services/journal/volume": backdate}):
+        await club.visit("service/journal")
+        assert await tab.locator(".tabs a").count() == 5
+        await tab.get_by_role("link", name="Backup and restore").click()
+        for _ in ("open", "confirm"):
+            await tab.locator("li", has_text="Yesterday").get_by_role("button", name="Restore").click()
+        await club.wait_for_text("The data was restored to yesterday")
+    await wait_for_program(club, lambda it: it["entries"] == ["morning", "evening"], "journal")
+
+    await club.button("Turn on backups").click()
+    await club.button("I have saved it").click()
+    await tab.locator("li", has_text="ben’s node cellar").get_by_text("Restore as a copy").wait_for()
+    await tab.get_by_role("link", name="Last backup").wait_for()
+    await club.check_accessibility("restore")
+    await club.confirm("Turn off")
+    await tab.get_by_role("link", name="Set up a backup").wait_for()
+    await attic.ask(lambda client: client.remove_service("journal", purge=True))
 
 
 async def test_a_full_volume_is_enlarged(club: DashboardGroup, tmp_path: Path) -> None:
@@ -465,11 +504,11 @@ async def test_snapshots_branches_and_the_trash_are_cleaned_up(club: DashboardGr
     for number in range(6):
         await sign_guestbook(club, str(number), "ledger")
         await attic.ask(lambda client: client.create_snapshot("ledger"))
-    await club.visit("service/ledger")
-    snapshots = tab.get_by_role("list", name="Snapshots").get_by_role("listitem")
-    await club.button("Show older snapshots").wait_for()
-    assert await snapshots.count() == 5
-    await club.button("Show older snapshots").click()
+    await club.visit("service/ledger/backups")
+    snapshots = tab.get_by_role("list", name="Go back in time").get_by_role("listitem")
+    await tab.get_by_role("button", name="Show all").wait_for()
+    assert await snapshots.count() < 6
+    await tab.get_by_role("button", name="Show all").click()
     for _ in ("open", "confirm"):
         await snapshots.filter(has_text="manual").nth(5).get_by_role("button", name="Restore").click()
     await wait_for_program(club, lambda it: it["entries"] == ["0"], "ledger")
@@ -483,8 +522,9 @@ async def test_snapshots_branches_and_the_trash_are_cleaned_up(club: DashboardGr
     assert (await attic.ask(get_volume)).branches
     await club.confirm("Delete")
     await wait_for_api(club, get_volume, lambda volume: not volume.branches)
-    await tab.get_by_role("list", name="Branches").wait_for(state="detached")
+    await tab.get_by_role("list", name="Replaced data").wait_for(state="detached")
 
+    await tab.get_by_role("link", name="Status").click()
     await club.confirm("Remove")
     await tab.get_by_role("link", name="Back to the overview").click()
     await club.button("Delete permanently").wait_for()
@@ -780,7 +820,7 @@ async def test_long_lists_are_shown_in_parts(club: DashboardGroup) -> None:
     }
     async with alter_responses(club, changes):
         for place, button, items, shown in (
-            ("service/books/uptime", "Show all", ".incidents li", 20),
+            ("service/books/uptime", "Show all", ".incidents li", 3),
             ("messages", "Show older messages", "p.message", 30),
             ("deploy", "Show all", ".app-catalog li", 24),
         ):
@@ -882,8 +922,10 @@ async def test_the_overview_shows_the_buttons_of_every_kind_of_warning(club: Das
         # Each link must open the view or tab that it names.
         links = await club.tab.locator(".warning a").evaluate_all("all => all.map(one => one.hash)")
     assert len(set(links)) >= 10
-    # The guestbook has no volume, and therefore no Backups tab.
-    for link in sorted(set(links) - {f"#/service/{GUESTBOOK}/backups"}):
+    await club.tab.evaluate("hash => { location.hash = hash }", f"#/service/{GUESTBOOK}/variables")
+    await club.button("Set secret").wait_for()
+    # The guestbook has no volume, and therefore no backups.
+    for link in sorted(set(links) - {f"#/service/{GUESTBOOK}/{part}" for part in ("backups", "variables")}):
         await club.tab.evaluate("hash => { location.hash = hash }", link)
         await club.tab.locator(f"a[aria-current][href='{link}']").first.wait_for()
     await club.visit("")

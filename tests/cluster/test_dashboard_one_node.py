@@ -275,7 +275,7 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
             await club.button("Turn on backups").click()
             recovery_key = await tab.locator(".copyable code").inner_text()
             await club.button("I have saved it").click()
-            await club.button("Restore").first.wait_for()
+            await club.button("Restore as a copy").wait_for()
             query = BackupListRequest(
                 GUESTBOOK, BackupRepository(address, recovery_key, credentials=CREDENTIALS)
             )

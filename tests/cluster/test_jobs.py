@@ -147,7 +147,8 @@ async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_p
         await shed.up()
         async with open_dashboard(shed, "service/bot") as browser:
             await colla(attic, "job", "add", "bot", "greet", "@yearly", "echo hello")
-            await browser.tab.get_by_role("link", name="Jobs").click()
+            await browser.tab.get_by_role("link", name="Advanced").click()
+            await browser.tab.get_by_text("Jobs", exact=True).click()
             await browser.fill({"Name": "fail", "Schedule": "0 0 31 2 *", "Command": "exit 4;"})
             await browser.button("Add job").click()
             await browser.wait_for_text("is not a valid schedule")

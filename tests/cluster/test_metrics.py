@@ -274,9 +274,10 @@ async def test_dashboard_shows_uptime_and_usage(tmp_path: Path) -> None:
             assert await browser.tab.locator(".uptime-bar .day-down").count() >= 1
             await browser.check_accessibility("uptime")
 
-            await browser.tab.get_by_role("link", name="Usage").click()
             await browser.tab.get_by_role("img", name="Memory: Peak").wait_for()
-            await browser.check_accessibility("usage")
+            memory = browser.tab.locator("figure", has_text="Memory")
+            assert (await memory.locator(".value-axis small").all_inner_texts())[0].endswith("MiB")
+            assert await memory.locator(".time-axis small").count() >= 4
             await browser.tab.get_by_label("Period").select_option("week")
             await browser.tab.locator('.graphs svg[viewBox="0 0 84 100"]').first.wait_for()
             await browser.open(attic, "settings/usage")

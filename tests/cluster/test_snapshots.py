@@ -356,11 +356,12 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
             await tab.get_by_text(then).first.wait_for()
 
         await club.visit("service/wiki", "laptop")
-        await press("Restore", "The volume was restored", sure=True)
-        assert await cluster.read() == ["one"]
-        await tab.get_by_role("list", name="Branches").wait_for()
-        await tab.get_by_text("Running on").wait_for()
         await tab.get_by_text("standby, up to date").nth(1).wait_for()
+        await tab.get_by_role("link", name="Backup and restore").click()
+        await press("Restore", "The data was restored", sure=True)
+        assert await cluster.read() == ["one"]
+        await tab.get_by_role("list", name="Replaced data").wait_for()
+        await tab.get_by_text("Running on").wait_for()
         await tab.screenshot(path=cluster.base / "volume.png", full_page=True)
         if AXE.exists():
             await tab.evaluate(AXE.read_text("utf-8") + ";0")
@@ -368,7 +369,7 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         await press("Undo", "The restore was undone.")
         assert await cluster.read() == ["one", "two"]
         await club.set_screen("dark", 375)
-        await press("Clone", "The clone runs")
+        await press("Open a copy", "The copy runs")
         assert await tab.evaluate("document.documentElement.scrollWidth") <= 375
         await tab.screenshot(path=cluster.base / "phone.png", full_page=True)
         assert await cluster.read("wiki-old") == ["one"]

@@ -2,7 +2,7 @@
 
 import { encode, request } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, serviceHref, usePoll } from './components.js'
-import { formatDateTime } from './texts.js'
+import { formatTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 import { FindingNotice } from './warnings.js'
 
@@ -39,7 +39,7 @@ const labels = {
   alertList: 'Latest alerts',
   noAlerts: 'Nothing has been reported.',
   sent: one =>
-    `${one.is_firing ? 'Firing' : 'Resolved'}, sent by ${one.sender} on ${formatDateTime(one.sent_s)}`,
+    `${one.is_firing ? 'Firing' : 'Resolved'}, sent by ${one.sender} ${formatTime(one.sent_s)}`,
   open: name => `Open ${name}`,
   change: 'Add or change a URL',
   test: 'Send a test',

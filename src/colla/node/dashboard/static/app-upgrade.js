@@ -1,4 +1,4 @@
-// The Upgrade tab of a service that was installed as an app: looks for a newer version, and installs it.
+// The card of a service that was installed as an app: looks for a newer version, and installs it.
 
 import { encode, request, servicePath } from './api.js'
 import { ActionButton, Card, ErrorNotice, serviceHref, useAction, usePoll } from './components.js'
@@ -28,7 +28,7 @@ const labels = {
   logs: 'View the logs',
 }
 
-export default function AppUpgrade({ service, status, refresh }) {
+export function AppUpgrade({ service, status, refresh }) {
   const path = `app-catalog/upgrades/${encode(service.name)}`
   const [upgrade, upgrading, upgradeError, result, reset] = useAction(
     ({ definition }) => request('POST', path, { definition }), refresh)

@@ -1,4 +1,4 @@
-// The Deploy keys tab of a service: the keys with which CI jobs deploy it.
+// The keys with which CI jobs deploy a service.
 
 import { encode, request, servicePath } from './api.js'
 import { ActionButton, Card, Copyable, Field, Form, Item, Loaded, usePoll } from './components.js'

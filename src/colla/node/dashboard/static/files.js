@@ -3,7 +3,7 @@
 import { download, encode, request } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, usePoll } from './components.js'
 import { listChosenFiles, upload } from './deploy.js'
-import { count, formatDateTime, formatSize } from './texts.js'
+import { count, formatSize, formatTime } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 
 const labels = {
@@ -16,7 +16,7 @@ const labels = {
   describe: file => [
     file.is_directory ? `${count(file.files, 'file')}, ${formatSize(file.size_bytes)}`
       : formatSize(file.size_bytes),
-    file.owner, formatDateTime(file.written_at_s),
+    file.owner, formatTime(file.written_at_s),
     `${file.copies} of ${file.desired_copies} ${file.desired_copies === 1 ? 'copy' : 'copies'}`,
     file.encrypted && (file.readable ? 'encrypted' : 'encrypted for others'),
   ].filter(Boolean).join(' · '),

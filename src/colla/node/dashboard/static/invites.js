@@ -2,7 +2,7 @@
 
 import { encode, request } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
-import { formatLongDateTime, texts } from './texts.js'
+import { formatTime, texts } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 import { Findings } from './warnings.js'
 
@@ -50,7 +50,7 @@ function InviteForm({ status, refresh }) {
         <code tabindex="0">${invite.command}</code>
         <button type="button" onClick=${copy}>${copied ? labels.copied : labels.copy}</button>
         <p class="muted">${invite.install?.command ? labels.installHint(invite.install) : labels.joinHint}</p>
-        <p class="muted">${labels.expiry(formatLongDateTime(invite.expires_at_s))}</p>
+        <p class="muted">${labels.expiry(formatTime(invite.expires_at_s))}</p>
       </div>
     </div>`}
   <//>`
@@ -63,7 +63,7 @@ function InviteList({ invites, refresh }) {
     <ul class="list">${invites.map(invite => html`<li key=${invite.id}>
       <span>
         ${labels.audience(invite)}
-        <small>${labels.summary(invite.inviter, formatLongDateTime(invite.expires_at_s))}</small>
+        <small>${labels.summary(invite.inviter, formatTime(invite.expires_at_s))}</small>
       </span>
       <button type="button" disabled=${busy} onClick=${() => revoke(invite.id)}>${texts.revoke}</button>
     </li>`)}</ul>

@@ -1,13 +1,11 @@
-// The Jobs tab of a service: its scheduled jobs with their history, and its workers.
+// The scheduled jobs of a service with their history, and its workers.
 
 import { encode, request, servicePath, session } from './api.js'
 import { ActionButton, Card, Field, Form, Loaded, Properties, Warning, usePoll } from './components.js'
+import { formatTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 
 const POLL_INTERVAL_MS = 4000
-
-const formatTime = seconds =>
-  new Date(seconds * 1000).toLocaleString(undefined, { dateStyle: 'medium', timeStyle: 'short' })
 
 const labels = {
   title: 'Scheduled jobs',

@@ -2,7 +2,7 @@
 
 import { saveFile, servicePath, stream } from './api.js'
 import { ErrorNotice } from './components.js'
-import { count, formatTime } from './texts.js'
+import { count, formatClock, formatDay, formatTime } from './texts.js'
 import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from './vendor/preact-htm.js'
 
 const labels = {
@@ -73,8 +73,11 @@ const literalPattern = text => new RegExp(`(${text.replace(/[\\^$.*+?()[\]{}|]/g
 const highlight = (text, pattern) => !pattern ? text
   : text.split(pattern).map((part, index) => index % 2 ? html`<mark>${part}</mark>` : part)
 
-export const LogLines = ({ lines, pattern }) => lines.map(line => html`
-  <span key=${line.key} class=${line.stream}><i>${formatTime(line.at_s, true)} ${line.node}</i> ${
+/** Leave out the day on today's lines, which are most of them. */
+const formatLineTime = at_s => (formatDay(at_s) === 'today' ? formatClock : formatTime)(at_s, true)
+
+const LogLines = ({ lines, pattern }) => lines.map(line => html`
+  <span key=${line.key} class=${line.stream}><i>${formatLineTime(line.at_s, true)} ${line.node}</i> ${
     highlight(line.text, pattern)}${'\n'}</span>`)
 
 export default function Logs({ service }) {

@@ -2,7 +2,7 @@
 
 import { request } from './api.js'
 import { ActionButton, Card, Field, Form, listOrEmpty, Loaded, usePoll } from './components.js'
-import { formatDateTime, list } from './texts.js'
+import { formatTime, list } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
 
 const labels = {
@@ -66,7 +66,7 @@ export default function Messages() {
       <b>${(message.sent ? labels.sent : labels.received)(message)}</b>
       ${!message.sent && !message.read && html` <span class="tag new">${labels.unread}</span>`}
       <p class="message">${message.readable ? message.text : html`<i>${labels.unreadable}</i>`}</p>
-      <small>${formatDateTime(message.at_s)}${message.sent && ` · ${labels.receipt(message)}`}</small>
+      <small>${formatTime(message.at_s)}${message.sent && ` · ${labels.receipt(message)}`}</small>
     </div>
     ${!message.sent && html`<div class="buttons">
       ${!message.read && html`

@@ -6,10 +6,13 @@
 //    it also gets `service` (its entry in `status.services`) and `events` (recent group events).
 //    `components.js` has `usePoll`, `Loaded`, `Form`, `Field`, `ActionButton` and `Warning`, and `phone.js`
 //    is a short example. Keep the panel's text in a `labels` object at the top of its file.
-// 2. Add one line below. `when` hides the tab where it does not apply. A read-only dashboard shows only the
-//    tabs that are marked `readable`, and those may use only routes declared with `dashboard="read"`.
+// 2. Add one line below. A service keeps its five tabs, so a new panel of a service goes into
+//    `ADVANCED_PANELS`. `when` hides it where it does not apply. A read-only dashboard shows only the panels
+//    that are marked `readable`, and those may use only routes declared with `dashboard="read"`.
 // 3. Give each route that it calls a `dashboard` argument (see `DashboardAccess` in `node/api/routes.py`).
 // 4. Test it with `open_dashboard` of `tests/support/dashboard_browser.py`.
+
+import { session } from './api.js'
 
 export const runsProgram = service => service.specification.environment !== 'static'
 export const runsCommands = service => !['static', 'wasm'].includes(service.specification.environment)
@@ -18,20 +21,36 @@ const hasRelease = service =>
 export const hasVolume = service => !!service.specification.volume
 const hasShell = service => service.can_modify && runsCommands(service)
 
+/** Return the tabs or panels that this browser may see, and that apply to `service`. */
+export const listShown = (panels, service) =>
+  panels.filter(panel => (panel.readable || !session.readOnly) && (panel.when?.(service) ?? true))
+
+/** The folded panels of the Advanced tab. The route `#/service/NAME/ID` opens one. */
+export const ADVANCED_PANELS = [
+  { id: 'domains', label: 'Addresses', hint: 'Reach it under a domain of your own',
+    file: './service-domains.js', readable: true },
+  { id: 'variables', label: 'Variables and secrets', hint: 'Configure its program',
+    file: './variables.js', when: runsProgram },
+  { id: 'jobs', label: 'Jobs', hint: 'Run commands on a schedule',
+    file: './jobs.js', when: runsCommands, readable: true },
+  { id: 'terminal', label: 'Terminal', hint: 'Open a shell next to its program',
+    file: './terminal.js', when: hasShell },
+  { id: 'release', label: 'Release', hint: 'See how the latest deploy went',
+    file: './release.js', when: hasRelease },
+  { id: 'deploy-keys', label: 'Deploy keys', hint: 'Let a CI job deploy it', file: './deploy-keys.js' },
+]
+
+/** `parts` lists the further routes that lead to a tab. Its panel gets the route as the prop `selected`. */
 export const SERVICE_TABS = [
   { id: '', label: 'Status', file: './service-status.js', readable: true },
+  { id: 'backups', label: 'Backup and restore', file: './restore.js', when: hasVolume, parts: ['versions'],
+    readable: true },
+  { id: 'versions', label: 'Versions', file: './versions.js', when: service => !hasVolume(service),
+    readable: true },
+  { id: 'uptime', label: 'Monitoring', file: './uptime.js', parts: ['usage'], readable: true },
   { id: 'logs', label: 'Logs', file: './logs.js' },
-  { id: 'uptime', label: 'Uptime', file: './uptime.js', readable: true },
-  { id: 'usage', label: 'Usage', file: './usage.js' },
-  { id: 'terminal', label: 'Terminal', file: './terminal.js', when: hasShell },
-  { id: 'variables', label: 'Variables', file: './variables.js', when: runsProgram },
-  { id: 'jobs', label: 'Jobs', file: './jobs.js', when: runsCommands, readable: true },
-  { id: 'upgrade', label: 'Upgrade', file: './app-upgrade.js', when: service => !!service.origins.app },
-  { id: 'release', label: 'Release', file: './release.js', when: hasRelease },
-  { id: 'versions', label: 'Versions', file: './versions.js', readable: true },
-  { id: 'domains', label: 'Domains', file: './service-domains.js', readable: true },
-  { id: 'backups', label: 'Backups', file: './backups.js', when: hasVolume },
-  { id: 'deploy-keys', label: 'Deploy keys', file: './deploy-keys.js' },
+  { id: 'advanced', label: 'Advanced', file: './advanced.js', parts: ADVANCED_PANELS.map(({ id }) => id),
+    readable: true },
 ]
 
 export const SETTINGS_TABS = [

@@ -1,4 +1,4 @@
-// The Release tab of a service: the state and output of the release phase of its latest deploy.
+// The state and output of the release phase of a service's latest deploy.
 
 import { request, servicePath } from './api.js'
 import { ActionButton, Card, Loaded, Properties, usePoll } from './components.js'

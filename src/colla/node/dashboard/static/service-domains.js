@@ -1,4 +1,4 @@
-// The Domains tab of a service: the host names that lead to it.
+// The host names that lead to a service.
 
 import { encode, request, servicePath, session } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, usePoll } from './components.js'

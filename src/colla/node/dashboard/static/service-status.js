@@ -1,34 +1,36 @@
-// The Status tab of a service: its problems with suggested fixes, replicas, logs and details.
+// The Status tab of a service: its problems with suggested fixes, where it runs, and its details.
 
 import { request, servicePath, session, updateContribution } from './api.js'
+import { AppUpgrade } from './app-upgrade.js'
 import {
   ActionButton, Card, ConfirmButton, ErrorNotice, handleSubmit, isUp, listOrEmpty, Properties, ReplicaStepper,
   runningNodes, serviceHref, useAction, usePoll, Warning,
 } from './components.js'
-import { LogLines } from './logs.js'
 import { formatSize, texts } from './texts.js'
-import { html, useEffect, useRef } from './vendor/preact-htm.js'
+import { html } from './vendor/preact-htm.js'
 import { Volume } from './volume.js'
 import { InviteButton } from './warnings.js'
 
 const labels = texts.service
 const REPLICAS_MAX = 64
-const LOG_LINES = 12
 
-export default function ServiceStatus({ service, status, refresh }) {
+export default function ServiceStatus({ service, status, tolerance, refresh }) {
   const [why] = usePoll(service.master && `${servicePath(service.name)}/why`, 1000)
-  const [logs] = usePoll(
-    !session.readOnly && service.master && `${servicePath(service.name)}/logs?tail=${LOG_LINES}`)
   const nodes = runningNodes(service)
   const { volume } = service.specification
   return html`
     <${Problems} ...${{ service, nodes, status, refresh }} />
+    ${service.release_notice && html`<${Warning} text=${service.release_notice}>
+      <a class="button" href=${serviceHref(service.name, 'release')}>${labels.showRelease}</a><//>`}
+    ${tolerance?.outcome === 'stops' && html`<${Warning} text=${tolerance.summary}>
+      <a class="button" href="#/settings/nodes">${texts.volume.showNodes}</a><${InviteButton} /><//>`}
     <div class="row">
       <div>
         ${volume && html`<${Volume} ...${{ service, status, refresh }} />`}
         ${service.active && !(volume && nodes.length) && html`
           <${Replicas} ...${{ service, why, refresh }} />`}
-        ${!session.readOnly && html`<${Logs} ...${{ service, logs }} />`}
+        ${service.origins.app && !session.readOnly && html`
+          <${AppUpgrade} ...${{ service, status, refresh }} />`}
       </div>
       <${Details} ...${{ service, refresh }} />
     </div>`
@@ -66,7 +68,8 @@ function Problems({ service, nodes, status, refresh }) {
   const button = (label, action) =>
     html`<button type="button" disabled=${busy} onClick=${() => run(action)}>${label}</button>`
   const needsSecrets = service.secrets_missing.length > 0
-  const isDegraded = service.active && !needsSecrets && nodes.length < service.desired_replicas
+  const isDegraded = service.active && !service.is_starting && !needsSecrets
+    && nodes.length < service.desired_replicas
   const hasFewNodes = status.nodes.filter(isUp).length <= service.desired_replicas
   const isSuspended = status.node.contribution.paused || status.node.contribution.draining
   if (session.readOnly) return null
@@ -105,32 +108,19 @@ function SecretsForm({ service, refresh }) {
   </form>`
 }
 
-function Logs({ service, logs }) {
-  const output = useRef(null)
-  const lines = listOrEmpty(logs)
-  const last = lines.at(-1)
-  useEffect(() => {
-    if (output.current) output.current.scrollTop = output.current.scrollHeight
-  }, [last && `${last.replica}${last.number}`])
-  return html`<${Card} title=${labels.logs}>
-    ${logs instanceof Error && html`<${ErrorNotice} error=${logs} />`}
-    ${lines.length === 0 ? html`<p class="muted">${labels.noLogs}</p>` : html`
-      <pre role="region" ref=${output} tabindex="0" aria-label=${labels.logs}
-        ><${LogLines} lines=${lines} /></pre>
-      <p><a href=${serviceHref(service.name, 'logs')}>${labels.followLogs}</a></p>`}
-  <//>`
-}
-
 function Details({ service, refresh }) {
   const [send, busy, error] = useAction(
     (method, suffix) => request(method, servicePath(service.name) + suffix), refresh)
-  const { environment, volume, public: isPublic } = service.specification
+  const { environment, volume, command, raw_tcp, public: isPublic } = service.specification
   const rows = [
     [labels.owner, service.owner],
     [labels.type, labels.types[environment] || environment],
     [labels.size, formatSize(service.object_bytes)],
     [labels.version, service.version],
     [labels.access, isPublic ? labels.public : labels.private],
+    ...command.length && !service.origins.app
+      ? [[labels.command, html`<samp>${command.join(' ')}</samp>`]] : [],
+    ...raw_tcp ? [[labels.connect, html`<samp>colla port-forward ${service.name}</samp>`]] : [],
   ]
   return html`<${Card} title=${labels.details}>
     <${Properties} rows=${rows} />

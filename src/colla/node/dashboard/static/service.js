@@ -1,34 +1,57 @@
-// The view of one service: its state in one sentence, and its tabs.
+// The view of one service: its state, how safe it is, and its tabs.
 
-import { serviceUrl } from './api.js'
-import { runningNodes, serviceHref } from './components.js'
-import { SERVICE_TABS } from './panels.js'
+import { serviceUrl, session } from './api.js'
+import { listOrEmpty, runningNodes, serviceHref, usePoll } from './components.js'
+import { hasVolume, SERVICE_TABS } from './panels.js'
 import { Tabs } from './tabs.js'
-import { texts } from './texts.js'
+import { formatTime, texts } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 
 const labels = texts.service
 
+function describeState(service) {
+  const nodes = runningNodes(service)
+  return !service.active ? ['', labels.stopped]
+    : nodes.length ? ['good', labels.running(nodes)]
+    : service.is_starting ? ['', labels.starting]
+    : service.secrets_missing.length ? ['warn', labels.waitingForSecrets]
+    : ['bad', labels.down]
+}
+
+function describeBackup({ interval_s, last_backup_s, error, findings } = {}) {
+  return !interval_s ? ['', labels.noBackup]
+    : error || findings.length ? ['warn', labels.backupProblem]
+    : last_backup_s ? ['good', labels.lastBackup(formatTime(last_backup_s))] : ['', labels.firstBackup]
+}
+
 export function ServiceView({ name, tab, status, events, refresh }) {
   const service = status.services.find(candidate => candidate.name === name)
+  // Only its owner's nodes know the backups of a service.
+  const seesBackups =
+    service?.owner === status.node.member_name && hasVolume(service) && !session.readOnly
+  const [schedules, refreshSchedules] = usePoll(seesBackups && 'backup-schedules')
+  const [reports] = usePoll(service?.locations.length > 0 && 'fault-tolerance')
   if (!service) {
     return html`<h1>${labels.notFound(name)}</h1><p><a class="button" href="#/">${labels.toOverview}</a></p>`
   }
-  const nodes = runningNodes(service)
-  const [severity, headline] = !service.active ? ['', labels.stopped]
-    : nodes.length === 1 && !service.specification.volume ? ['good', labels.runningOnly(nodes[0])]
-    : nodes.length ? ['good', labels.running(nodes)]
-    : service.secrets_missing.length ? ['warn', labels.waitingForSecrets]
-    : ['bad', labels.down]
-  const { environment, command } = service.specification
-  const hasOnlyWorkers = environment === 'process' && !command.length
-  const url = !hasOnlyWorkers && serviceUrl(service)
+  const tolerance = listOrEmpty(reports).find(one => one.service === name)
+  const isBlocked = tolerance?.findings.some(({ code }) => code === 'volume_unavailable')
+  const [severity, headline] = isBlocked ? ['bad', labels.unavailable] : describeState(service)
+  const [backupSeverity, backup] = describeBackup(listOrEmpty(schedules).find(one => one.service === name))
+  const url = service.locations.length > 0 && serviceUrl(service)
   return html`
-    <div class="heading">
-      <h1 aria-live="polite" aria-atomic="true">${service.name} <em class=${severity}>${headline}</em></h1>
-      ${nodes.length > 0 && url && html`
-        <a class="button primary" href=${url} target="_blank" rel="noopener">${labels.open}</a>`}
+    <div class="heading service-heading">
+      <h1 aria-live="polite" aria-atomic="true">${name} <em class=${severity}>${headline}</em></h1>
+      ${url && html`<a class="button primary" href=${url} target="_blank" rel="noopener">${labels.open}</a>`}
     </div>
+    <p class="service-safety">
+      ${tolerance && !isBlocked && html`<a href=${serviceHref(name)}>
+        <i class=${`dot ${tolerance.outcome === 'survives' ? 'good' : 'warn'}`} />
+        ${labels.safety[tolerance.outcome]}</a>`}
+      ${Array.isArray(schedules) && html`<a href=${serviceHref(name, 'backups')}>
+        <i class=${`dot ${backupSeverity}`} />${backup}</a>`}
+    </p>
     <${Tabs} tabs=${SERVICE_TABS} base=${serviceHref(name)} selected=${tab} label=${name}
-      ...${{ service, status, events, refresh }} />`
+      ...${{ service, status, events, tolerance, seesBackups, schedules }}
+      refresh=${() => { refresh(); refreshSchedules() }} />`
 }

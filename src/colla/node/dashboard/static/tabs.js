@@ -1,19 +1,20 @@
 // A row of tabs and the panel of the selected one. `panels.js` lists the tabs.
 
-import { ApiError, session } from './api.js'
+import { ApiError } from './api.js'
 import { ErrorNotice, Loading } from './components.js'
+import { listShown } from './panels.js'
 import { texts } from './texts.js'
 import { html, useEffect, useErrorBoundary, useState } from './vendor/preact-htm.js'
 
-/** Show the tabs that apply, as links to `BASE/ID`, and the panel of the tab whose id is `selected`. */
+/** Show the tabs that apply, as links to `BASE/ID`, and the panel of the tab for the route `selected`. */
 export function Tabs({ tabs, base, selected, label, ...props }) {
-  const shown = tabs.filter(tab => (tab.readable || !session.readOnly) && (tab.when?.(props.service) ?? true))
-  const current = shown.find(tab => tab.id === selected) || shown[0]
+  const shown = listShown(tabs, props.service)
+  const current = shown.find(tab => tab.id === selected || tab.parts?.includes(selected)) || shown[0]
   return html`
     <nav class="tabs" aria-label=${label}>${shown.map(tab => html`
       <a key=${tab.id} href=${tab.id ? `${base}/${tab.id}` : base}
         aria-current=${tab === current ? 'page' : undefined}>${tab.label}</a>`)}</nav>
-    ${current && html`<${Panel} key=${current.id} file=${current.file} props=${props} />`}`
+    ${current && html`<${Panel} key=${current.id} file=${current.file} props=${{ ...props, selected }} />`}`
 }
 
 /** Load the module `file` and show its default export with `props`. */

@@ -1,4 +1,4 @@
-// The Terminal tab of a service: a shell in one of its replicas. xterm.js is loaded when the first one opens.
+// A shell in one of the replicas of a service. xterm.js is loaded when the first one opens.
 
 import { updateContribution } from './api.js'
 import { ActionButton, Card, Field, handleSubmit, runningNodes, serviceHref, Warning } from './components.js'

@@ -3,6 +3,8 @@
 const DAY_MS = 86_400_000
 const CLOCK = { hour: '2-digit', minute: '2-digit', hourCycle: 'h23' }
 const SECONDS = { second: '2-digit' }
+const DATE = { weekday: 'short', day: 'numeric', month: 'short' }
+const NEAR_DAYS = ['yesterday', 'today', 'tomorrow']
 
 export const list = (items, conjunction = 'and') =>
   items.length < 2 ? items.join('') : `${items.slice(0, -1).join(', ')} ${conjunction} ${items.at(-1)}`
@@ -21,24 +23,21 @@ export function formatSize(bytes) {
   return `${bytes >= 10 || unit === 0 ? Math.round(bytes) : Math.round(bytes * 10) / 10} ${units[unit]}`
 }
 
-/** Format a past Unix time briefly: the time of day if it is today, otherwise the day. Zero gives ''. */
-export function formatTime(at_s, withSeconds = false) {
-  if (!at_s) return ''
+/** Format the day of a Unix time: "today", "yesterday", "tomorrow", or a date such as "Sun 27 Dec". */
+export function formatDay(at_s) {
   const date = new Date(at_s * 1000), now = new Date()
-  if (date.toDateString() === now.toDateString()) {
-    return date.toLocaleTimeString([], { ...CLOCK, ...withSeconds && SECONDS })
-  }
-  const isRecent = now - date < 6 * DAY_MS
-  return date.toLocaleDateString([], isRecent ? { weekday: 'short' } : { day: 'numeric', month: 'short' })
+  const hasYear = Math.abs(date - now) > 180 * DAY_MS
+  // Rounding allows for the days on which daylight saving time changes.
+  const days = Math.round((date.setHours(0, 0, 0, 0) - now.setHours(0, 0, 0, 0)) / DAY_MS)
+  return NEAR_DAYS[days + 1] ?? date.toLocaleDateString([], { ...DATE, ...hasYear && { year: 'numeric' } })
 }
 
-export const formatDate = at_s => new Date(at_s * 1000).toLocaleDateString([], { dateStyle: 'long' })
+export const formatClock = (at_s, withSeconds = false) =>
+  new Date(at_s * 1000).toLocaleTimeString([], { ...CLOCK, ...withSeconds && SECONDS })
 
-export const formatDateTime = (at_s, withSeconds = false) => new Date(at_s * 1000).toLocaleString(
-  [], { weekday: 'short', day: 'numeric', month: 'short', ...CLOCK, ...withSeconds && SECONDS })
-
-export const formatLongDateTime = at_s => new Date(at_s * 1000)
-  .toLocaleString([], { weekday: 'long', day: 'numeric', month: 'long', ...CLOCK })
+/** Format a Unix time in the dashboard's only format, such as "yesterday 23:00". Zero gives ''. */
+export const formatTime = (at_s, withSeconds = false) =>
+  at_s ? `${formatDay(at_s)} ${formatClock(at_s, withSeconds)}` : ''
 
 const formatLag = seconds => seconds < 120 ? `${Math.round(seconds)} s` : `${Math.round(seconds / 60)} min`
 
@@ -158,13 +157,21 @@ export const texts = {
   },
   service: {
     running: nodes => `Running on ${list(nodes)}.`,
-    runningOnly: node => `Running on ${node} only.`,
+    unavailable: 'Unavailable, because its volume cannot store writes.',
+    starting: 'Starting…',
     down: 'Not running.',
     stopped: 'Stopped.',
     waitingForSecrets: 'Waiting for secrets.',
     notFound: service => `There is no service named ${service}.`,
     toOverview: 'Back to the overview',
     open: 'Open',
+    safety: {
+      survives: 'Safe if a node fails', unknown: 'May stop if a node fails', stops: 'At risk if a node fails',
+    },
+    lastBackup: time => `Last backup ${time}`,
+    firstBackup: 'No backup yet',
+    backupProblem: 'The backup needs attention',
+    noBackup: 'Set up a backup',
     replicas: 'Replicas',
     desired: replicas => `Desired replicas: ${replicas}`,
     placement: {
@@ -186,20 +193,20 @@ export const texts = {
     save: 'Save',
     orphaned: owner => `The owner, ${owner}, is no longer a member. The service needs a new owner to run.`,
     takeOwnership: 'Take ownership',
-    logs: 'Recent logs',
-    followLogs: 'Follow and search',
+    showRelease: 'Show the release',
     showLogs: 'Show the logs',
     showVersions: 'Go back to the previous version',
     restart: 'Restart',
     confirmRestart: 'Replace all replicas with new ones?',
     restarting: 'The replicas are being replaced.',
-    noLogs: 'No log output yet.',
     details: 'Details',
     owner: 'Owner',
     type: 'Type',
     types: { static: 'Static site', process: 'Process', wasm: 'WebAssembly', container: 'Container' },
     size: 'Size',
     version: 'Version',
+    command: 'Command',
+    connect: 'Connect',
     access: 'Access',
     public: 'Public, through any gateway that a member exposes',
     private: 'Members only',
@@ -234,36 +241,6 @@ export const texts = {
     confirmFailover: (node, time, offline) => `${node} has the writes up to ${time}. Later writes on `
       + `${list(offline)} may be missing. They are kept as a branch if their node returns. `
       + 'New writes are on one disk until a second node has caught up. Continue?',
-  },
-  snapshots: {
-    title: 'Snapshots',
-    retention: 'While the data changes, colla keeps hourly snapshots for a day, daily snapshots for a week, '
-      + 'and weekly snapshots for four weeks.',
-    triggers: {
-      hourly: 'hourly',
-      manual: 'manual',
-      update: 'before an update',
-      restore: 'before a restore',
-      import: 'before a restore that changed secrets',
-    },
-    offline: 'no online node has it',
-    create: 'Take a snapshot',
-    created: 'The snapshot was taken.',
-    showOlder: 'Show older snapshots',
-    busy: 'Working…',
-    clone: 'Clone',
-    cloned: 'The clone runs as a separate service. Remove it when you are done.',
-    restore: 'Restore',
-    confirmRestore: time => `Restore the volume to ${time}? The current data is kept, so you can undo this.`,
-    restored: time => `The volume was restored to ${time}.`,
-    undo: 'Undo',
-    undone: 'The restore was undone.',
-    branches: 'Branches',
-    branchesHint: 'A branch holds data that was replaced by a restore or a failover.',
-    branch: ({ reason, nodes, expires_at_s }) =>
-      `${reason} · on ${list(nodes)}${expires_at_s ? ` until ${formatDateTime(expires_at_s)}` : ''}`,
-    delete: 'Delete',
-    confirmDelete: 'Delete this branch permanently?',
   },
   trash: {
     title: 'Trash',
@@ -310,7 +287,7 @@ export const texts = {
     qrCode: 'QR code of the join token',
     copy: 'Copy',
     copied: 'Copied',
-    expiry: time => `It expires on ${time}. Anyone who has it can join, so treat it like a password.`,
+    expiry: time => `It expires ${time}. Anyone who has it can join, so treat it like a password.`,
     joinHint: 'Run it in a terminal on the other computer, which must have colla installed.',
     installHint: ({ requirements, works_outside_lan }) => `It also installs colla (on ${requirements}).`
       + (works_outside_lan ? '' : ' The download may work only on this LAN.')

@@ -2,7 +2,7 @@
 
 import { encode, request, updateContribution } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
-import { formatDate, texts } from './texts.js'
+import { formatTime, texts } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 import { Findings } from './warnings.js'
 
@@ -72,7 +72,7 @@ function describeLink({ link, links }) {
 function TokenList({ tokens, me, refresh }) {
   const [revoke, busy, error] = useAction(id => request('DELETE', `tokens/${encode(id)}`), refresh)
   const canRevoke = token => me?.name === token.member || me?.role === 'administrator'
-  const describe = token => [labels.summary(token, formatDate(token.expires_at_s)),
+  const describe = token => [labels.summary(token, formatTime(token.expires_at_s)),
     token.operator_domain ? labels.operates(token.operator_domain) : token.dashboard && labels.views,
   ].filter(Boolean).join(', ')
   return html`<${Card} title=${labels.listTitle} id="tokens">

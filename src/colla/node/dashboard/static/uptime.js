@@ -1,16 +1,17 @@
-// The Uptime tab of a service: one bar for each of the last 90 days, and the incidents with their causes.
+// The Monitoring tab of a service: its uptime on each of the last 90 days, its incidents, and its usage.
 
-import { servicePath } from './api.js'
+import { servicePath, session } from './api.js'
 import { Card, Loaded, usePoll } from './components.js'
-import { capitalize, count, formatDateTime, list, toSentence } from './texts.js'
+import { capitalize, count, formatDay, formatTime, list, toSentence } from './texts.js'
+import Usage from './usage.js'
 import { html, useState } from './vendor/preact-htm.js'
 
 const POLL_INTERVAL_MS = 5000
 const OBSERVED_SHARE_MIN = 0.95 // A day is drawn as up only if the service was observed for this share of it.
-const INCIDENTS_SHOWN = 20
+const INCIDENTS_SHOWN = 3
 
 const labels = {
-  title: 'Last 90 days',
+  title: 'Uptime in the last 90 days',
   summary: (percent, observed) => `Up for ${percent}% of the ${observed} that were observed.`,
   unobserved: 'The service has not been observed running yet.',
   states: {
@@ -26,7 +27,7 @@ const labels = {
   period: {
     ongoing: start => `Down since ${start}`,
     resolved: (start, end) => `Down ${start} to ${end}`,
-    deactivated: (start, end) => `Down ${start} until it was stopped at ${end}`,
+    deactivated: (start, end) => `Down ${start} until it was stopped ${end}`,
     unknown: (start, end) => `Down ${start} to at least ${end}`,
   },
 }
@@ -43,14 +44,16 @@ function classifyDay({ up_s, down_s, inactive_s, unknown_s }) {
   return up_s + inactive_s >= OBSERVED_SHARE_MIN * (up_s + inactive_s + unknown_s) ? 'up' : 'partial'
 }
 
-const describeDay = day => `${day.date}: ` + Object.entries(labels.times)
+const nameDay = ({ date }) => formatDay(new Date(`${date}T12:00`) / 1000)
+const describeDay = day => `${capitalize(nameDay(day))}: ` + Object.entries(labels.times)
   .filter(([field]) => day[field])
   .map(([field, state]) => `${formatDuration(day[field])} ${state}`).join(', ')
 
 export default function Uptime({ service }) {
   const [report] = usePoll(`${servicePath(service.name)}/uptime`, POLL_INTERVAL_MS)
-  return html`<${Loaded} value=${report}>${loaded => html`
-    <${UptimeBar} ...${loaded} /><${Incidents} incidents=${loaded.incidents} />`}<//>`
+  return html`<${Card} title=${labels.title}><${Loaded} value=${report}>${loaded => html`
+      <${UptimeBar} ...${loaded} /><${Incidents} incidents=${loaded.incidents} />`}<//><//>
+    ${!session.readOnly && html`<${Usage} service=${service} />`}`
 }
 
 function UptimeBar({ days, uptime_ratio, silent_nodes }) {
@@ -61,7 +64,7 @@ function UptimeBar({ days, uptime_ratio, silent_nodes }) {
     : labels.summary(Math.floor(uptime_ratio * 10000) / 100, observed)
   const selectByPointer = ({ offsetX, target }) =>
     select(Math.max(0, Math.min(days.length - 1, Math.floor(offsetX / target.clientWidth * days.length))))
-  return html`<${Card} title=${labels.title}>
+  return html`
     <p class="headline">${summary}</p>
     <div class="uptime-bar">
       ${days.map((day, index) => html`
@@ -70,32 +73,29 @@ function UptimeBar({ days, uptime_ratio, silent_nodes }) {
         aria-valuetext=${describeDay(days[selected])} onPointerMove=${selectByPointer}
         onInput=${event => select(Number(event.target.value))} />
     </div>
+    <div class="uptime-axis" aria-hidden="true">
+      ${[0, days.length >> 1, -1].map(index => html`<small>${nameDay(days.at(index))}</small>`)}</div>
     <p>${describeDay(days[selected])}</p>
     <ul class="uptime-legend">${Object.entries(labels.states).map(([state, label]) => html`
       <li key=${state}><i class=${`day-${state}`} />${label}</li>`)}</ul>
-    <small>${labels.explanation} ${silent_nodes.length > 0 && labels.silent(silent_nodes)}</small>
-  <//>`
+    <small>${labels.explanation} ${silent_nodes.length > 0 && labels.silent(silent_nodes)}</small>`
 }
 
 function Incidents({ incidents }) {
   const [showsAll, setShowsAll] = useState(false)
   const renderIncident = ({ start_s, end_s, status, cause, failures }) => {
-    const [start, end] = [start_s, end_s].map(at_s => new Date(at_s * 1000))
-    const until = start.toDateString() === end.toDateString() ? end.toLocaleTimeString()
-      : formatDateTime(end_s, true)
     const length = [formatDuration(end_s - start_s), failures > 1 && count(failures, 'failure')]
     return html`<li key=${start_s}>
       <b class=${status === 'ongoing' ? 'bad' : ''}>
-        ${labels.period[status](formatDateTime(start_s, true), until)}</b>
+        ${labels.period[status](formatTime(start_s, true), formatTime(end_s, true))}</b>
       ${' '}<small>(${length.filter(Boolean).join(', ')})</small>
       <div>${toSentence(capitalize(cause))}</div>
     </li>`
   }
-  return html`<${Card} title=${labels.incidents}>
+  return html`<h3>${labels.incidents}</h3>
     ${incidents.length === 0 ? html`<p class="muted">${labels.noIncidents}</p>` : html`
       <ul class="incidents">${incidents.slice(0, showsAll ? Infinity : INCIDENTS_SHOWN)
         .map(renderIncident)}</ul>`}
     ${!showsAll && incidents.length > INCIDENTS_SHOWN && html`
-      <button type="button" onClick=${() => setShowsAll(true)}>${labels.showAll(incidents.length)}</button>`}
-  <//>`
+      <button type="button" onClick=${() => setShowsAll(true)}>${labels.showAll(incidents.length)}</button>`}`
 }

@@ -1,17 +1,19 @@
-// The Usage tab: graphs of CPU, memory, disk and requests, for one service or for each node of the group.
+// Graphs of CPU, memory, disk and requests, for one service or for each node of the group.
 
 import { encode } from './api.js'
 import { Card, Field, Loaded, serviceHref, usePoll } from './components.js'
-import { formatDateTime, formatSize, list } from './texts.js'
+import { formatClock, formatDay, formatSize, formatTime, list } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 
 const POLL_INTERVAL_MS = 5000
 const HEIGHT = 100
+const TICK_MINUTES = [15, 360, 2880] // The distances between the labels of a time axis.
+const TICKS_MAX = 4
 
 const labels = {
   period: 'Period',
   periods: [['hour', 'Last hour'], ['day', 'Last 24 hours'], ['week', 'Last 7 days']],
-  total: 'All nodes',
+  total: 'Usage on all nodes',
   byNode: 'Now, by node',
   services: 'Services',
   node: 'Node',
@@ -27,13 +29,17 @@ const labels = {
 }
 
 const formatCpu = cores => `${Math.round(cores * 1000) / 10}%`
-const formatRate = perS => `${perS.toFixed(perS < 10 ? 2 : 0)}/s`
+const formatRate = perS => `${Number(perS.toFixed(perS < 10 ? 2 : 0))}/s`
+// These round a peak up to a value whose half is a round number too.
+const roundDecimal = min => peak => [2, 4, 10]
+  .map(factor => factor * 10 ** Math.floor(Math.log10(Math.max(peak, min)))).find(top => top >= peak)
+const roundBinary = peak => 2 ** Math.ceil(Math.log2(Math.max(peak, 2048)))
 const MEASURES = [
-  { field: 'cpu_cores', label: 'CPU', format: formatCpu },
-  { field: 'memory_bytes', label: 'Memory', format: formatSize },
-  { field: 'disk_bytes', label: 'Disk', format: formatSize },
-  { field: 'requests_per_s', label: 'Requests', format: formatRate },
-  { field: 'errors_per_s', label: 'Errors', format: formatRate },
+  { field: 'cpu_cores', label: 'CPU', format: formatCpu, roundUp: roundDecimal(0.01) },
+  { field: 'memory_bytes', label: 'Memory', format: formatSize, roundUp: roundBinary },
+  { field: 'disk_bytes', label: 'Disk', format: formatSize, roundUp: roundBinary },
+  { field: 'requests_per_s', label: 'Requests', format: formatRate, roundUp: roundDecimal(0.1) },
+  { field: 'errors_per_s', label: 'Errors', format: formatRate, roundUp: roundDecimal(0.1) },
 ]
 const formatValue = (format, value) => value === null ? '–' : format(value)
 
@@ -84,17 +90,31 @@ const Graphs = ({ usage, totals, report }) => html`<div class="graphs">${MEASURE
   <${Graph} key=${measure.field} ...${measure} report=${report} current=${usage.current[measure.field]}
     values=${usage.history.map(step => step[measure.field])} total=${totals?.[measure.field]} />`)}</div>`
 
+/** Return the labels of a time axis as `[position from 0 to 1, text]`, at round times of the local clock. */
+function listTicks(start_s, length_s) {
+  const minutes = TICK_MINUTES.find(one => one * 60 * TICKS_MAX >= length_s) || TICK_MINUTES.at(-1)
+  const format = minutes < 1440 ? formatClock : formatDay
+  const ticks = []
+  for (let tick = 0, share = 0; share <= 1; tick++) {
+    const at_s = new Date(start_s * 1000).setHours(0, tick * minutes, 0, 0) / 1000
+    share = (at_s - start_s) / length_s
+    if (share >= 0 && share <= 1) ticks.push([share, format(at_s)])
+  }
+  return ticks
+}
+
 /** A bar for each step, up to `total` or else to the peak. A step that was not measured has no bar. */
-function Graph({ label, format, values, current, total, report }) {
+function Graph({ label, format, roundUp, values, current, total, report }) {
   const [hovered, hover] = useState(null)
   const measured = values.filter(value => value !== null)
   const peak = Math.max(0, ...measured)
-  const top = Math.max(total || 0, peak * 1.1) || 1
+  const top = total >= peak && total || roundUp(peak)
   const path = values.map((value, step) =>
     value === null ? '' : `M${step} ${HEIGHT}v${-Math.max(2, value / top * HEIGHT)}h1V${HEIGHT}Z`).join('')
   const summary = measured.length ? labels.peak(format(peak)) : labels.unmeasured
+  const ticks = listTicks(report.start_s, (values.length || 1) * report.step_s)
   const describeStep = step =>
-    `${formatDateTime(report.start_s + step * report.step_s)}: ${formatValue(format, values[step])}`
+    `${formatTime(report.start_s + step * report.step_s)}: ${formatValue(format, values[step])}`
   const onPointerMove = ({ clientX, currentTarget }) => {
     const { left, width } = currentTarget.getBoundingClientRect()
     hover(Math.max(0, Math.min(values.length - 1, Math.floor((clientX - left) / width * values.length))))
@@ -102,10 +122,14 @@ function Graph({ label, format, values, current, total, report }) {
   return html`<figure>
     <figcaption>${label} <b>${formatValue(format, current)}</b>
       ${total > 0 && html`<small>${labels.of(format(total))}</small>`}</figcaption>
+    <div class="value-axis" aria-hidden="true">
+      ${[top, top / 2, 0].map(value => html`<small>${format(value)}</small>`)}</div>
     <svg viewBox=${`0 0 ${values.length || 1} ${HEIGHT}`} preserveAspectRatio="none" role="img"
       aria-label=${`${label}: ${summary}`} onPointerMove=${onPointerMove} onPointerLeave=${() => hover(null)}>
       <path d=${path} />
     </svg>
+    <div class="time-axis" aria-hidden="true">${ticks
+      .map(([share, text]) => html`<small style=${{ left: `${100 * share}%` }}>${text}</small>`)}</div>
     <small>${hovered === null || !values.length ? summary : describeStep(hovered)}</small>
   </figure>`
 }

@@ -1,8 +1,8 @@
-// The Variables tab of a service: its environment variables and its secrets.
+// The environment variables and the secrets of a service.
 
 import { encode, request, requestVerbatim, servicePath } from './api.js'
 import { ActionButton, Card, Copyable, Field, Form, Item, Loaded, usePoll, Warning } from './components.js'
-import { formatDateTime } from './texts.js'
+import { formatTime } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
 import { describeFinding } from './warnings.js'
 
@@ -33,7 +33,7 @@ const labels = {
   secretValue: 'Secret value',
   multiline: 'The value has several lines',
   setSecret: 'Set secret',
-  setBy: ({ set_by, set_at_s }) => `Set by ${set_by || 'a former member'}, ${formatDateTime(set_at_s)}`,
+  setBy: ({ set_by, set_at_s }) => `Set by ${set_by || 'a former member'}, ${formatTime(set_at_s)}`,
   missing: 'Required, but not set',
   fill: 'Set',
   replace: 'Replace',

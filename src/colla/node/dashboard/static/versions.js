@@ -1,17 +1,14 @@
-// The Versions tab of a service: its current version, the rollback to the one before, and its history.
+// The rollback of a service to its previous version, and its recent changes. A stateless service has this as
+// its Versions tab, and a stateful one as a card in `restore.js`.
 
 import { request, servicePath } from './api.js'
 import { ActionButton, Card, Field, Loaded, Properties, usePoll } from './components.js'
-import { hasVolume } from './panels.js'
-import { formatDateTime, formatSize, toSentence } from './texts.js'
+import { formatTime, toSentence } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 import { describeFinding } from './warnings.js'
 
 const labels = {
-  current: version => `Version ${version} is current`,
-  files: 'Files',
-  command: 'Command',
-  previous: 'Previous version',
+  title: 'Undo the last update',
   none: 'There is no previous version yet. colla keeps one after each deploy.',
   changes: version => `A rollback runs version ${version} again, under a new number. It changes:`,
   same: version => `Version ${version} has the same files and settings as the current one.`,
@@ -23,45 +20,36 @@ const labels = {
   confirm: (version, withVolume) => `Run version ${version} again${withVolume ? ', with its data' : ''}?`,
   done: ({ version, findings }) =>
     `Version ${version} was restored. ${findings.map(describeFinding).join(' ')}`,
-  history: 'History',
-  noHistory: 'No recent changes.',
+  history: 'Recent changes',
 }
 const HISTORY_KINDS =
   ['created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_transferred']
 
-export default function Versions({ service, events, refresh }) {
+export default function PreviousVersion({ service, volume, events, refresh }) {
   const path = servicePath(service.name)
   const [preview, refreshPreview] = usePoll(`${path}/rollback`)
-  const [volume] = usePoll(hasVolume(service) && `${path}/volume`)
   const [wantsVolume, setWantsVolume] = useState(false)
   const withVolume = wantsVolume && !!volume?.rollback_snapshot
   const history = events.filter(event => event.service === service.name && HISTORY_KINDS.includes(event.kind))
-  const command = service.specification.command?.join(' ')
-  const rows = [[labels.files, `${formatSize(service.object_bytes)} · ${service.object.slice(0, 12)}`]]
-  return html`<div class="row even">
-    <div>
-      <${Card} title=${labels.current(service.version)}>
-        <${Properties} rows=${command ? [...rows, [labels.command, html`<samp>${command}</samp>`]] : rows} />
-      <//>
-      <${Card} title=${labels.previous}><${Loaded} value=${preview}>${({ version, changes }) => !version
-        ? html`<p>${labels.none}</p>` : html`
-          <p>${(changes.length ? labels.changes : labels.same)(version)}</p>
-          <${Properties} rows=${changes.map(({ setting, action, values }) => [setting, values || action])} />
-          ${service.can_modify && volume?.rollback_snapshot && html`
-            <${Field} type="checkbox" label=${labels.withVolume}
-              hint=${volume.rollback_version === version ? labels.withVolumeHint
-                : labels.afterFailure(volume.rollback_version)}
-              checked=${wantsVolume} onChange=${event => setWantsVolume(event.target.checked)} />`}
-          ${service.can_modify && html`<div class="buttons">
-            <${ActionButton} label=${labels.rollBack}
-              question=${labels.confirm(withVolume ? volume.rollback_version : version, withVolume)}
-              action=${() => request('POST', `${path}/rollback`, { restore_volume: withVolume })}
-              done=${labels.done} refresh=${() => { refresh(); refreshPreview() }} />
-          </div>`}`}<//><//>
-    </div>
-    <${Card} title=${labels.history}>${!history.length ? html`<p class="muted">${labels.noHistory}</p>`
-      : html`
-      <dl class="activity wide">${history.reverse().map(({ id, at_s, text }) => html`
-        <div key=${id}><dt>${formatDateTime(at_s)}</dt><dd>${toSentence(text)}</dd></div>`)}</dl>`}<//>
-  </div>`
+  return html`<${Card} title=${labels.title}>
+    <${Loaded} value=${preview}>${({ version, changes }) => !version ? html`<p>${labels.none}</p>` : html`
+      <p>${(changes.length ? labels.changes : labels.same)(version)}</p>
+      <${Properties} rows=${changes.map(({ setting, action, values }) => [setting, values || action])} />
+      ${service.can_modify && volume?.rollback_snapshot && html`
+        <${Field} type="checkbox" label=${labels.withVolume}
+          hint=${volume.rollback_version === version ? labels.withVolumeHint
+            : labels.afterFailure(volume.rollback_version)}
+          checked=${wantsVolume} onChange=${event => setWantsVolume(event.target.checked)} />`}
+      ${service.can_modify && html`<div class="buttons">
+        <${ActionButton} label=${labels.rollBack}
+          question=${labels.confirm(withVolume ? volume.rollback_version : version, withVolume)}
+          action=${() => request('POST', `${path}/rollback`, { restore_volume: withVolume })}
+          done=${labels.done} refresh=${() => { refresh(); refreshPreview() }} />
+      </div>`}`}<//>
+    ${history.length > 0 && html`<details class="spaced" open=${!service.specification.volume || undefined}>
+      <summary>${labels.history}</summary>
+      <dl class="activity">${history.reverse().map(({ id, at_s, text }) => html`
+        <div key=${id}><dt>${formatTime(at_s)}</dt><dd>${toSentence(text)}</dd></div>`)}</dl>
+    </details>`}
+  <//>`
 }

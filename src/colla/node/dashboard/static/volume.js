@@ -1,13 +1,12 @@
-// The volume of a stateful service: its volume replicas, snapshots and branches. Also the trash.
+// The volume of a stateful service: its volume replicas. Also the trash.
 
-import { encode, request, servicePath, session } from './api.js'
-import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, serviceHref, useAction } from './components.js'
-import { capitalize, formatDateTime, formatSize, texts, toSentence } from './texts.js'
+import { request, servicePath, session } from './api.js'
+import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, useAction } from './components.js'
+import { capitalize, formatSize, formatTime, texts, toSentence } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
-import { describeFinding, Findings, InviteButton } from './warnings.js'
+import { Findings, InviteButton } from './warnings.js'
 
 const VOLUME_REPLICAS_MAX = 7
-const SNAPSHOTS_SHOWN = 5
 
 /**
  * Fetch the volume status of each stateful service whenever `status` changes.
@@ -37,8 +36,7 @@ export function Volume({ service, status, refresh }) {
       ${volume instanceof Error ? html`<${ErrorNotice} error=${volume} />` : texts.loading}
     <//>`
   }
-  const props = { service, volume, status, refresh }
-  return html`<${VolumeReplicas} ...${props} /><${Snapshots} ...${props} />`
+  return html`<${VolumeReplicas} ...${{ service, volume, status, refresh }} />`
 }
 
 /** Describe one volume replica as `[CSS class, text]`. */
@@ -50,7 +48,7 @@ function describeVolumeReplica(volume, replica) {
   if (replica.role === 'witness') return ['', labels.witness]
   if (!replica.has_data) return ['', labels.empty]
   if (replica.role === 'former' || !volume.primary) {
-    return ['', labels.asOf(formatDateTime(replica.written_at_s))]
+    return ['', labels.asOf(formatTime(replica.written_at_s))]
   }
   if (replica.lag_writes) return ['', labels.lagging(replica.lag_writes, replica.lag_s)]
   return ['running', labels.upToDate]
@@ -67,7 +65,7 @@ function VolumeReplicas({ service, volume, status, refresh }) {
   const formatMessage = text => capitalize(toSentence(text))
   return html`<${Card} title=${labels.title}>
     <${ErrorNotice} error=${error} />
-    ${volume.error && html`<div class="notice bad">
+    ${volume.error && !service.is_starting && html`<div class="notice bad">
       <b>${formatMessage(volume.error)}</b>
       ${!session.readOnly && !(service.can_modify && newest && offlineVoters.length)
         && html`<div class="buttons">
@@ -75,11 +73,11 @@ function VolumeReplicas({ service, volume, status, refresh }) {
       </div>`}
       ${service.can_modify && newest && offlineVoters.length > 0 && html`<div class="buttons">
         <${ConfirmButton} label=${labels.failover(newest.node)} busy=${busy}
-          question=${labels.confirmFailover(newest.node, formatDateTime(newest.written_at_s), offlineVoters)}
+          question=${labels.confirmFailover(newest.node, formatTime(newest.written_at_s), offlineVoters)}
           onConfirm=${() => post('volume/failover', { node: newest.node })} />
       </div>`}
     </div>`}
-    <${Findings} findings=${volume.findings} ...${{ status, refresh }} />
+    ${!service.is_starting && html`<${Findings} findings=${volume.findings} ...${{ status, refresh }} />`}
     <ul class="replicas">${volume.replicas.map(replica => {
       const [className, text] = describeVolumeReplica(volume, replica)
       return html`<li key=${replica.node} class=${className}><b>${replica.node}</b><span>${text}</span></li>`
@@ -92,60 +90,6 @@ function VolumeReplicas({ service, volume, status, refresh }) {
   <//>`
 }
 
-function Snapshots({ service, volume, refresh }) {
-  const labels = texts.snapshots
-  const path = servicePath(service.name)
-  const [showAll, setShowAll] = useState(false)
-  const [run, busy, error, result] = useAction(action => action(), refresh)
-  const restore = (snapshot, message) => run(async () =>
-    ({ ...await request('POST', `${path}/volume/restore`, { snapshot }), message }))
-  const clone = snapshot => run(async () =>
-    ({ clone: (await request('POST', `${path}/volume/clone`, { snapshot })).name, message: labels.cloned }))
-  const create = () =>
-    run(async () => ({ ...await request('POST', `${path}/snapshots`), message: labels.created }))
-  // A branch that expires and has no acknowledged writes holds nothing that a user could miss.
-  const branches = volume.branches.filter(branch => branch.acknowledged_writes || !branch.expires_at_s)
-  const snapshots = showAll ? volume.snapshots : volume.snapshots.slice(0, SNAPSHOTS_SHOWN)
-  const renderRow = ({ name, at_s, size_bytes }, description, extraButton) => html`<li key=${name}>
-    <div><b>${formatDateTime(at_s, true)}</b><small>${description} · ${formatSize(size_bytes)}</small></div>
-    ${service.can_modify && html`<div class="buttons">
-      <button type="button" aria-disabled=${busy} onClick=${() => clone(name)}>${labels.clone}</button>
-      <${ConfirmButton} label=${labels.restore} question=${labels.confirmRestore(formatDateTime(at_s))}
-        busy=${busy} onConfirm=${() => restore(name, labels.restored(formatDateTime(at_s)))} />
-      ${extraButton}
-    </div>`}
-  </li>`
-  const renderBranch = branch => renderRow(branch, labels.branch(branch), html`
-    <${ConfirmButton} label=${labels.delete} question=${labels.confirmDelete} busy=${busy}
-      onConfirm=${() => run(() => request('DELETE', `${path}/snapshots/${encode(branch.name)}`))} />`)
-  return html`<${Card} title=${labels.title}>
-    <${ErrorNotice} error=${error} />
-    <div role="status">
-      ${busy && html`<div class="notice">${labels.busy}</div>`}
-      ${result?.message && html`<div class="notice good">
-        <b>${result.message}</b>${result.findings?.map(describeFinding).join(' ')}
-        <div class="buttons">
-          ${result.undo_snapshot && html`<button type="button"
-            onClick=${() => restore(result.undo_snapshot, labels.undone)}>${labels.undo}</button>`}
-          ${result.clone && html`<a class="button" href=${serviceHref(result.clone)}>${result.clone}</a>`}
-        </div>
-      </div>`}
-    </div>
-    <ul class="list divided" aria-label=${labels.title}>
-      ${snapshots.map(snapshot => renderRow(snapshot,
-        labels.triggers[snapshot.trigger] + (snapshot.nodes.length === 0 ? ` · ${labels.offline}` : '')))}
-    </ul>
-    ${snapshots.length < volume.snapshots.length && html`
-      <p><button type="button" onClick=${() => setShowAll(true)}>${labels.showOlder}</button></p>`}
-    <p class="muted">${labels.retention}</p>
-    ${service.can_modify && html`<p><button type="button" aria-disabled=${busy}
-      onClick=${create}>${labels.create}</button></p>`}
-    ${branches.length > 0 && html`<h2>${labels.branches}</h2>
-      <p class="muted">${labels.branchesHint}</p>
-      <ul class="list divided" aria-label=${labels.branches}>${branches.map(renderBranch)}</ul>`}
-  <//>`
-}
-
 /** The removed services whose volumes have not been purged yet. */
 export function Trash({ trash, refresh }) {
   const labels = texts.trash
@@ -154,7 +98,7 @@ export function Trash({ trash, refresh }) {
   return html`<${Card} title=${labels.title}>
     <${ErrorNotice} error=${error} />
     <ul class="list divided">${trash.map(({ name, owner, purge_at_s }) => html`<li key=${name}>
-      <div><b>${name}</b><small>${labels.summary(owner, formatDateTime(purge_at_s))}</small></div>
+      <div><b>${name}</b><small>${labels.summary(owner, formatTime(purge_at_s))}</small></div>
       <div class="buttons" hidden=${session.readOnly}>
         <button type="button" aria-disabled=${busy}
           onClick=${() => send('POST', `${servicePath(name)}/activate`)}>${labels.restore}</button>
