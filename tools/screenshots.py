@@ -3,8 +3,8 @@
 The animation shows Chromium in real time. The strip below it is drawn from the writes that were sent to the
 wiki meanwhile and their acknowledgments. If a write is lost or resumes too late, no animation is saved.
 
-The invite on `members.webp` is useless once its group is gone, but it contains this machine's addresses.
-Record in a network namespace to avoid publishing them.
+Two starter apps are installed from PyPI. The invite on `members.webp` is useless once its group is gone, but
+it contains this machine's addresses. Record in a network namespace to avoid publishing them.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from dashboard_group import (
     CHROMIUM,
     GUESTBOOK,
     PAGES,
+    SITES,
     DashboardGroup,
     dashboard_group,
     deploy_guestbook,
@@ -44,8 +45,7 @@ from demo import wiki
 
 DIRECTORY = Path(__file__).parent.parent / "docs" / "pictures"
 FRAMES, FRAME_S, CRASH_AT_S = 80, 0.1, 0.7
-WIDTH, HEIGHT, STRIP, MARGIN = 880, 560, 112, 28
-SITE = "books"
+WIDTH, HEIGHT, STRIP, MARGIN = 1040, 930, 112, 28
 SENTENCES = (
     (0.0, "We meet on Friday."),
     (0.3, "Ben brings soup."),
@@ -63,14 +63,13 @@ async def save_screenshot(club: DashboardGroup, name: str) -> None:
     await club.save_screenshot(DIRECTORY / f"{name}.webp")
 
 
-async def take_screenshots(club: DashboardGroup, victim: str) -> None:
+async def take_screenshots(club: DashboardGroup) -> None:
     """Save one image of each view that needs no volume."""
     for name, place in PAGES.items():
-        await club.visit(place)
         if name == "overview":
-            await club.tab.get_by_role("button", name=f"{victim}: What if").click()
-            await club.tab.locator(".forecast").wait_for()
-        elif name == "members":
+            continue  # It is taken when the group has real apps.
+        await club.visit(place)
+        if name == "members":
             await club.tab.get_by_role("button", name="Create invite").click()
             await club.tab.get_by_text("Open invites").wait_for()
         elif name == "deploy":
@@ -93,7 +92,7 @@ async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
     for edition in ("first", "second"):
         await deploy_guestbook(club, base / edition, edition)
     await club.visit("")
-    await tab.get_by_text("would stop if cellar failed").wait_for()
+    await tab.locator(".warning", has_text="no spare").first.wait_for()
     await save_screenshot(club, "warnings")
     await club.visit(f"service/{GUESTBOOK}/versions")
     await club.wait_for_text("A rollback runs")
@@ -173,6 +172,22 @@ async def take_volume_screenshot(club: DashboardGroup) -> None:
     await save_screenshot(club, "volume")
 
 
+async def take_home_screenshot(club: DashboardGroup, victim: str) -> None:
+    """Replace two of the sites with starter apps, and save the home page with the forecast for `victim`."""
+    for name in SITES[1:]:
+        await club.nodes["attic"].ask(lambda client, name=name: client.remove_service(name))
+    for app in ("calendar", "files"):
+        await club.visit(f"app/{app}")
+        await club.button("Install").click()
+        await club.wait_for_text("is ready.")
+    await club.visit("")
+    await club.wait_for_text("They can survive a node failure.")
+    await club.tab.locator(".app img").nth(1).wait_for()
+    await club.button(f"{victim}: What if it fails?").click()
+    await club.tab.locator(".forecast").wait_for()
+    await save_screenshot(club, "overview")
+
+
 async def deploy_wiki(club: DashboardGroup, base: Path) -> str:
     """Deploy the wiki with three volume replicas and return its primary, which is not the dashboard's
     node.
@@ -212,6 +227,8 @@ async def record(club: DashboardGroup, victim: str) -> tuple[list[tuple[float, b
     """
     await club.set_screen("light", WIDTH, HEIGHT)
     await club.visit("")
+    await club.wait_for_text("They can survive a node failure.")
+    await club.tab.locator(".app img").nth(1).wait_for()
     await club.tab.mouse.move(0, 0)
     shown = [(0.0, await club.tab.screenshot())]
     camera = await club.tab.context.new_cdp_session(club.tab)
@@ -274,11 +291,11 @@ def frame(at_s: float, shown: bytes, acknowledged_s: list[float], victim: str) -
 
 async def main(base: Path) -> None:
     async with dashboard_group(base) as club:
-        victim = max(await club.wait_for_placement(SITE, 2))
-        await take_screenshots(club, victim)
+        await take_screenshots(club)
         await take_program_screenshots(club, base)
         victim = await deploy_wiki(club, base)
         await take_volume_screenshot(club)
+        await take_home_screenshot(club, victim)
         shown, acknowledged_s = await record(club, victim)
     moments = [number * FRAME_S for number in range(FRAMES)]
     frames = [

@@ -102,7 +102,7 @@ async def test_catalog_apps_and_uploaded_compose_files_install(club: DashboardGr
         await tab.get_by_role("button", name="Add catalog").click()
         await tab.get_by_text("Write together.").wait_for()
     await club.visit("")
-    await tab.get_by_role("link", name="Deploy", exact=True).click()
+    await tab.get_by_role("link", name="Add an app").first.click()
     await tab.get_by_text("Write together.").click()
     await tab.get_by_role("button", name="Install").click()
     await wait_for_app_link(club)

@@ -40,7 +40,7 @@ SERIOUS = """async () => (await axe.run({resultTypes: ['violations'], preload: f
     .map(one => [one.id, one.nodes.map(node => node.html)])"""
 REFUSED = re.compile(
     r"Failed to load resource: .* status of (4\d\d|503) "
-    r".*/api/(services/\w+/(why|logs\?.*)|uploads/[\w-]+|connect-back|leave)"
+    r".*/api/(services/\w+/(why|logs\?.*)|uploads/[\w-]+|app-catalog/apps/files|connect-back|leave)"
 )
 """Expected console errors: rejections that tests provoke, and requests that race with a service's removal."""
 
@@ -53,6 +53,7 @@ pytestmark = [
 
 async def drop(tab: Page, directory: Path) -> None:
     """Drag a directory onto the Deploy view."""
+    await tab.locator(".drop-zone").scroll_into_view_if_needed()
     box = await tab.locator(".drop-zone").bounding_box()
     hand = await tab.context.new_cdp_session(tab)
     held = {"items": [], "files": [str(directory)], "dragOperationsMask": 1}
@@ -146,7 +147,7 @@ async def test_every_page_is_accessible(club: DashboardGroup, tab: Page) -> None
 @pytest.mark.nightly
 async def test_invites_are_created_copied_and_revoked(club: DashboardGroup, tab: Page) -> None:
     await club.visit("")
-    await tab.get_by_role("link", name="Invite someone").click()
+    await tab.get_by_role("link", name="Invite a friend").click()
     await wait_for_text(tab, "3 members, 3 nodes")
     await tab.get_by_label("Another node of my own").check()
     await button(tab, "Create invite").click()
@@ -172,7 +173,7 @@ async def test_dropped_site_is_deployed_updated_and_removed(
     club: DashboardGroup, tab: Page, tmp_path: Path
 ) -> None:
     await club.visit("")
-    await tab.get_by_role("link", name="Deploy a service").click()
+    await tab.get_by_role("link", name="Add an app").first.click()
     await drop(tab, make_site(tmp_path, "Notes"))
     await button(tab, "Deploy").click()
     await wait_for_response(club, "notes", "Notes")
@@ -209,7 +210,7 @@ async def test_dropped_project_keeps_empty_directories_and_needs_grants(
     (site / "colla.toml").write_text("public = true")
     for button_name in ("Deploy", "Replace clone"):
         await club.visit("")
-        await tab.get_by_role("link", name="Deploy a service").click()
+        await tab.get_by_role("link", name="Add an app").first.click()
         await drop(tab, site)
         await button(tab, "Deploy").click()
         if button_name == "Deploy":  # The second time, the service already has the privilege.
@@ -291,15 +292,36 @@ async def test_forecast_covers_a_whole_site(club: DashboardGroup, tab: Page) -> 
     cellar = club.nodes["cellar"]
     await cellar.ask(lambda client: client.contribute(replace(everything(), labels=(("site", "barn"),))))
     await club.visit("")
-    await button(tab, "What if the site barn fails?").click()
-    await wait_for_text(tab, "If the site barn failed now")
-    await tab.locator(".forecast li", has_text="books").wait_for()
-    await tab.get_by_role("button", name="What if the site", pressed=False).click()
+    await tab.locator(".site", has_text="Site barn").get_by_role("article", name="cellar").wait_for()
+    await button(tab, "What if the site anna fails?").click()
     await wait_for_text(tab, "If the site anna failed now")
     await tab.locator(".forecast li", has_text="on cellar").first.wait_for()
     assert await tab.locator(".node.down").count() == 2
     await cellar.ask(lambda client: client.contribute(everything()))
-    await tab.locator(".sites").wait_for(state="detached")
+    await tab.locator(".site").nth(1).wait_for(state="detached")
+
+
+@pytest.mark.nightly
+async def test_a_tile_opens_its_app_and_leads_to_its_page(club: DashboardGroup, tab: Page) -> None:
+    await club.visit("")
+    tile = tab.locator(".app", has_text="books")
+    await tile.get_by_text("Running").wait_for()
+    async with tab.expect_popup() as opening:
+        await tile.click(position={"x": 20, "y": 20})
+    opened = await opening.value
+    assert await opened.inner_text("body") == "books"
+    await opened.close()
+    await tab.get_by_role("link", name="Manage books").click()
+    await wait_for_text(tab, "Desired replicas: 2")
+
+
+@pytest.mark.nightly
+async def test_a_setting_that_refuses_an_app_is_changed_in_place(club: DashboardGroup, tab: Page) -> None:
+    await club.visit("app/files")
+    await button(tab, "Install").click()
+    await confirm(tab, "Allow it here")
+    await wait_for_contribution(club, lambda now: now.environments == ("static", "process"))
+    await club.nodes["attic"].ask(lambda client: client.contribute(everything()))
 
 
 @pytest.mark.extended
@@ -314,12 +336,13 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
     await eventually(lambda: everywhere("cellar", victim))
     await club.visit("")
     await button(tab, f"{victim}: What if it fails?").press("Enter")
-    await wait_for_text(tab, "books keeps running on cellar. No other node can run it.")
+    forecast = tab.locator(".forecast li", has_text=", ".join(SITES))
+    await forecast.get_by_text("Keeps running on cellar. No other node can run it.").wait_for()
     await attic.ask(lambda client: client.contribute(everything()))
-    for name in SITES:
-        await wait_for_text(tab, f"{name} keeps running on cellar. A new replica starts on attic.")
+    await forecast.get_by_text("Keeps running on cellar. A new replica starts on attic.").wait_for()
     here = tab.get_by_role("article", name="attic")
-    assert await here.locator(".incoming").all_inner_texts() == [f"{name} takes over" for name in SITES]
+    incoming = here.locator(".placed-apps", has=tab.get_by_text("Takes over", exact=True))
+    assert await incoming.locator(".chip").all_inner_texts() == list(SITES)
 
     at_s = club.nodes[victim].cut_power()
 
@@ -331,7 +354,7 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
     print(f"it came true after {time.monotonic() - at_s:.1f} s")
     await wait_for_text(tab, f"{victim} went offline.")
     for name in SITES:
-        await here.get_by_role("link", name=name).wait_for()
+        await here.locator(".chip.running", has_text=name).wait_for()
     await tab.locator(".forecast").wait_for(state="detached")
 
 

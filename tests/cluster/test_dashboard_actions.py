@@ -113,10 +113,10 @@ async def alter_responses(
 
 @contextlib.asynccontextmanager
 async def show_warnings(club: DashboardGroup, *findings: Finding, at: str = "attic") -> AsyncIterator[None]:
-    """Open the Overview with these findings. Their buttons act on the real group."""
+    """Open the home page with these findings. Their buttons act on the real group."""
     await club.visit("", at)
-    shown = {"findings": msgspec.to_builtins(findings)}
-    async with alter_responses(club, {"status": lambda status: status | shown}):
+    shown = {"causes": msgspec.to_builtins(findings)}
+    async with alter_responses(club, {"health": lambda health: health | shown}):
         await find_warning(club, findings[0].text.replace("`", "")).wait_for()
         for summary in await club.tab.locator(".more-warnings summary").all():
             await summary.click()
@@ -589,12 +589,12 @@ async def test_a_service_whose_standbys_are_paused_is_shown_as_unavailable(
     assert (await attic.ask(lambda client: client.get_service("notes"))).locations, "its program still runs"
     await club.visit("")
     await club.tab.locator("h1", has_text="notes is unavailable.").wait_for()
-    await club.tab.locator(".warning.bad", has_text="notes:").get_by_text("Show nodes").wait_for()
+    await club.tab.locator(".warning.bad", has_text="notes is down").get_by_text("Find out why").wait_for()
     assert await club.tab.locator(".chip.unavailable").all_inner_texts() == ["notes"]
     await club.check_accessibility("unavailable")
     for node in standbys:
         await node.ask(lambda client: client.contribute(everything()))
-    await club.tab.locator("h1", has_text="All services are running.").wait_for()
+    await club.tab.locator("h1", has_text="All apps are running.").wait_for()
     await attic.ask(lambda client: client.remove_service("notes", purge=True))
 
 
@@ -854,7 +854,7 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
         "kitchen-pi": offer(Fix("allow_forwarding", node="kitchen-pi")),
         "cellar": offer(Fix("set_address", node="cellar")),
     }
-    consents = offer(Fix("allow_forwarding"), Fix("allow_egress", node="attic"))
+    consents = offer(Fix("allow_forwarding"), Fix("allow_egress", node="attic"), Fix("set_address"))
     async with show_warnings(club, repaired, clock, consents, *remote.values()):
         assert await club.button("Dismiss").count() == 1
         await find_warning(club, clock.text).get_by_text("Show the command for attic").click()
@@ -865,6 +865,9 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
         await wait_for_api(club, Client.get_node, lambda node: node.contribution.forwarding is True)
         await club.confirm("Allow Internet access")
         await wait_for_api(club, Client.get_node, lambda node: node.contribution.egress is True)
+        await club.fill({"Fixed public address of this node": "127.0.0.1:9"})
+        await club.button("Set the address").click()
+        await wait_for_api(club, Client.get_node, lambda node: node.contribution.address == "127.0.0.1:9")
         await find_warning(club, repaired.text).get_by_text("Dismiss").click()
         await find_warning(club, repaired.text).wait_for(state="detached")
     await attic.ask(lambda client: client.contribute(replace(everything(), forwarding=False, egress=False)))
@@ -939,13 +942,13 @@ async def test_the_overview_shows_the_buttons_of_every_kind_of_warning(club: Das
 async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
     tab, attic = club.tab, club.nodes["attic"]
     await club.visit("")
-    await club.button("Show why").click()
+    await tab.locator(".app", has_text=GUESTBOOK).get_by_role("button", name="No spare").click()
     await club.wait_for_text("If cellar failed now")
     await club.button("cellar: Close forecast").click()
     await tab.locator(".forecast").wait_for(state="detached")
-    await find_warning(club, "would stop if cellar failed").get_by_text("Invite another node").click()
-    await club.wait_for_text("Run this on the other computer.")
+    await find_warning(club, "no spare").get_by_role("button", name="Allow it here").wait_for()
     await find_warning(club, "only administrator").get_by_text("Invite a second node of mine").click()
+    await club.wait_for_text("Run this on the other computer.")
     await wait_for_api(club, Client.list_invites, lambda found: any(one.member == "anna" for one in found))
     await club.check_accessibility("warnings")
 

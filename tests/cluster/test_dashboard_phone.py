@@ -29,7 +29,7 @@ async def sign_in(phone: DashboardBrowser, link: str) -> None:
     await phone.tab.context.clear_cookies()
     await phone.tab.goto(link, wait_until="commit")
     await phone.tab.get_by_role("link", name="Dashboard").click()
-    await phone.tab.get_by_role("link", name=GUESTBOOK, exact=True).click()
+    await phone.tab.get_by_role("link", name=f"Manage {GUESTBOOK}").click()
     await phone.wait_for_text("Desired replicas: 1")
 
 

@@ -105,8 +105,8 @@ async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
     """Install the wiki with three clicks from the dashboard's home page, and edit its first page."""
     tab = browser.tab
     await browser.open(attic)
-    await tab.get_by_role("link", name="Deploy", exact=True).first.click()
-    await tab.locator(".app-icon img").nth(3).wait_for()
+    await tab.get_by_role("link", name="Add an app").first.click()
+    await tab.locator(".app-catalog .app-icon img").nth(3).wait_for()
     await browser.check_accessibility("app-catalog")
     await tab.get_by_role("link", name="A Markdown wiki").click()
     await browser.button("Install").wait_for()
@@ -116,7 +116,10 @@ async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
     await link.or_(tab.get_by_role("alert")).wait_for(timeout=0)
     assert await tab.get_by_role("alert").all_inner_texts() == []
 
-    await tab.goto(await link.get_attribute("href"))
+    await tab.get_by_role("link", name="Home").click()
+    await tab.locator(".app.running img").wait_for()
+    await browser.check_accessibility("home")
+    await tab.goto(await tab.get_by_role("link", name="Open wiki").get_attribute("href"))
     await tab.get_by_role("link", name="Edit").first.click()
     # The editor's script moves the text area, which would lose the focus while it is being filled.
     await tab.locator(".markItUpContainer").wait_for()

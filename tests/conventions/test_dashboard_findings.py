@@ -67,12 +67,16 @@ def test_a_fix_is_offered_to_whoever_can_apply_it() -> None:
         offer(Fix("resize_volume", "shop"), Fix("discard_writes", "shop")),
         offer(Fix("bind_host", "wiki", member="ben", value="a.example")),
         offer(Fix("release_host", "wiki", value=".."), Fix("unpublish_port", value="..")),
+        offer(Fix("allow_environment", value="container"), Fix("resume_node", node="cellar")),
+        offer(Fix("allow_environment", node="cellar", value="a; reboot")),
     ) == [
-        ["Show the command for attic"],
+        ["Set the address"],
         ["Ask ben"],
         ["no button"],
         ["Double its size", "Discard unsaved writes"],
         ["Ask ben"],
         ["Ask ben"],
+        ["no button"],
+        ["Allow it here", "Ask ben"],
         ["no button"],
     ]

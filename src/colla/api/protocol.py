@@ -30,7 +30,8 @@ class ApiError(msgspec.Struct, frozen=True):
         message: What failed, for people to read.
         hint: What to do about it. May be empty.
         details: The things that `message` lists: the variables of `values_missing`, the permissions of
-            `grant_required`, or the problems of `compose_unsupported`.
+            `grant_required`, the problems of `compose_unsupported`, or the local node's refusal in
+            `no_capacity`.
     """
 
     code: str

@@ -15,7 +15,7 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from colla.api.services import NodePlacementInfo
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, ErrorDetail
 from colla.model.failures import FailureCode
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.runtimes import explain_runtime_search
@@ -544,7 +544,8 @@ def no_capacity_error(
 
     Args:
         nodes: Each node's reason for refusing.
-        local_node: The name of the user's node, whose fix is preferred.
+        local_node: The name of the user's node, whose fix is preferred. The error's only detail is the code
+            of that node's refusal, with the service's environment as its description.
     """
     fixes = (
         _suggest_node_change(
@@ -559,7 +560,9 @@ def no_capacity_error(
         else "Run `colla node contribute --agents all` to let this node run services."
     )
     lines = "".join(f"\n  {one.node}: {one.reason}" for one in nodes)
-    return CollaError("no_capacity", f"No online node has capacity for {specification.name}.{lines}", hint)
+    text = f"No online node has capacity for {specification.name}.{lines}"
+    own = [ErrorDetail(one.code, specification.environment) for one in nodes if one.node == local_node]
+    return CollaError("no_capacity", text, hint, own)
 
 
 def _suggest_node_change(specification: Specification, refusal: NodePlacementInfo, where: str) -> str:

@@ -170,3 +170,12 @@ def test_an_exit_is_diagnosed_whatever_its_summary_says(ending: dict[str, Any], 
 def test_a_refusal_gets_its_advice_whatever_its_reason_says(code: str, needed: str, step: str) -> None:
     refusal = NodePlacementInfo("attic", "refused", "other words", 0.0, code, needed)
     assert step in no_capacity_error(Specification("a", "process"), [refusal]).hint
+
+
+def test_only_the_refusal_of_the_local_node_is_a_detail() -> None:
+    refusals = [
+        NodePlacementInfo("attic", "refused", "", 0.0, "paused"),
+        NodePlacementInfo("loft", "refused", "", 0.0, "no_egress"),
+    ]
+    (detail,) = no_capacity_error(Specification("a", "process"), refusals, "loft").details
+    assert (detail.name, detail.description) == ("no_egress", "process")

@@ -214,6 +214,17 @@ class AppInstaller:
                     "Reload the page, in case colla was upgraded.",
                 )
 
+    async def fetch_icon(self, service: str) -> str:
+        """Return the icon of the app that a service was installed from as a `data:` URL, or "" for none.
+
+        Raises:
+            CollaError: `not_found` if there is no such service.
+        """
+        origin = ApiContext(self._node).require_service(service).origins.app
+        apps = await asyncio.to_thread(self._app_catalog.list_apps)
+        app = next((one for one in apps if origin and one.name == origin.name), None)
+        return await self._icons.fetch_data_url(app) if app else ""
+
     async def _find_app(self, name: str) -> CatalogApp:
         return find_app(await asyncio.to_thread(self._app_catalog.list_apps), name)
 

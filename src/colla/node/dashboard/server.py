@@ -155,6 +155,8 @@ class DashboardServer:
         _check_sender(request, session, is_websocket=parts == [TERMINAL_PATH])
         if parts == [SESSION_PATH]:
             return _json_response(session)
+        if request.method == "GET" and len(parts) == 3 and (parts[0], parts[2]) == ("services", "icon"):
+            return _json_response(await self._get_upload_manager().app_installer.fetch_icon(parts[1]))
         if session.read_only:
             return await self._serve_read_only(request, parts)
         if parts == [TERMINAL_PATH]:

@@ -89,7 +89,7 @@ export const download = async (path, name) =>
   saveFile(name, await overNetwork((await send('GET', path)).blob()))
 
 /** Return the URL at which this browser can open a service, if there is one. */
-export const serviceUrl = service => session.member ? service.https_urls[0] : service.url
+export const serviceUrl = service => service.url && (session.member ? service.https_urls[0] : service.url)
 
 export const encode = encodeURIComponent
 

@@ -1,14 +1,14 @@
 // The app catalog: browsing app templates and installing one. The Deploy view shares its form fields.
 
 import { encode, request, servicePath, serviceUrl } from './api.js'
+import { AppIcon } from './app-icon.js'
 import { ErrorNotice, handleSubmit, Properties, serviceHref, useAction, usePoll } from './components.js'
 import { formatSize, texts } from './texts.js'
-import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
+import { html, useEffect, useState } from './vendor/preact-htm.js'
+import { RefusalFix } from './warnings.js'
 
 const labels = texts.appCatalog
 const APPS_SHOWN = 24
-// Icons may be slow to fetch, and they share the browser's six connections with the rest of the dashboard.
-const ICON_REQUESTS_MAX = 3
 // This prefix separates an app's variables from the other fields of the form.
 const VARIABLE_PREFIX = '='
 
@@ -21,38 +21,6 @@ function useApps() {
   const [reload, , error, apps] = useAction(() => request('GET', 'app-catalog/apps'))
   useEffect(() => { reload() }, [])
   return [apps, error, reload]
-}
-
-const icons = new Map()
-const iconQueues = Array.from({ length: ICON_REQUESTS_MAX }, () => Promise.resolve())
-
-/** Return a promise of an app's icon as a `data:` URL, or of '' if it is not available. */
-function loadIcon(name) {
-  if (!icons.has(name)) {
-    const queue = icons.size % ICON_REQUESTS_MAX
-    // A missing icon is no reason to disturb the user: the app's initial stays in its place.
-    iconQueues[queue] = iconQueues[queue]
-      .then(() => request('GET', `app-catalog/apps/${encode(name)}/icon`)).catch(() => '')
-    icons.set(name, iconQueues[queue])
-  }
-  return icons.get(name)
-}
-
-/** An app's icon, which is requested when it is first scrolled into view. */
-function AppIcon({ app }) {
-  const element = useRef(null)
-  const [url, setUrl] = useState('')
-  useEffect(() => {
-    if (!app.icon) return undefined
-    const observer = new IntersectionObserver(entries => {
-      if (entries.some(entry => entry.isIntersecting)) loadIcon(app.name).then(setUrl)
-    }, { rootMargin: '300px' })
-    observer.observe(element.current)
-    return () => observer.disconnect()
-  }, [app.name])
-  return html`<span class="app-icon" aria-hidden="true" ref=${element}>
-    ${url ? html`<img src=${url} alt="" onError=${() => setUrl('')} />` : app.name[0].toUpperCase()}
-  </span>`
 }
 
 /** Return the apps that match every word of `search`. Unsupported apps appear only in search results. */
@@ -79,7 +47,6 @@ export function AppCatalog() {
   const matches = searchApps(apps, search).filter(app => !category || app.category === category)
   const shown = showAll ? matches : matches.slice(0, APPS_SHOWN)
   return html`<section class="app-catalog">
-    <h2>${labels.title}</h2>
     <input type="search" aria-label=${labels.search} placeholder=${labels.search} value=${search}
       onInput=${event => { setSearch(event.target.value); setCategory('') }} />
     <div class="categories" role="group" aria-label=${labels.categories}>${categories.map(name => html`
@@ -204,11 +171,12 @@ export function AppView({ name: appName, status, progress, refresh }) {
     [labels.images, app.images.join(', ')],
     [labels.volumes, app.volumes.join(', ') || labels.noVolumes],
   ]
-  return html`<h1>${app.name}</h1>
+  return html`<h1 class="with-icon"><${AppIcon} app=${app} />${app.name}</h1>
     <p class="subtitle">${app.slogan} ${app.documentation && html`
       <a href=${app.documentation} target="_blank" rel="noopener noreferrer">${labels.documentation}</a>`}</p>
     <${ErrorNotice}
       error=${isSupported ? error : { message: labels.unsupported, hint: app.unsupported.join('\n') }} />
+    <${RefusalFix} ...${{ error, status, refresh }} />
     ${isSupported && html`<form class="card deploy-form" onSubmit=${handleSubmit(install)}>
       <${Properties} rows=${rows} />
       <${NameField} ...${{ name, setName, busy }} />

@@ -104,12 +104,11 @@ const Logo = () => html`<svg class="logo" viewBox="0 0 26 26" aria-hidden="true"
   <circle cx="17" cy="20" r="3.4" /><circle cx="6" cy="17" r="3.4" />
 </svg>`
 
+/** The views of the main navigation. The footer links to the others. */
 const NAVIGATION_ICONS = {
   overview: 'M4 11 12 4l8 7v9h-5v-6H9v6H4Z',
   members: 'M9 11a3.5 3.5 0 1 0 0-7 3.5 3.5 0 0 0 0 7Zm-6 9c0-4 2.5-6 6-6s6 2 6 6Z'
     + 'M16 11a3 3 0 1 0-1-5.8M17 14c2.6.5 4 2.5 4 6h-3',
-  files: 'M3 6h7l2 2.5h9V19H3Z',
-  messages: 'M4 5h16v11H10l-4 4v-4H4Z',
   settings: 'M4 5h16v11H4ZM9 20h6M12 16v4',
   deploy: 'M12 5v14M5 12h14',
 }
@@ -148,18 +147,17 @@ function App() {
     if (status && status.node.version !== loadedVersion.current) location.reload()
   }, [status?.node.version])
   const skipToContent = event => { event.preventDefault(); main.current?.focus() }
+  const links = Object.entries(texts.views).filter(([view]) => findView(view)).map(([view, label]) => html`
+    <a key=${view} href=${view === 'overview' ? '#/' : `#/${view}`}
+      aria-current=${route.view === view ? 'page' : undefined}>
+      <svg viewBox="0 0 24 24" aria-hidden="true"><path d=${NAVIGATION_ICONS[view]} /></svg>${label}
+    </a>`)
   return html`
     <a class="skip" href="#main" onClick=${skipToContent}>${texts.skip}</a>
     <header>
       <a class="group" href="#/"><${Logo} /><b>${group}</b></a>
       ${session.readOnly && html`<span class="tag">${texts.readOnly}</span>`}
-      <nav aria-label=${texts.navigation}>
-        ${Object.entries(texts.views).filter(([view]) => findView(view)).map(([view, label]) => html`
-          <a key=${view} href=${view === 'overview' ? '#/' : `#/${view}`}
-            aria-current=${route.view === view ? 'page' : undefined}>
-            <svg viewBox="0 0 24 24" aria-hidden="true"><path d=${NAVIGATION_ICONS[view]} /></svg>${label}
-          </a>`)}
-      </nav>
+      <nav aria-label=${texts.navigation}>${links.filter(link => link.key in NAVIGATION_ICONS)}</nav>
     </header>
     <main id="main" tabindex="-1" ref=${main}>
       <${ErrorNotice} error=${pollError?.code === 'unreachable' ? stoppedNotice : pollError} />
@@ -168,7 +166,8 @@ function App() {
           <${component} key=${route.view + route.name} ...${state} name=${route.name} tab=${route.tab}
             refresh=${refresh} />`
         : !pollError && html`<p class="muted" role="status">${texts.loading}</p>`}
-    </main>`
+    </main>
+    <footer>${isLoaded && links.filter(link => !(link.key in NAVIGATION_ICONS))}</footer>`
 }
 
 render(html`<${App} />`, document.body)

@@ -8,7 +8,7 @@ import {
 import { ErrorNotice, handleSubmit, serviceHref, useAction, usePoll } from './components.js'
 import { formatSize, texts } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
-import { describeFinding } from './warnings.js'
+import { describeFinding, RefusalFix } from './warnings.js'
 
 const labels = texts.deploy
 const PARALLEL_UPLOADS = 4
@@ -115,9 +115,11 @@ export function DeployView({ status, refresh }) {
   return html`
     <h1><em>${labels.title}</em> ${labels.subtitle}</h1>
     <${ErrorNotice} error=${error} />
+    <${RefusalFix} ...${{ error, status, refresh }} />
     ${!files ? html`
-      <${DropZone} onFiles=${found => { setFiles(found); setName(suggestName(found)) }} />
-      <${AppCatalog} />` : html`
+      <${AppCatalog} />
+      <div class="section-title"><h2>${labels.own}</h2></div>
+      <${DropZone} onFiles=${found => { setFiles(found); setName(suggestName(found)) }} />` : html`
       <form class="card deploy-form" onSubmit=${handleSubmit(deploy)}>
         <p>${labels.files(files.length, formatSize(files.reduce((sum, { file }) => sum + file.size, 0)))}</p>
         ${files[0].file.webkitRelativePath && html`<p class="muted">${labels.noEmptyDirectories}</p>`}

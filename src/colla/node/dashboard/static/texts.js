@@ -9,7 +9,6 @@ const NEAR_DAYS = ['yesterday', 'today', 'tomorrow']
 export const list = (items, conjunction = 'and') =>
   items.length < 2 ? items.join('') : `${items.slice(0, -1).join(', ')} ${conjunction} ${items.at(-1)}`
 export const count = (number, noun) => `${number} ${noun}${number === 1 ? '' : 's'}`
-const isOrAre = number => number === 1 ? 'is' : 'are'
 
 export const capitalize = text => text.charAt(0).toUpperCase() + text.slice(1)
 
@@ -48,7 +47,7 @@ const DATA_LOSS = {
   replication_lag: 'The standbys are behind, so writes that they have not received are lost.',
 }
 
-/** Describe what would happen to one service. The text continues a sentence that starts with its name. */
+/** Describe what would happen to one service, without naming it. */
 function describeOutcome(
   { outcome, reason, remaining_nodes, candidate_nodes, capacity_contended, data_loss }) {
   const blocker = reason && toSentence(capitalize(reason)), loss = DATA_LOSS[data_loss]
@@ -63,10 +62,16 @@ function describeOutcome(
   return `is briefly unavailable, then restarts ${target}.`
 }
 
+/** Return the subject and verb of a sentence about some apps. More than two are only counted. */
+const theseApps = (names, singular, plural) =>
+  `${names.length > 2 ? count(names.length, 'app') : list(names)} ${names.length === 1 ? singular : plural}`
+const ofAll = (names, all, singular, plural) =>
+  names.length < all ? theseApps(names, singular, plural) : all === 1 ? `It ${singular}` : `They ${plural}`
+
 export const texts = {
   views: {
-    overview: 'Overview', members: 'Members', files: 'Files', messages: 'Messages', settings: 'Settings',
-    deploy: 'Deploy',
+    overview: 'Home', deploy: 'Add an app', members: 'Members', settings: 'Settings', files: 'Shared files',
+    messages: 'Messages',
   },
   readOnly: 'read-only',
   gatewayLost: {
@@ -103,49 +108,60 @@ export const texts = {
     draining: 'draining',
   },
   overview: {
-    diagram: 'Nodes and the services that run on them',
-    noServices: ['Your group is ready.', 'No services are running yet.'],
-    down: names => [`${list(names)} ${isOrAre(names.length)} down.`, 'colla is trying to recover.'],
-    unavailable: names => [`${list(names)} ${isOrAre(names.length)} unavailable.`,
-      `${names.length === 1 ? 'Its volume' : 'Their volumes'} cannot store writes.`],
-    secretsMissing: names => [`${list(names)} cannot start.`, 'A required secret is not set.'],
-    starting: names => `${list(names)} ${isOrAre(names.length)} starting.`,
-    healthy: 'All services are running.',
-    redundant: 'They can survive a node failure.',
-    notRedundant: names => `${names.length === 1 ? `${names[0]} depends` : `${names.length} services depend`}`
-      + ' on a single node.',
-    maybeRedundant: names => `${names.length === 1 ? names[0] : `${names.length} services`}`
-      + ' may not survive a node failure.',
-    usage: (services, nodes, members) => {
-      const names = services.length > 4 ? [...services.slice(0, 3), `${services.length - 3} more`] : services
-      const verb = services.length === 1 ? 'uses' : 'use'
-      return `${list(names)} ${verb} ${count(nodes, 'node')} owned by ${count(members, 'member')}.`
+    apps: 'Apps',
+    ready: 'Your group is ready.',
+    noApps: 'It has no apps yet.',
+    addFirst: 'Pick your first app.',
+    headlines: {
+      down: names => [`${theseApps(names, 'is', 'are')} down.`, ''],
+      unavailable: names => [`${theseApps(names, 'is', 'are')} unavailable.`, 'Changes cannot be saved.'],
+      secrets: names => [`${theseApps(names, 'cannot', 'cannot')} start.`, 'A required secret is not set.'],
+      starting: names => [`${theseApps(names, 'is', 'are')} starting…`, ''],
+      stopped: () => ['No app is running.', ''],
     },
-    nodesOnline: (nodes, members) =>
-      `${count(nodes, 'node')} owned by ${count(members, 'member')} ${isOrAre(nodes)} online.`,
-    standby: service => `${service} (standby)`,
-    atRisk: (services, nodes) => `${services.length > 3 ? `${services.length} services` : list(services)} `
-      + `would stop if ${nodes.length > 3 ? 'one of several nodes' : list(nodes, 'or')} failed.`,
-    addGateway: 'Add a gateway',
-    showForecast: 'Show why',
-    idle: 'idle',
-    notContributing: 'not contributing',
+    running: (names, isAll) =>
+      isAll && names.length > 1 ? 'All apps are running.' : `${theseApps(names, 'is', 'are')} running.`,
+    details: {
+      no_spare: (names, all) => `${ofAll(names, all, 'has', 'have')} no spare.`,
+      unconfirmed: (names, all) => `${ofAll(names, all, 'may', 'may')} not survive a node failure.`,
+      checking: () => '',
+      partly_safe: (names, all) => `${ofAll(names, all, 'is', 'are')} only partly protected.`,
+      safe: (names, all) => `${ofAll(names, all, 'can', 'can')} survive a node failure.`,
+    },
+    summary: (apps, online, nodes) => `${apps ? `${count(apps, 'app')} · ` : ''}`
+      + `${online < nodes ? `${online} of ` : ''}${count(nodes, 'node')} online`,
+    states: {
+      running: 'Running', starting: 'Starting…', stopped: 'Stopped', down: 'Down', secrets: 'Needs a secret',
+      unavailable: 'Unavailable',
+    },
+    checking: 'Checking…',
+    open: app => `Open ${app}`,
+    manage: 'Manage',
+    add: 'Add an app',
+    more: 'More apps',
     activity: 'Recent activity',
     noActivity: 'No activity yet.',
-    nextSteps: 'Next steps',
-    invite: 'Invite someone',
-    deploy: 'Deploy a service',
+  },
+  diagram: {
+    title: 'Nodes',
+    invite: 'Invite a friend',
+    site: name => `Site ${name}`,
+    noSite: 'No site yet',
+    runs: 'Runs',
+    standby: 'Standby for',
+    idle: 'idle',
+    notContributing: 'not contributing',
   },
   forecast: {
     open: 'What if it fails?',
     close: 'Close forecast',
     assumedDown: 'assumed offline',
-    takesOver: isCertain => isCertain ? 'takes over' : 'may take over',
+    takesOver: isCertain => isCertain ? 'Takes over' : 'May take over',
     title: node => `If ${node} failed now`,
     site: name => `the site ${name}`,
-    atSite: name => `Site: ${name}`,
-    openSite: site => `What if ${site} fails?`,
-    empty: 'No service would be affected.',
+    openWholeSite: 'What if the site fails?',
+    openFor: name => `What if ${name} fails?`,
+    empty: 'No app would be affected.',
     outcome: describeOutcome,
   },
   activity: {
@@ -366,6 +382,7 @@ export const texts = {
     },
     unavailable: 'not working on this node',
     exec: 'Allow commands and terminals for the owners of services',
+    egress: 'Let alerts, and the services that request it, reach the Internet',
     ownOnly: 'Run only my own services',
     running: 'Running on this node',
     nothingRunning: 'No services are running here.',
@@ -377,7 +394,8 @@ export const texts = {
     left: 'This node has left the group.',
   },
   deploy: {
-    title: 'Deploy a service.',
+    title: 'Add an app.',
+    own: 'Or deploy your own',
     subtitle: 'Your group keeps it running.',
     dropHint: 'Drop a static site, a program, a Compose file, or any files that you want to share.',
     release: 'Release to select these files.',
@@ -400,7 +418,6 @@ export const texts = {
     deployAnother: 'Deploy another service',
   },
   appCatalog: {
-    title: 'App catalog',
     search: 'Search apps',
     summary: ({ memory_bytes, starter }) =>
       `${starter ? 'Starter app' : 'Container'} · ${formatSize(memory_bytes)} memory`,

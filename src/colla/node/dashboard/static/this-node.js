@@ -112,6 +112,11 @@ function AllowedWorkloads({ contribution, environments, update }) {
     </label>`)}
     <hr />
     <label class="choice">
+      <input type="checkbox" checked=${contribution.egress === true}
+        onChange=${event => update({ egress: event.target.checked })} />
+      ${labels.egress}
+    </label>
+    <label class="choice">
       <input type="checkbox" checked=${contribution.own_only}
         onChange=${event => update({ own_only: event.target.checked })} />
       ${labels.ownOnly}

@@ -39,6 +39,12 @@ const labels = {
   confirmSnapshot: service => `Take a snapshot of ${service} now?`,
   changePort: 'Change the port',
   newPort: 'New port',
+  setAddress: 'Set the address',
+  address: 'Fixed public address of this node',
+  resume: ['Resume this node', 'Let this node run services again?'],
+  port25: ['Allow port 25', 'Let the services that request it send mail directly from this computer?'],
+  allowEnvironment: kind => ['Allow it here', `Let this computer run services of the type “${kind}”?`],
+  settings: 'Change what this node contributes',
   chooseService: 'Choose one service',
   enterCode: 'Enter a connect-back code',
   takeOwnership: 'Take ownership',
@@ -80,6 +86,11 @@ const PAST_EVENTS = [
   'database_corrupt', 'founding_file_repaired', 'listener_failed', 'lan_gateway_failed', 'gateway_moved',
   'own_node_added', 'node_recovered',
 ]
+/** The fixes for the reasons why a node refuses a service, as in `node/monitoring/causes.py`. */
+const REFUSAL_FIXES = {
+  paused: 'resume_node', no_egress: 'allow_egress', port_25: 'allow_port_25',
+  environment_not_given: 'allow_environment',
+}
 const SHOWN_MAX = 3
 
 const link = (href, label) => html`<a class="button" href=${href}>${label}</a>`
@@ -110,9 +121,10 @@ const showAlerts = () => linkUnlessOpen('#/settings/alerts', labels.alerts)
 const showNodes = () => link('#/settings/nodes', labels.nodes)
 const focusButton = (selector, label) =>
   html`<button type="button" onClick=${() => document.querySelector(selector).focus()}>${label}</button>`
-const allow = (field, command) => ({ node, ask, delegate }) => node.me
-  ? ask(...CONSENTS[field], () => updateContribution({ [field]: true }))
-  : delegate(command)
+/** A fix that changes a node's contribution: here after the question `consent`, elsewhere by `command`. */
+const change = (consent, changes, command) => ({ node, ask, delegate }) =>
+  node.me ? ask(...consent, () => updateContribution(changes)) : delegate(command)
+const allow = (field, command) => change(CONSENTS[field], { [field]: true }, command)
 
 /**
  * The buttons by the action of a fix. Each function gets the context that `Fixes` builds, and returns
@@ -152,9 +164,20 @@ const BUTTONS = {
   allow_https: allow('https', 'colla node contribute --https'),
   allow_forwarding: allow('forwarding', 'colla node contribute --forwarding'),
   allow_egress: allow('egress', 'colla node contribute --egress'),
+  allow_port_25:
+    change(labels.port25, { egress: true, port_25: true }, 'colla node contribute --egress --port-25'),
+  // The kind becomes part of a command, and another member has chosen it.
+  allow_environment: ({ fix: { value: kind }, ...context }) => /^[a-z0-9][a-z0-9-]*$/.test(kind) && change(
+    labels.allowEnvironment(kind),
+    ({ environments }) => ({ environments: [...new Set([...environments, kind])] }),
+    `colla node contribute --environments +${kind}`)(context),
+  resume_node: change(labels.resume, { paused: false }, 'colla node resume'),
   allow_name_server: allow('name_server', 'colla node contribute --name-server'),
   allow_public_ports: allow('public_ports', 'colla node contribute --public-ports'),
-  set_address: ({ delegate }) => delegate('colla node contribute --address ADDRESS'),
+  set_address: ({ node, refresh, delegate }) => !node.me ? delegate('colla node contribute --address ADDRESS')
+    : html`<${Form} class="inline" submit=${labels.setAddress} refresh=${refresh}
+      action=${({ address }) => updateContribution({ address })}>
+      <${Field} label=${labels.address} name="address" required /><//>`,
   change_gateway_port: ({ status, refresh }) => status.node.contribution.gateway && html`
     <${Form} class="inline" submit=${labels.changePort} refresh=${refresh} action=${({ port }) =>
       updateContribution(({ gateway }) => ({ gateway: gateway.replace(/\d+$/, port) }))}>
@@ -272,4 +295,13 @@ export function Findings({ findings, status, refresh }) {
   return html`${all.slice(0, SHOWN_MAX)}${all.length > SHOWN_MAX && html`
     <details class="more-warnings"><summary>${labels.more(all.length - SHOWN_MAX)}</summary>
       ${all.slice(SHOWN_MAX)}</details>`}`
+}
+
+/** If no node accepts a new service (`error`), offer to change the setting for which this node refuses it. */
+export function RefusalFix({ error, status, refresh }) {
+  const [own] = error?.code === 'no_capacity' ? error.details : []
+  if (!own) return null
+  const finding = { text: '', hint: '', fixes: [{ action: REFUSAL_FIXES[own.name], value: own.description }] }
+  return html`<div class="buttons refusal-fix">
+    <${Fixes} ...${{ finding, status, refresh }} fallback=${link('#/settings', labels.settings)} /></div>`
 }
