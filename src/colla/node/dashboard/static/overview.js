@@ -8,11 +8,11 @@ import { formatTime, texts } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 import { Trash } from './volume.js'
-import { Findings } from './warnings.js'
+import { FindingNotice, Findings } from './warnings.js'
 
 const labels = texts.overview
 const ACTIVITY_SHOWN = 6
-const LARGE_TILES_MAX = 9
+const ROW_TILES = 6
 const UPGRADE_CODES = ['upgrade_offered', 'upgrade_failed', 'upgrade_stalled']
 /** The states of an app with their CSS classes, in the order in which they claim the headline. */
 const STATES = {
@@ -25,7 +25,6 @@ const SYMBOLS = {
   warn: 'M12 4 3 20h18ZM12 10v4.5M12 17.2v.1',
   add: 'M12 5v14M5 12h14',
   open: 'M8 16 16 8M9 8h7v7',
-  manage: 'M4 8h9m4 0h3M4 16h3m4 0h9M15 6a2 2 0 1 0 0 4 2 2 0 0 0 0-4ZM9 14a2 2 0 1 0 0 4 2 2 0 0 0 0-4Z',
 }
 
 const Glyph = ({ name }) =>
@@ -83,24 +82,24 @@ export function Overview({ status, activity, trash, refresh }) {
   const findings = (error ? status.findings : health?.causes || [])
     .filter(({ code }) => !UPGRADE_CODES.includes(code))
   // Only the most urgent finding may push the apps down, and only if an app's tile shows its effect.
-  const urgent = Number(apps.some(({ service, safety }) =>
-    safety !== 'safe' && findings[0]?.services.includes(service.name)))
+  const isUrgent = apps.some(app => app.safety !== 'safe' && findings[0]?.services.includes(app.service.name))
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
   return html`
     <h1 aria-live="polite" aria-atomic="true"><em class=${severity}>${headline}</em> ${detail}</h1>
     <p class="subtitle">${labels.summary(apps.length, nodes.filter(isUp).length, nodes.length)}</p>
     <${ErrorNotice} error=${error?.code !== 'unreachable' && error} />
-    <${Findings} findings=${findings.slice(0, urgent)} ...${{ status, refresh }} />
-    <ul class=${apps.length > LARGE_TILES_MAX ? 'apps compact' : 'apps'} aria-label=${labels.apps}>
+    ${isUrgent && html`<${FindingNotice} key=${findings[0].code + findings[0].node} finding=${findings[0]}
+      ...${{ status, refresh }} />`}
+    <ul class=${apps.length > 2 * ROW_TILES ? 'apps compact' : 'apps'} aria-label=${labels.apps}>
       ${apps.map(app => html`<${AppTile} key=${app.service.id} ...${app} select=${select} />`)}
-      ${!session.readOnly && html`
+      ${!session.readOnly && apps.length < ROW_TILES && html`
         ${!apps.length && html`<${StarterTiles} />`}
         <li class="app add"><${Glyph} name="add" />
           <a class="name" href="#/deploy">${apps.length ? labels.add : labels.more}</a></li>`}
     </ul>
     <${UpgradeNotice} ...${{ status, refresh }} />
     <${SiteDiagram} tolerance=${health?.fault_tolerance} ...${{ nodes, apps, clicked, select }} />
-    <${Findings} findings=${findings.slice(urgent)} ...${{ status, refresh }} />
+    <${Findings} findings=${findings.slice(isUrgent ? 1 : 0)} ...${{ status, refresh }} />
     <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>
     <${Trash} ...${{ trash, refresh }} />`
 }
@@ -120,8 +119,8 @@ function AppTile({ service, report, state, safety, verdict, select }) {
     ${needed ? html`<button type="button" class="safety warn" title=${texts.forecast.openFor(needed)}
         onClick=${() => select(needed)}>${safetyLine}</button>`
       : html`<span class=${`safety ${tone}`}>${safetyLine}</span>`}
-    <a class="button manage" href=${serviceHref(name)} aria-label=${`${labels.manage} ${name}`}
-      title=${labels.manage}><${Glyph} name="manage" /><span>${labels.manage}</span></a>
+    <a class="button manage" href=${serviceHref(name)} aria-label=${`${labels.manage} ${name}`}>
+      ${labels.manage}</a>
   </li>`
 }
 

@@ -145,7 +145,7 @@ export const texts = {
   diagram: {
     title: 'Nodes',
     invite: 'Invite a friend',
-    site: name => `Site ${name}`,
+    site: name => `Site: ${name}`,
     noSite: 'No site yet',
     runs: 'Runs',
     standby: 'Standby for',
