@@ -163,13 +163,15 @@ async def take_monitoring_screenshots(club: DashboardGroup) -> None:
         await club.button("Send a test: webhook").wait_for(state="detached")
 
 
-async def take_volume_screenshot(club: DashboardGroup) -> None:
-    """Save the view of the wiki, once it has a snapshot and both standbys are up to date."""
+async def take_volume_screenshots(club: DashboardGroup) -> None:
+    """Save the wiki's status once both standbys are up to date, and its ways back in time."""
     await club.nodes["attic"].ask(lambda client: client.create_snapshot("wiki"))
     await club.visit("service/wiki")
-    await club.tab.get_by_text("manual").wait_for()
     await club.tab.get_by_text("standby, up to date").nth(1).wait_for()
     await save_screenshot(club, "volume")
+    await club.visit("service/wiki/backups")
+    await club.wait_for_text("Manual snapshot")
+    await save_screenshot(club, "restore")
 
 
 async def take_home_screenshot(club: DashboardGroup, victim: str) -> None:
@@ -294,7 +296,7 @@ async def main(base: Path) -> None:
         await take_screenshots(club)
         await take_program_screenshots(club, base)
         victim = await deploy_wiki(club, base)
-        await take_volume_screenshot(club)
+        await take_volume_screenshots(club)
         await take_home_screenshot(club, victim)
         shown, acknowledged_s = await record(club, victim)
     moments = [number * FRAME_S for number in range(FRAMES)]
