@@ -141,7 +141,7 @@ async def take_monitoring_screenshots(club: DashboardGroup) -> None:
     await club.visit(f"service/{GUESTBOOK}/uptime")
     await club.wait_for_text("It failed on cellar")
     await club.wait_for_text("Running on cellar")
-    await club.tab.get_by_text("ongoing").wait_for(state="detached")
+    await club.tab.get_by_text("Down since").wait_for(state="detached")
     await save_screenshot(club, "uptime")
     await club.visit("settings/usage")
     await club.tab.get_by_role("img", name="Disk: Peak").nth(2).wait_for()
@@ -195,8 +195,10 @@ async def deploy_wiki(club: DashboardGroup, base: Path) -> str:
     node.
     """
     attic, *others = club.nodes.values()
+    # The starter apps need room too.
+    roomy = replace(everything(("static", "process")), memory_bytes=4 << 30, disk_bytes=8 << 30)
     for node in others:
-        await node.ask(lambda client: client.contribute(everything(("static", "process"))))
+        await node.ask(lambda client: client.contribute(roomy))
     (base / "wiki").mkdir()
     shutil.copy(wiki.__file__, base / "wiki")
     await deploy(
@@ -317,4 +319,4 @@ if __name__ == "__main__":
     os.environ["COLLA_PORT_MAPPING"] = "off"
     DIRECTORY.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as temporary:
-        asyncio.run(asyncio.wait_for(main(Path(temporary)), 600))
+        asyncio.run(asyncio.wait_for(main(Path(temporary)), 900))
