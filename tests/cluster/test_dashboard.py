@@ -293,7 +293,7 @@ async def test_forecast_covers_a_whole_site(club: DashboardGroup, tab: Page) -> 
     await cellar.ask(lambda client: client.contribute(replace(everything(), labels=(("site", "barn"),))))
     await club.visit("")
     await tab.locator(".site", has_text="Site: barn").get_by_role("article", name="cellar").wait_for()
-    await button(tab, "What if the site anna fails?").click()
+    await button(tab, "anna: What if the site fails?").click()
     await wait_for_text(tab, "If the site anna failed now")
     await tab.locator(".forecast li", has_text="on cellar").first.wait_for()
     assert await tab.locator(".node.down").count() == 2

@@ -82,7 +82,7 @@ export function SiteDiagram({ nodes, apps, tolerance, clicked, select }) {
         <svg class="glyph" viewBox="0 0 24 24" aria-hidden="true"><path d="M4 11 12 4l8 7v9H4Z" /></svg>
         <span>${site ? labels.site(site) : labels.noSite}</span>
         ${hasForecast && html`<button type="button" aria-pressed=${isSelected}
-          aria-label=${texts.forecast.openFor(name)}
+          aria-label=${`${site}: ${texts.forecast.openWholeSite}`}
           onClick=${() => select(isSelected ? '' : name)}>${texts.forecast.openWholeSite}</button>`}
       </div>
       <div class="nodes">${members.map(renderNode)}</div>
