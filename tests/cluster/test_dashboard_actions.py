@@ -442,15 +442,13 @@ async def test_a_newcomer_restores_yesterday_and_backs_up_to_a_friend(
 ) -> None:
     tab, attic = club.tab, club.nodes["attic"]
     await deploy_guestbook(club, tmp_path / "first", "first", "journal", volume=VolumeSpec(replicas=1))
+    names = []
     for entry in ("morning", "evening", *["mistake"] * 3):
         await sign_guestbook(club, entry, "journal")
-        newest = await attic.ask(lambda client: client.create_snapshot("journal"))
-        if entry == "evening":
-            evening_s = newest.at_s
+        names.append((await attic.ask(lambda client: client.create_snapshot("journal"))).snapshot)
 
     def backdate(volume: Any) -> Any:
-        older = [one for one in volume["snapshots"] if one["at_s"] <= evening_s]
-        for one in older:
+        for one in (one for one in volume["snapshots"] if one["name"] in names[:2]):
             one["at_s"] -= 86400
         return volume
 
