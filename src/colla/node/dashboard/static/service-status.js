@@ -9,24 +9,27 @@ import {
 import { formatSize, texts } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 import { Volume } from './volume.js'
-import { InviteButton } from './warnings.js'
+import { Findings, InviteButton } from './warnings.js'
 
 const labels = texts.service
 const REPLICAS_MAX = 64
 
-export default function ServiceStatus({ service, status, tolerance, refresh }) {
+export default function ServiceStatus({ service, status, health, refresh }) {
   const [why] = usePoll(service.master && `${servicePath(service.name)}/why`, 1000)
   const nodes = runningNodes(service)
   const { volume } = service.specification
+  // These are the causes that the home page shows for a service that is not safe.
+  const isAtRisk = ['no_spare', 'unconfirmed', 'partly_safe']
+    .includes(health?.services?.find(one => one.service === service.name)?.level)
+  const risks = isAtRisk ? health.causes.filter(one => one.services.includes(service.name)) : []
   return html`
     <${Problems} ...${{ service, nodes, status, refresh }} />
     ${service.release_notice && html`<${Warning} text=${service.release_notice}>
       <a class="button" href=${serviceHref(service.name, 'release')}>${labels.showRelease}</a><//>`}
-    ${tolerance?.outcome === 'stops' && html`<${Warning} text=${tolerance.summary}>
-      <a class="button" href="#/settings/nodes">${texts.volume.showNodes}</a><${InviteButton} /><//>`}
+    <${Findings} findings=${risks} ...${{ status, refresh }} />
     <div class="row">
       <div>
-        ${volume && html`<${Volume} ...${{ service, status, refresh }} />`}
+        ${volume && html`<${Volume} ...${{ service, status, risks, refresh }} />`}
         ${service.active && !(volume && nodes.length) && html`
           <${Replicas} ...${{ service, why, refresh }} />`}
         ${service.origins.app && !session.readOnly && html`

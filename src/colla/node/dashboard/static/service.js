@@ -1,6 +1,7 @@
 // The view of one service: its state, how safe it is, and its tabs.
 
 import { serviceUrl, session } from './api.js'
+import { ServiceIcon } from './app-icon.js'
 import { listOrEmpty, runningNodes, serviceHref, usePoll } from './components.js'
 import { hasVolume, SERVICE_TABS } from './panels.js'
 import { Tabs } from './tabs.js'
@@ -30,28 +31,29 @@ export function ServiceView({ name, tab, status, events, refresh }) {
   const seesBackups =
     service?.owner === status.node.member_name && hasVolume(service) && !session.readOnly
   const [schedules, refreshSchedules] = usePoll(seesBackups && 'backup-schedules')
-  const [reports] = usePoll(service?.locations.length > 0 && 'fault-tolerance')
+  const [health] = usePoll(service?.locations.length > 0 && 'health')
   if (!service) {
     return html`<h1>${labels.notFound(name)}</h1><p><a class="button" href="#/">${labels.toOverview}</a></p>`
   }
-  const tolerance = listOrEmpty(reports).find(one => one.service === name)
-  const isBlocked = tolerance?.findings.some(({ code }) => code === 'volume_unavailable')
+  const [safety, report] = [health?.services, health?.fault_tolerance]
+    .map(all => all?.find(one => one.service === name))
+  const isBlocked = report && safety.level === 'down'
   const [severity, headline] = isBlocked ? ['bad', labels.unavailable] : describeState(service)
   const [backupSeverity, backup] = describeBackup(listOrEmpty(schedules).find(one => one.service === name))
   const url = service.locations.length > 0 && serviceUrl(service)
   return html`
     <div class="heading service-heading">
+      <${ServiceIcon} service=${service} />
       <h1 aria-live="polite" aria-atomic="true">${name} <em class=${severity}>${headline}</em></h1>
       ${url && html`<a class="button primary" href=${url} target="_blank" rel="noopener">${labels.open}</a>`}
     </div>
     <p class="service-safety">
-      ${tolerance && !isBlocked && html`<a href=${serviceHref(name)}>
-        <i class=${`dot ${tolerance.outcome === 'survives' ? 'good' : 'warn'}`} />
-        ${labels.safety[tolerance.outcome]}</a>`}
+      ${report && !isBlocked && html`<a href=${serviceHref(name)}>
+        <i class=${`dot ${safety.level === 'safe' ? 'good' : 'warn'}`} />${safety.text}</a>`}
       ${Array.isArray(schedules) && html`<a href=${serviceHref(name, 'backups')}>
         <i class=${`dot ${backupSeverity}`} />${backup}</a>`}
     </p>
     <${Tabs} tabs=${SERVICE_TABS} base=${serviceHref(name)} selected=${tab} label=${name}
-      ...${{ service, status, events, tolerance, seesBackups, schedules }}
+      ...${{ service, status, events, health, seesBackups, schedules }}
       refresh=${() => { refresh(); refreshSchedules() }} />`
 }

@@ -181,9 +181,6 @@ export const texts = {
     notFound: service => `There is no service named ${service}.`,
     toOverview: 'Back to the overview',
     open: 'Open',
-    safety: {
-      survives: 'Safe if a node fails', unknown: 'May stop if a node fails', stops: 'At risk if a node fails',
-    },
     lastBackup: time => `Last backup ${time}`,
     firstBackup: 'No backup yet',
     backupProblem: 'The backup needs attention',

@@ -29,14 +29,17 @@ export function useVolumes(services, status) {
   return volumes
 }
 
-export function Volume({ service, status, refresh }) {
+export function Volume({ service, status, risks, refresh }) {
   const volume = useVolumes([service], status)[service.name]
   if (!volume?.replicas) {
     return html`<${Card} title=${texts.volume.title}>
       ${volume instanceof Error ? html`<${ErrorNotice} error=${volume} />` : texts.loading}
     <//>`
   }
-  return html`<${VolumeReplicas} ...${{ service, volume, status, refresh }} />`
+  // A first start has no standbys yet, and the page already shows `risks`.
+  const findings = volume.findings
+    .filter(({ code }) => !service.is_starting && !risks.some(risk => risk.code === code))
+  return html`<${VolumeReplicas} ...${{ service, volume, findings, status, refresh }} />`
 }
 
 /** Describe one volume replica as `[CSS class, text]`. */
@@ -54,7 +57,7 @@ function describeVolumeReplica(volume, replica) {
   return ['running', labels.upToDate]
 }
 
-function VolumeReplicas({ service, volume, status, refresh }) {
+function VolumeReplicas({ service, volume, findings, status, refresh }) {
   const labels = texts.volume
   const [post, busy, error] = useAction(
     (action, body) => request('POST', `${servicePath(service.name)}/${action}`, body), refresh)
@@ -77,7 +80,7 @@ function VolumeReplicas({ service, volume, status, refresh }) {
           onConfirm=${() => post('volume/failover', { node: newest.node })} />
       </div>`}
     </div>`}
-    ${!service.is_starting && html`<${Findings} findings=${volume.findings} ...${{ status, refresh }} />`}
+    <${Findings} ...${{ findings, status, refresh }} />
     <ul class="replicas">${volume.replicas.map(replica => {
       const [className, text] = describeVolumeReplica(volume, replica)
       return html`<li key=${replica.node} class=${className}><b>${replica.node}</b><span>${text}</span></li>`
