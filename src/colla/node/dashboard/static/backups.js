@@ -25,7 +25,7 @@ const labels = {
   otherInterval: seconds => `Every ${count(Math.round(seconds / 60), 'minute')}`,
   keyId: 'Access key ID',
   secretKey: 'Secret access key',
-  existing: 'The repository already exists',
+  existing: 'I already have backups there',
   recoveryKey: 'Recovery key',
   enable: 'Turn on backups',
   change: 'Change the schedule',

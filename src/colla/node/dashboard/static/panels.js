@@ -43,8 +43,8 @@ export const ADVANCED_PANELS = [
 /** `parts` lists the further routes that lead to a tab. Its panel gets the route as the prop `selected`. */
 export const SERVICE_TABS = [
   { id: '', label: 'Status', file: './service-status.js', readable: true },
-  { id: 'backups', label: 'Backup and restore', file: './restore.js', when: hasVolume, parts: ['versions'],
-    readable: true },
+  { id: 'restore', label: 'Backup and restore', file: './restore.js', when: hasVolume,
+    parts: ['backups', 'versions'], readable: true },
   { id: 'versions', label: 'Versions', file: './versions.js', when: service => !hasVolume(service),
     readable: true },
   { id: 'uptime', label: 'Monitoring', file: './uptime.js', parts: ['usage'], readable: true },

@@ -7,7 +7,7 @@ import {
   Card, ConfirmButton, ErrorNotice, Field, Form, Item, listOrEmpty, Loading, serviceHref, useAction, usePoll,
 } from './components.js'
 import { capitalize, formatDay, formatSize, formatTime, list } from './texts.js'
-import { html, useEffect, useState } from './vendor/preact-htm.js'
+import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 import PreviousVersion from './versions.js'
 import { describeFinding } from './warnings.js'
 
@@ -60,11 +60,12 @@ export default function Restore({ selected, ...props }) {
   const schedule = listOrEmpty(schedules).find(one => one.service === service.name) || {}
   const shared = { ...props, volume, schedule, refresh: () => { props.refresh(); refreshVolume() } }
   const version = html`<${PreviousVersion} ...${shared} />`
+  // The part that a link names comes first, so that it is in view on a phone too.
   return html`${selected === 'versions' && version}
-    <div class="row">
-      <${EarlierStates} ...${shared} />
-      <div><${Backups} ...${shared} />${selected !== 'versions' && version}</div>
-    </div>`
+    <div class=${selected === 'backups' ? 'row last-first' : 'row'}>
+      <${EarlierStates} ...${shared} /><${Backups} ...${shared} />
+    </div>
+    ${selected !== 'versions' && version}`
 }
 
 /** Return the backups in the schedule's repository, an `ApiError`, or undefined until they are listed. */
@@ -99,6 +100,11 @@ function EarlierStates({ service, status, volume, schedule, refresh }) {
   const [send, busy, error, result] = useAction(async (method, suffix, body, message) =>
     ({ ...await request(method, `${path}/${suffix}`, body), suffix, message }), refresh)
   const run = (...rest) => send('POST', ...rest)
+  // The pressed button may be far below the outcome.
+  const outcome = useRef(null)
+  useEffect(() => {
+    if (result?.message || error) outcome.current.scrollIntoView({ block: 'center' })
+  }, [result, error])
   const restore = (snapshot, message) => run('volume/restore', { snapshot }, message)
   const snapshots = volume?.snapshots || [], backups = listOrEmpty(listed)
   const all = [...snapshots, ...backups].sort((a, b) => b.at_s - a.at_s)
@@ -122,7 +128,7 @@ function EarlierStates({ service, status, volume, schedule, refresh }) {
       onConfirm=${() => send('DELETE', `snapshots/${encode(branch.name)}`)} />`)
   return html`<${Card} title=${labels.title}>
     ${[error, volume, listed].map(one => one instanceof Error && html`<${ErrorNotice} error=${one} />`)}
-    <div role="status">
+    <div role="status" ref=${outcome}>
       ${busy && html`<div class="notice">${labels.busy}</div>`}
       ${result?.message && html`<div class="notice good">
         <b>${result.message}</b>${result.findings?.map(describeFinding).join(' ')}
