@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from colla.api.health import HealthResponse, SafetyLevel, ServiceSafety
 from colla.api.services import FaultToleranceInfo
-from colla.core.alerts.conditions import is_first_start_under_way
 from colla.model.findings import Finding
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
@@ -82,12 +81,8 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     states = {one.name: "unknown" if one.active else "inactive" for one in services}
     states |= {one.service: _classify(one) for one in reports}
     states |= {name: "down" for name, one in risks.items() if one.effect == "down"}
-    for service in (
-        one for one in core.catalog.services() if one.active and not observed.locations.get(one.id)
-    ):
-        timeline = call.node.monitoring.history.get_timeline(service.id)
-        if is_first_start_under_way(core.context, service, observed, timeline):
-            states[core.display_name(service)] = "starting"
+    reported = [one.service for one in reports]
+    states |= {one.name: "starting" for one in services if one.is_starting and one.name not in reported}
     unexplained = [
         one for name, one in risks.items() if name not in explained and states.get(name) != "starting"
     ]
