@@ -369,8 +369,6 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await sign_guestbook(club, "Monday", "diary")
     await club.visit("service/diary")
     await tab.get_by_role("link", name="Set up a backup").click()
-    await club.button("Take a snapshot").click()
-    await club.wait_for_text("Manual snapshot")
     await tab.get_by_label("Where").select_option("")
     await club.fill({"Repository": "not a repository"})
     await club.button("Turn on backups").click()
@@ -461,6 +459,8 @@ async def test_a_newcomer_restores_yesterday_and_backs_up_to_a_friend(
         await club.wait_for_text("The data was restored to yesterday")
     await wait_for_program(club, lambda it: it["entries"] == ["morning", "evening"], "journal")
 
+    await club.button("Take a snapshot").click()
+    await club.wait_for_text("The snapshot was taken.")
     await club.button("Turn on backups").click()
     await club.button("I have saved it").click()
     await tab.locator("li", has_text="ben’s node cellar").get_by_text("Restore as a copy").wait_for()

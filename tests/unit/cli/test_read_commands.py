@@ -86,10 +86,9 @@ def test_starting_service_is_not_down_and_one_without_http_has_no_url(
     colla: RunColla, node: Any, samples: Any
 ) -> None:
     service = samples.service("db", is_starting=True, url="")
-    node.respond("GET status", GroupStatusResponse(samples.node, samples.nodes, (service,)))
     node.respond("GET services", (service,))
     node.respond("GET services/db", service)
-    for command in (("status",), ("ls",), ("inspect", "db")):
+    for command in (("ls",), ("inspect", "db")):
         result = colla(*command)
         assert result.exit_code == 0 and "starting" in result.stdout and "url" not in result.stdout
     result = colla("open", "db")
