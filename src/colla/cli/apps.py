@@ -129,7 +129,7 @@ async def inspect_app(context: CommandContext, app: AppArgument, source: FromOpt
         ("generated secrets", format_list(found.generated)),
         *(("required setting", item.name) for item in found.variables if item.required),
         *(("--env", f"{item.name}={item.default}") for item in found.variables if not item.required),
-        ("usage", found.usage),
+        ("usage", found.usage.partition("\n")[0]),
     ]
     context.out.print_pairs(line for line in lines if line[1])
 
@@ -196,8 +196,8 @@ async def install(
                 f"{conflict}. Use --name to choose another name.",
             )
     await _deploy_app(context, found, options, values, timeout if wait else None)
-    if found.usage:
-        context.out.note(found.usage)
+    for line in found.usage.splitlines():
+        context.out.note(line)
 
 
 async def _deploy_app(

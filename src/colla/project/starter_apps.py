@@ -37,7 +37,7 @@ class StarterRecipe(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         revision: Grows with each change, so that an older version of colla never offers a downgrade.
         requirements: The packages from which `tools/lock_recipes.py` resolves the lock file.
-        usage: A sentence or two on how to begin, which is shown after the installation.
+        usage: How to begin, with one short paragraph per line. It is shown after the installation.
     """
 
     revision: int

@@ -242,7 +242,7 @@ class AppInstaller:
             secrets = generate_secrets(plan, [one.name for one in existing.secrets] if existing else ())
             written, _ = await deploy_from_dashboard(self._node, plan, secrets, partial(self._report, name))
         # The secrets of a starter app are internal keys, which nobody needs to see.
-        return self._describe_result(written, {}, (app.usage,))
+        return self._describe_result(written, {}, tuple(app.usage.splitlines()))
 
     async def _find_installed(self, name: str) -> tuple[ServiceInfo, AppOrigin]:
         call = ApiContext(self._node)
