@@ -70,6 +70,8 @@ settings.configure(
         "root": {"handlers": ["stderr"], "level": "ERROR"},
     },
     STATIC_URL="/static/",
+    # The form for a new page derives its address from its title with a script of Django's admin site.
+    STATICFILES_DIRS=[Path(django.__file__).parent / "contrib/admin/static"],
     WHITENOISE_USE_FINDERS=True,
     MEDIA_URL="/.media/",
     MEDIA_ROOT=DATA / "media",
@@ -111,7 +113,9 @@ urlpatterns = [path(".media/<path:name>", serve_upload), path("", include("wiki.
 
 call_command("migrate", verbosity=0)
 URLPath.create_root(
-    title="Home", content="Welcome to your group's wiki. Choose **Edit** to change this page."
+    title="Home",
+    content="Welcome to your group's wiki. Choose **Edit** to change this page, or **New page** to add one."
+    "\n\n[article_list depth:2]",
 )
 waitress.serve(
     get_wsgi_application(), listen=f"127.0.0.1:{os.environ['PORT']}", clear_untrusted_proxy_headers=False
