@@ -4,21 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
 import os
 import pty
 import shutil
 import subprocess
 import sys
 import wave
-from collections.abc import Iterator
+import zipfile
+from collections.abc import AsyncIterator, Iterator
+from datetime import date
+from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
-from dashboard_browser import DashboardBrowser, needs_browser, open_browser
-from real_nodes import NODE_MARKER_ENV, RealNode
+from dashboard_browser import CHROMIUM, DashboardBrowser, needs_browser, open_browser
+from namespaces import Network
+from playwright.async_api import Page
+from real_nodes import NODE_MARKER_ENV, RealNode, everything, get_replica_locations
 from waiting import eventually
 
+from colla.api.invites import InviteRequest
 from colla.project.starter_apps import read_recipes
 
 pytestmark = [
@@ -30,9 +37,17 @@ pytestmark = [
 ]
 
 EVENT = (
-    "BEGIN:VCALENDAR\r\nVERSION:2.0\r\nPRODID:-//test//EN\r\nBEGIN:VEVENT\r\nUID:picnic\r\n"
-    "DTSTAMP:20300101T000000Z\r\nDTSTART:20300602T120000Z\r\nSUMMARY:Picnic\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n"
+    "BEGIN:VCALENDAR\r\nVERSION:2.0\r\nPRODID:-//test//EN\r\nBEGIN:VEVENT\r\nUID:{name}\r\n"
+    "DTSTAMP:20300101T000000Z\r\nDTSTART:{day}15T120700Z\r\n{more}\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n"
 )
+ALARM = "BEGIN:VALARM\r\nACTION:DISPLAY\r\nDESCRIPTION:Go\r\nTRIGGER:-PT15M\r\nEND:VALARM"
+CALDAV_CLIENT = """
+import caldav, datetime, sys
+(calendar,) = caldav.DAVClient(sys.argv[1], username="me", password=sys.argv[2]).principal().calendars()
+calendar.save_event(dtstart=datetime.date.today(), summary=sys.argv[3])
+print(*sorted(event.icalendar_component["SUMMARY"] for event in calendar.events()))
+"""
+"""Does what a phone does: finds the calendar from the server's address, adds an event, and lists all."""
 ANONYMOUS_REQUEST = """
 import http.client, sys
 for port in {int(line.split()[1][-4:], 16) for line in open("/proc/net/tcp") if " 0A " in line}:
@@ -93,6 +108,11 @@ async def open_app(browser: DashboardBrowser, node: RealNode, app: str) -> None:
     await browser.tab.goto((await node.ask(lambda client: client.get_service(app))).url)
 
 
+async def save_screenshot(browser: DashboardBrowser, name: str) -> None:
+    if directory := os.environ.get("COLLA_SCREENSHOTS"):
+        await browser.tab.screenshot(path=Path(directory) / f"{name}.png")
+
+
 def make_song() -> bytes:
     song = io.BytesIO()
     with wave.open(song, "wb") as writer:
@@ -120,6 +140,16 @@ async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
     await tab.locator(".app.running img").wait_for()
     await browser.check_accessibility("home")
     await tab.goto(await tab.get_by_role("link", name="Open wiki").get_attribute("href"))
+    await tab.get_by_role("link", name="New page").click()
+    await tab.locator(".markItUpContainer").wait_for()
+    await tab.get_by_label("Title").press_sequentially("Our recipes")
+    await save_screenshot(browser, "wiki-new")
+    await tab.get_by_role("button", name="Create Article").click()
+    await tab.locator("h1", has_text="Our recipes").wait_for()
+    for page in ("All pages", "History", "Wiki"):
+        await tab.get_by_role("link", name=page, exact=True).click()
+        await browser.wait_for_text("Our recipes")
+    await save_screenshot(browser, "wiki")
     await tab.get_by_role("link", name="Edit").first.click()
     # The editor's script moves the text area, which would lose the focus while it is being filled.
     await tab.locator(".markItUpContainer").wait_for()
@@ -130,32 +160,77 @@ async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
     await browser.wait_for_text("by anna")
 
 
+async def save_event(tab: Page, title: str) -> None:
+    """Type a title into the calendar's open editor, and wait until the calendar shows the stored event."""
+    await tab.locator(".dhx_cal_light textarea").first.fill(title)
+    await tab.get_by_role("button", name="Save").click()
+    await tab.locator(".dhx_cal_data").get_by_text(title).wait_for()
+
+
 async def use_calendar(browser: DashboardBrowser, attic: RealNode) -> None:
-    assert "CalDAV account" in await colla(attic, "app", "install", "calendar")
+    assert "CalDAV Account" in await colla(attic, "app", "install", "calendar")
+    tab = browser.tab
+
+    async def put(name: str, more: str) -> None:
+        event = EVENT.format(name=name, day=f"{date.today():%Y%m}", more=more)
+        assert (await send(attic, "calendar", "PUT", f"/group/calendar/{name}.ics", data=event))[0] < 300
+
+    await put("picnic", f"SUMMARY:Lunch\r\n{ALARM}")
+    await put("swim", "SUMMARY:<i>Swim</i>\r\nRRULE:FREQ=DAILY;COUNT=3")
+    await put("gym", "SUMMARY:Gym")
     await open_app(browser, attic, "calendar")
+    await tab.get_by_text("Lunch").click()
+    await save_event(tab, "Picnic")
+    stored = (await send(attic, "calendar", "GET", "/group/calendar/picnic.ics"))[1]
+    assert b"BEGIN:VALARM" in stored and b"T120700Z" in stored, "a new title changes nothing else"
+    assert await tab.get_by_text("<i>Swim</i>").count() == 3, "an event repeats, and its title is not HTML"
+
+    await tab.get_by_text("Gym").click()
+    await put("gym", "SUMMARY:Yoga")
+    await browser.button("Save").click()
+    await browser.wait_for_text("Someone else has just changed this event")
+    await browser.button("OK").click()
+    await browser.button("Cancel").click()
+    await tab.get_by_text("Yoga").click()
+    await browser.button("Delete").click()
+    await tab.locator(".scheduler_modal_box").get_by_text("Delete", exact=True).click()
+    await tab.locator(".dhx_cal_data").get_by_text("Yoga").wait_for(state="detached")
+    assert (await send(attic, "calendar", "GET", "/group/calendar/gym.ics"))[0] == 404
+    await save_screenshot(browser, "calendar")
+
+    await browser.button("Connect a phone").click()
+    await tab.get_by_role("link", name="Manage calendars").click()
     await browser.wait_for_text("Group calendar")
-    kind = {"Content-Type": "text/calendar"}
-    assert (await send(attic, "calendar", "PUT", "/group/calendar/picnic.ics", data=EVENT, headers=kind))[
-        0
-    ] == 201
+
+
+async def upload_file(tab: Page, name: str, content: bytes) -> None:
+    async with tab.expect_file_chooser() as chooser:
+        await tab.get_by_role("button", name="Upload files").first.click()
+    await (await chooser.value).set_files({"name": name, "mimeType": "text/plain", "buffer": content})
+    await tab.get_by_role("row").filter(has_text=name).wait_for()
 
 
 async def use_files(browser: DashboardBrowser, attic: RealNode) -> None:
     await colla(attic, "app", "install", "files")
+    tab = browser.tab
     for text in (b"draft", b"<script>document.title = 'ran'</script>"):
         assert (await send(attic, "files", "PUT", "/page.html", data=text))[0] in (201, 204)
     assert b"page.html" in (await send(attic, "files", "PROPFIND", "/", headers={"Depth": "1"}))[1]
     await open_app(browser, attic, "files")
-    upload = {"name": "minutes.txt", "mimeType": "text/plain", "buffer": b"We agreed."}
-    await browser.tab.locator("#op_up2k input[type=file]:not([webkitdirectory])").last.set_input_files(upload)
-    await browser.tab.locator("#modal-ok").click()
+    await upload_file(tab, "minutes.txt", b"We agreed.")
+    await save_screenshot(browser, "files")
+    assert not await browser.button("Sign out").is_visible()
 
-    async def is_uploaded() -> bool:
-        return await send(attic, "files", "GET", "/minutes.txt") == (200, b"We agreed.")
-
-    await eventually(is_uploaded, "the browser's upload has arrived")
-    await browser.tab.goto(browser.tab.url.partition("#")[0] + "page.html")
-    assert "<script>" in await browser.tab.inner_text("body") and await browser.tab.title() != "ran"
+    video = os.urandom(270 * 1024 * 1024)
+    assert (await send(attic, "files", "PUT", "/video.mp4", data=io.BytesIO(video)))[0] in (201, 204)
+    status, archive = await send(attic, "files", "POST", "/_bulk/zip", json={"paths": ["/video.mp4"]})
+    assert status == 200 and zipfile.ZipFile(io.BytesIO(archive)).read("video.mp4") == video, (
+        "the replica has no memory for an archive of this size, so it is streamed"
+    )
+    # In a tab of its own, because the browser logs the blocked script as an error.
+    other = await tab.context.new_page()
+    await other.goto(f"{tab.url}page.html")
+    assert await other.title() != "ran"
 
 
 async def use_media(browser: DashboardBrowser, attic: RealNode) -> None:
@@ -170,7 +245,7 @@ async def use_media(browser: DashboardBrowser, attic: RealNode) -> None:
 
 
 USES = {
-    "calendar": (use_calendar, "/group/calendar/picnic.ics", b"SUMMARY:Picnic"),
+    "calendar": (use_calendar, "/.web/events?start=2020-01-01T00:00Z&end=2200-01-01T00:00Z", b"Picnic"),
     "files": (use_files, "/minutes.txt", b"We agreed."),
     "media": (use_media, "/song.wav", b"WAVE"),
     "wiki": (use_wiki, "/", b"Sunday"),
@@ -191,3 +266,84 @@ async def test_a_starter_app_works_keeps_its_data_and_refuses_strangers(attic: R
     statuses = (await colla(attic, "exec", app, "--", "python3", "-c", ANONYMOUS_REQUEST, path)).split()
     assert {"401", "403"} & {*statuses} and "200" not in statuses, "a request without a user is refused"
     await colla(attic, "rm", app, "--purge", "--yes")
+
+
+@pytest.fixture
+async def lan(tmp_path: Path) -> AsyncIterator[tuple[list[RealNode], list[str]]]:
+    """Yield three nodes on one LAN, and the command prefix that runs a program on a phone there."""
+    with Network() as network:
+        nodes = [RealNode(tmp_path, name, network.add(name)) for name in ("attic", "hall", "loft")]
+        try:
+            nodes[0].create_group("club", "hashing", everything(("process",)))
+            await nodes[0].up()
+            for node in nodes[1:]:
+                invite = await nodes[0].ask(lambda client: client.create_invite(InviteRequest()))
+                node.prepare_to_join(invite.join_token, everything(("process",)), node.name)
+                await node.up()
+            yield nodes, network.add("phone")
+        finally:
+            for node in nodes:
+                node.cut_power()
+
+
+async def sync_calendar(phone: list[str], token: dict[str, Any], title: str) -> list[str]:
+    """Add an event with a CalDAV client on the phone, and return the titles of all events."""
+    words = [sys.executable, "-c", CALDAV_CLIENT, token["addresses"]["calendar"], token["password"], title]
+    return (await asyncio.to_thread(subprocess.check_output, [*phone, *words], text=True)).split()
+
+
+@pytest.mark.partition
+@pytest.mark.parametrize("app", ["calendar", "files"])
+async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
+    lan: tuple[list[RealNode], list[str]], tmp_path: Path, app: str
+) -> None:
+    nodes, phone = lan
+    print(await colla(nodes[0], "app", "install", app))
+
+    async def is_safe() -> bool:
+        reports = await nodes[0].ask(lambda client: client.get_fault_tolerance())
+        return [one.outcome for one in reports] == ["survives"]
+
+    await eventually(is_safe, "the app would survive the loss of any node")
+    hosts = await get_replica_locations(nodes[0], app)
+    host = next(node for node in nodes if node.name in hosts)
+    gateway = next(node for node in nodes if node is not host)
+    await colla(gateway, "node", "contribute", "--gateway", "lan:8642")
+    token = json.loads(await colla(gateway, "token", "create", "my-phone", "--expires", "52w", "--json"))
+    program = tmp_path / "chromium"
+    program.write_text(f'#!/bin/sh\nexec {" ".join(phone)} {CHROMIUM} "$@"\n')
+    program.chmod(0o755)
+
+    async def has_moved() -> bool:
+        return bool({*await get_replica_locations(gateway, app)} - {host.name})
+
+    async with open_browser(program=program) as browser:
+        tab = browser.tab
+        await browser.set_screen("light", 375)
+        await tab.goto(token["link"])
+        await tab.get_by_role("link", name=app).click()
+        if app == "calendar":
+            await browser.button("New event").click()
+            await save_screenshot(browser, "calendar-editor-phone")
+            await save_event(tab, "Picnic")
+            assert await sync_calendar(phone, token, "Bins") == ["Bins", "Picnic"]
+        else:
+            await browser.button("New folder").first.click()
+            await tab.get_by_role("dialog").get_by_role("textbox").fill("Photos")
+            await tab.keyboard.press("Enter")
+            await tab.get_by_role("row").filter(has_text="Photos").wait_for()
+            await upload_file(tab, "beach.raw", photo := os.urandom(9_000_000))
+
+        host.cut_power()
+        await eventually(has_moved, "another node runs the app")
+        await tab.reload()
+        if app == "calendar":
+            await browser.wait_for_text("Bins")
+            assert await sync_calendar(phone, token, "Zoo") == ["Bins", "Picnic", "Zoo"]
+        else:
+            await browser.wait_for_text("Photos")
+            await browser.button("Actions for beach.raw").click()
+            async with tab.expect_download() as download:
+                await tab.get_by_role("menuitem", name="Download").click()
+            assert (await (await download.value).path()).read_bytes() == photo
+        await save_screenshot(browser, f"{app}-phone")
