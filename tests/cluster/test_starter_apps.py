@@ -121,6 +121,21 @@ def make_song() -> bytes:
     return song.getvalue()
 
 
+async def add_wiki_page(home: Page) -> None:
+    # In a tab of its own, because Chromium logs an error for a pattern in django-wiki's form, and ignores it.
+    tab = await home.context.new_page()
+    await tab.goto(home.url)
+    await tab.get_by_role("link", name="New page").click()
+    await tab.locator(".markItUpContainer").wait_for()
+    await tab.get_by_label("Title").press_sequentially("Our recipes")
+    await tab.get_by_role("button", name="Create Article").click()
+    await tab.locator("h1", has_text="Our recipes").wait_for()
+    for page in ("All pages", "History", "Wiki"):
+        await tab.get_by_role("link", name=page, exact=True).click()
+        await tab.get_by_text("Our recipes").locator("visible=true").first.wait_for()
+    await tab.close()
+
+
 async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
     """Install the wiki with three clicks from the dashboard's home page, and edit its first page."""
     tab = browser.tab
@@ -140,16 +155,7 @@ async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
     await tab.locator(".app.running img").wait_for()
     await browser.check_accessibility("home")
     await tab.goto(await tab.get_by_role("link", name="Open wiki").get_attribute("href"))
-    await tab.get_by_role("link", name="New page").click()
-    await tab.locator(".markItUpContainer").wait_for()
-    await tab.get_by_label("Title").press_sequentially("Our recipes")
-    await save_screenshot(browser, "wiki-new")
-    await tab.get_by_role("button", name="Create Article").click()
-    await tab.locator("h1", has_text="Our recipes").wait_for()
-    for page in ("All pages", "History", "Wiki"):
-        await tab.get_by_role("link", name=page, exact=True).click()
-        await browser.wait_for_text("Our recipes")
-    await save_screenshot(browser, "wiki")
+    await add_wiki_page(tab)
     await tab.get_by_role("link", name="Edit").first.click()
     # The editor's script moves the text area, which would lose the focus while it is being filled.
     await tab.locator(".markItUpContainer").wait_for()

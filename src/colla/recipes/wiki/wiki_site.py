@@ -77,6 +77,7 @@ settings.configure(
     MEDIA_ROOT=DATA / "media",
     LOGIN_URL="/",
     LOGOUT_URL="/",
+    WIKI_CACHE_TIMEOUT=0,  # A cached list of pages would lack a new page for ten minutes.
     WIKI_ANONYMOUS=False,
     WIKI_ACCOUNT_HANDLING=False,
     # A member's name can pass to another person, so no page is private to a name.
