@@ -410,7 +410,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await wait_for_api(club, schedules, lambda found: found[0].interval_s == 3600)
     await club.confirm("Turn off")
     await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
-    await club.button("Turn on backups").wait_for()
+    await tab.locator(".card", has_text="Turn on backups").get_by_label("Where").select_option("")
     await tab.get_by_text("I already have backups there").click()
     await club.fill({"Repository": repository.address, "Recovery key": repository.recovery_key})
     await club.button("Turn on backups").click()
