@@ -138,7 +138,7 @@ def make_join_token() -> Feed:
 def seeds_of_join_tokens() -> Iterator[bytes]:
     group = SimGroup(3)
     yield group.invite(group[0]).encode()
-    yield b"colla2"
+    yield b"colla3"
 
 
 def make_hello() -> Feed:

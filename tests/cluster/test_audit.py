@@ -44,7 +44,7 @@ async def test_join_token_never_appears_in_a_command_line(
     two: tuple[RealNode, RealNode],
 ) -> None:
     attic, cellar = two
-    (line,) = [line for line in (await shell(attic, "colla invite")).splitlines() if "colla2" in line]
+    (line,) = [line for line in (await shell(attic, "colla invite")).splitlines() if "colla3" in line]
     joining = asyncio.create_task(
         shell(cellar, f"{line} --member ben --no-lan --gateway-port 0 --timeout 600")
     )

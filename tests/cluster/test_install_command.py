@@ -18,7 +18,7 @@ from namespaces import INTERNET, Network
 from real_nodes import RealNode, everything
 from waiting import eventually
 
-from colla.api.invites import InstallCommandInfo, InstallerInfo, InviteRequest
+from colla.api.invites import InstallCommandInfo, InviteRequest
 from colla.host.bundle import build_install_command, read_installer, write_invite_file
 from colla.node.install.installer_server import PENDING_CONNECTIONS_MAX
 from colla.node.storage.group_directory import extract_join_token
@@ -97,7 +97,7 @@ async def test_install_command_works_only_while_invite_is_open(tmp_path: Path) -
         for _, writer in silent:
             writer.close()
         assert "The download failed" in await run_in_shell(
-            re.sub(r"\b[0-9a-f]{64}\b", "0" * 64, install.command)
+            re.sub(r"\b[0-9a-f]{32}\b", "0" * 32, install.command)
         )
 
         other, other_install = await invite(attic)
@@ -151,14 +151,14 @@ async def test_reachable_node_serves_installer_for_offline_inviter(tmp_path: Pat
 
 def test_addresses_cannot_inject_shell_commands() -> None:
     addresses = ["a;reboot:1", "$(reboot):1", "a:1\nreboot", "a.example:7"]
-    line = build_install_command("colla2abc", addresses, [InstallerInfo("", "", "", "0", 1)], lambda _: "0")
+    line = build_install_command("colla3abc", addresses, "0", "")
     assert "for a in a.example:7;" in line
 
 
 async def test_invite_file_is_private_and_overwrites_nothing(tmp_path: Path, bundle: Path) -> None:
     files = {
         join_token: write_invite_file(tmp_path, "club", join_token, [read_installer(bundle, "")])
-        for join_token in ("colla2a", "colla2c")
+        for join_token in ("colla3a", "colla3c")
     }
     for join_token, file in files.items():
         assert file.stat().st_mode & 0o077 == 0 and await run_in_shell(f"sh {file}") == join_token

@@ -72,15 +72,13 @@ async def create_invite(
     or is revoked.
 
     If colla was installed from an invite, or you have run `make bundle`, the command also installs colla.
+    Someone who already has colla runs `colla join` and pastes the same line there.
 
     Examples:
         colla invite
         colla invite --file
-        colla invite --platform linux-aarch64
-        colla invite --expires 12h --qr
-        colla invite --role guest --uses 20
         colla invite --my-node
-        colla invite --member ben
+        colla invite --role guest --uses 20 --expires 12h
     """
     expiry_s = parse_option(parse_duration, expires, "--expires")
     if not 0 < expiry_s <= EXPIRY_S_MAX:
@@ -125,10 +123,8 @@ def _print_invite(
     elif role != "member":
         invitees = f"{invitees} as {role}"
     until = format_time(response.expires_at_s)
-    what = "this file" if invite_file else "only the long line below"
-    context.out.note(
-        f"This invite is for {invitees} and is valid until {until}. Send {what}, and keep it secret."
-    )
+    what = "this file" if invite_file else "this line"
+    context.out.note(f"Send {what} privately. It admits {invitees} until {until}.")
     if bundles and invite_file:
         context.out.print_verbatim(str(invite_file))
         action = f"runs `sh {invite_file}`" if is_shell_script(bundles.installers[0]) else "opens it"
@@ -148,26 +144,17 @@ def _print_invite(
 
 def _print_join_command(context: CommandContext, response: InviteResponse) -> None:
     out, install = context.out, response.install
-    as_file = "`colla invite --file` writes an installer file that you can send instead."
+    as_file = "`colla invite --file` writes a file to send instead."
     if install is None or not install.command:
         out.print_verbatim(INSTALL_LINE)
         # `echo` is a shell builtin, so the join token never appears in the arguments of a process.
         out.print_verbatim(f"echo {response.join_token} | colla join")
         out.note(f"{install.error} {as_file}".strip() if install else MAKE_HINT)
         return
-    out.note("")
     out.print_verbatim(install.command)
-    out.note("")
-    out.note(
-        "Pasted into a terminal, this line installs colla and joins the group. It requires "
-        f"{install.requirements}. "
-        "If colla is already installed, run `colla join` and paste the line there."
-    )
-    out.note(
-        as_file
-        if install.works_outside_lan
-        else f"The line may not work from outside this computer's network. {as_file}"
-    )
+    out.note("Pasted into a terminal, it installs colla and joins the group.")
+    if not install.works_outside_lan:
+        out.note(f"It may work only in your own network. {as_file}")
 
 
 async def list_invites(

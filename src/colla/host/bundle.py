@@ -2,13 +2,14 @@
 Python, for one platform.
 
 Invariants:
-- The install command downloads nothing on a system for which it has no bundle.
-- The install command and the invite file run a bundle only if its SHA-256 matches.
+- The install command downloads no bundle on a system for which it has none.
+- The install command and the invite file run a script or a bundle only if its SHA-256 matches.
 - The join token never appears in the arguments of a process.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import platform
 import re
@@ -41,6 +42,8 @@ INSTALLED_BUNDLES = tuple(Path(sys.prefix).resolve() / name for name in ("bundle
 CHECKOUT_BUNDLES = Path(__file__).parents[3] / "dist"
 """The directory into which `make bundle` writes one bundle per platform."""
 SCRIPT_BYTES_MAX = 16 * 1024
+SCRIPT_HASH_CHARS = 32
+"""Forging the download script takes a second preimage, for which 128 bits of its hash are enough."""
 MAKE_HINT = "Run `make bundle` in colla's checkout to create invites that also install colla."
 SAFE_ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
 """The addresses allowed in the install command. They contain no shell metacharacters."""
@@ -72,8 +75,6 @@ def check_bundle_checksum(file: Path) -> None:
         CollaError: `not_a_bundle` if the file is truncated or corrupt.
         OSError: The file cannot be read.
     """
-    import hashlib
-
     with file.open("rb") as content:
         script = content.read(SCRIPT_BYTES_MAX)
         size = re.search(rb"archive\(\) \{ tail -c (\d{1,12}) ", script)
@@ -138,7 +139,7 @@ def _build_selection(installers: Sequence[InstallerInfo], locate: Callable[[Inst
     """Return shell code that picks the installer for the system that runs it, or exits with an explanation.
 
     The code sets `h` to the installer's hash, `z` to its size, `p` to the result of `locate`, and `k` to a
-    command that prints the hash of its input. It has no `*`, which chat programs take for formatting.
+    command that prints the hash of its input.
     """
     hasher = 'k=sha256sum;type $k>/dev/null 2>&1||k="shasum -a256";'
     settings = [f"h={one.sha256} z={one.size_bytes} p={locate(one)}" for one in installers]
@@ -151,40 +152,57 @@ def _build_selection(installers: Sequence[InstallerInfo], locate: Callable[[Inst
         branches.append(f'"{SHELL_SYSTEMS[one.platform]}")m={glibc} {setting};;')
         offered.append(one.platform + f" with glibc 2.{glibc}+" * bool(glibc))
     return (
-        'u="$(uname -sm) $(getconf LONG_BIT 2>/dev/null)-bit";'
+        'y="$(uname -sm) $(getconf LONG_BIT 2>/dev/null)-bit";'
         "g=$(getconf GNU_LIBC_VERSION 2>/dev/null);m=999;"
-        f"case $u in {''.join(branches)}esac;[ 0$(echo $g|cut -d. -f2) -ge $m ]||"
-        f'{{ echo "This invite is for {" or ".join(offered)}, not for $u with ${{g:-no glibc}}. '
+        f"case $y in {''.join(branches)}esac;[ 0$(echo $g|cut -d. -f2) -ge $m ]||"
+        f'{{ echo "This invite is for {" or ".join(offered)}, not for $y with ${{g:-no glibc}}. '
         f'colla does not run on Intel Macs, 32-bit systems or Alpine.">&2;exit 1;}};{hasher}'
     )
 
 
-def build_install_command(
-    join_token: str,
-    addresses: Sequence[str],
-    installers: Sequence[InstallerInfo],
-    locate: Callable[[InstallerInfo], str],
-) -> str:
-    """Return the shell command in an invite, which downloads colla's installer, runs it and joins the group.
+def build_download_script(installers: Sequence[InstallerInfo]) -> str:
+    """Return the shell code that an install command fetches from the URL `$u` and runs.
 
-    The command picks the installer for the system that runs it, cuts the download off at the installer's
-    size, and checks its hash. Arguments appended to the command are passed to `colla join`.
+    It picks the installer for the system, downloads it from `$u/SHA256` up to its size, checks its hash, runs
+    it and exits. If the download fails, it returns, so that the next address is tried. It holds no secret.
+
+    Args:
+        installers: At least one shell script.
+    """
+    return (
+        f"{_build_selection(installers, lambda one: one.sha256)}"
+        'f=$(mktemp)||exit;trap "rm $f" 0;g="wget -qO- -t1 -T9";type wget>/dev/null 2>&1||g="curl -fs -y9 '
+        '--connect-timeout 9";$g $u/$p|head -c$z >"$f";'
+        '[ "$($k <"$f"|head -c64)" = $h ]&&{ sh "$f" join "$@";exit;};rm "$f";trap - 0'
+    )
+
+
+def hash_script(script: str) -> str:
+    """Return the SHA-256 of a download script, in hexadecimal."""
+    return hashlib.sha256(script.encode()).hexdigest()
+
+
+def build_install_command(join_token: str, addresses: Sequence[str], path: str, script: str) -> str:
+    """Return the shell command in an invite, which installs colla and joins the group.
+
+    It holds only what cannot be downloaded: the token, where to find `script`, and the hash that verifies it.
+    Arguments appended to the command are passed to `colla join`.
 
     Args:
         join_token: The credential with which the new node joins.
-        addresses: The `host:port` addresses that serve the installers, which are tried in order. Any that are
+        addresses: The `host:port` addresses that serve the script, which are tried in order. Any that are
             not safe to put in a shell command are dropped.
-        installers: At least one shell script.
-        locate: Returns an installer's URL path on those servers.
+        path: The script's URL path on those servers.
+        script: The result of `build_download_script`.
     """
     where = " ".join(filter(SAFE_ADDRESS.fullmatch, addresses))
+    # The hash must cover exactly what runs. `echo` would not do, because `\c` ends its output.
     return (
-        f"echo {join_token} | sh -c '{_build_selection(installers, locate)}"
-        'f=$(mktemp)||exit;trap "rm $f" 0;g="wget -qO- -t1 -T9";type wget>/dev/null 2>&1||g="curl -fs -y9 '
-        '--connect-timeout 9";'
-        f'for a in {where};do echo Fetching colla from $a>&2;$g http://$a/$p|head -c$z >"$f";'
-        '[ "$($k <"$f"|head -c64)" = $h ]&&{ sh "$f" join "$@";exit;};done;'
-        "echo The download failed. Ask for a new invite as a file: colla invite --file>&2;exit 1' colla"
+        f"echo {join_token} | sh -c 'for a in {where};do echo Trying $a>&2;u=http://$a/{path};"
+        f"s=$( (wget -qO- -t1 -T5 $u||curl -fm9 $u) 2>/dev/null|head -c{len(script)});"
+        f'[ "$(printf %s "$s"|(sha256sum||shasum -a256) 2>/dev/null|head -c{SCRIPT_HASH_CHARS})" = '
+        f'{hash_script(script)[:SCRIPT_HASH_CHARS]} ]&&eval "$s";done;'
+        "echo The download failed. Ask for a file.>&2;exit 1' -"
     )
 
 

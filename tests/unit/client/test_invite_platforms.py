@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from colla.api.invites import InstallerInfo
-from colla.host.bundle import build_install_command, read_installer, write_invite_file
+from colla.host.bundle import build_download_script, build_install_command, read_installer, write_invite_file
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 
 NEEDS = {
@@ -51,7 +51,7 @@ def run_on(system: tuple[str, int, str], line: str, directory: Path) -> subproce
     programs = {
         "uname": f"echo {name}",
         "getconf": f"[ $1 = LONG_BIT ] && echo {bits} && exit; {f'echo {glibc}' if glibc else 'exit 1'}",
-        "wget": 'touch downloaded; cat "${4##*/}"',
+        "wget": '[ "${4##*/}" = script ] || touch downloaded; cat "${4##*/}"',
     }
     for program, script in programs.items():
         (directory / program).write_text(f"#!/bin/sh\n{script}\n")
@@ -61,14 +61,17 @@ def run_on(system: tuple[str, int, str], line: str, directory: Path) -> subproce
 
 
 def list_invites(installers: list[InstallerInfo], directory: Path) -> tuple[str, str]:
-    line = build_install_command("colla2a", ["a.example:7"], installers, lambda one: one.platform)
-    return line, f"sh {write_invite_file(directory, 'club', 'colla2a', installers)}"
+    (directory / "script").write_text(script := build_download_script(installers))
+    for one in installers:
+        (directory / one.sha256).write_bytes(Path(one.file).read_bytes())
+    line = build_install_command("colla3a", ["a.example:7"], "script", script)
+    return line, f"sh {write_invite_file(directory, 'club', 'colla3a', installers)}"
 
 
 @pytest.mark.parametrize("platform", SUPPORTED)
 def test_invite_picks_the_bundle(tmp_path: Path, installers: list[InstallerInfo], platform: str) -> None:
     for line in list_invites(installers, tmp_path):
-        assert run_on(SUPPORTED[platform], f"{line} -x", tmp_path).stdout == f"{platform} join -x colla2a\n"
+        assert run_on(SUPPORTED[platform], f"{line} -x", tmp_path).stdout == f"{platform} join -x colla3a\n"
 
 
 @pytest.mark.parametrize("system", UNSUPPORTED)
@@ -89,8 +92,17 @@ def test_invite_without_the_platform_downloads_nothing(
     assert "This invite is for linux-x86_64" in done.stderr and not (tmp_path / "downloaded").exists()
 
 
+@pytest.mark.parametrize("forged", ["script", "bundle"])
+def test_a_forged_download_is_not_run(tmp_path: Path, installers: list[InstallerInfo], forged: str) -> None:
+    line, _ = list_invites(installers, tmp_path)
+    for name in ["script"] if forged == "script" else [one.sha256 for one in installers]:
+        (tmp_path / name).write_bytes(b"touch forged\n" + (tmp_path / name).read_bytes())
+    done = run_on(SUPPORTED["linux-aarch64"], line, tmp_path)
+    assert done.returncode == 1 and "download failed" in done.stderr and not (tmp_path / "forged").exists()
+
+
 def test_truncated_invite_file_runs_nothing(tmp_path: Path, installers: list[InstallerInfo]) -> None:
-    file = write_invite_file(tmp_path, "club", "colla2a", installers)
+    file = write_invite_file(tmp_path, "club", "colla3a", installers)
     file.write_bytes(file.read_bytes()[:-1])
     done = run_on(SUPPORTED["linux-aarch64"], f"sh {file}", tmp_path)
     assert (done.returncode, done.stdout) == (1, "") and "incomplete" in done.stderr

@@ -1,18 +1,20 @@
 """Join tokens: the record that the group stores for an invite, and the text that the invited person receives.
 
-The text is designed to survive chat programs. It is `colla2` followed by base32 in the bech32 alphabet (BIP
+The text is designed to survive chat programs. It is `colla3` followed by base32 in the bech32 alphabet (BIP
 173), which has no look-alike characters:
 
-    colla2 | base32( length (2) | check of the length (1) | payload | checksum (5) )
+    colla3 | base32( length (2) | check of the length (1) | payload | checksum (5) )
 
 The length distinguishes a truncated text from a corrupted one. Whitespace and case are ignored. The payload
 contains everything needed to join: the group id, the token's seed, and contact nodes with their addresses. It
-is a bearer credential: anyone who has the text can use it until its uses run out.
+is a bearer credential: anyone who has the text can use it until its uses run out. To keep the text
+short, IP addresses are binary, and a contact that is the author does not repeat its id.
 """
 
 from __future__ import annotations
 
 import base64
+import ipaddress
 from collections.abc import Sequence
 from random import Random
 from typing import Annotated
@@ -42,7 +44,7 @@ from colla.model.ids import KEY, GroupId, MemberId, NodeId, check_name, digest
 from colla.model.keys import SecretKey
 
 PREFIX = "colla"
-VERSION = "2"
+VERSION = "3"
 TEXT_CHARS_MAX = 8192
 PAYLOAD_BYTES_MAX = 4096
 CONTACTS_MAX = 4
@@ -62,6 +64,7 @@ _TO_TEXT = str.maketrans(_RFC4648, _ALPHABET)
 _FROM_TEXT = str.maketrans(_ALPHABET, _RFC4648)
 
 _Address = Annotated[str, Meta(min_length=1, max_length=ADDRESS_CHARS_MAX)]
+_PackedContacts = list[tuple[bytes | None, list[object]]]
 
 
 class JoinContact(msgspec.Struct, frozen=True, array_like=True):
@@ -260,7 +263,12 @@ def encode_join_token(join_token: JoinTokenPayload) -> str:
     Raises:
         CollaError: `invite_too_long` if the payload exceeds `PAYLOAD_BYTES_MAX`.
     """
-    payload = msgspec.msgpack.encode(join_token)
+    contacts = [
+        (None if one.node == join_token.author else one.node, [_pack_address(text) for text in one.addresses])
+        for one in join_token.contacts
+    ]
+    fields = msgspec.structs.asdict(join_token) | {"contacts": contacts}
+    payload = msgspec.msgpack.encode(list(fields.values()))
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise CollaError(
             "invite_too_long",
@@ -298,9 +306,32 @@ def decode_join_token(text: str) -> JoinTokenPayload:
     if len(data) > whole or digest(payload)[:CHECKSUM_BYTES] != checksum or not canonical:
         raise _corrupted_error()
     try:
-        return msgspec.msgpack.decode(payload, type=JoinTokenPayload)
-    except DECODE_ERRORS:
+        values = msgspec.msgpack.decode(payload, type=list)
+        fields = dict(zip(JoinTokenPayload.__struct_fields__, values, strict=True))
+        fields["contacts"] = [
+            (fields["author"] if node is None else node, [_unpack_address(one) for one in addresses])
+            for node, addresses in msgspec.convert(fields["contacts"], _PackedContacts, builtin_types=[bytes])
+        ]
+        return msgspec.convert(list(fields.values()), JoinTokenPayload, builtin_types=[bytes])
+    except (*DECODE_ERRORS, ValueError):
         raise _version_error() from None
+
+
+def _pack_address(text: str) -> str | bytes:
+    """Return `IP:PORT` as the address's bytes followed by the port's two. Any other text is unchanged."""
+    host, _, port = text.rpartition(":")
+    try:
+        packed = ipaddress.ip_address(host.strip("[]")).packed + int(port).to_bytes(2)
+    except (ValueError, OverflowError):
+        return text
+    return packed if _unpack_address(packed) == text else text
+
+
+def _unpack_address(packed: object) -> object:
+    if not isinstance(packed, bytes):
+        return packed
+    ip, port = ipaddress.ip_address(packed[:-2]), int.from_bytes(packed[-2:])
+    return f"{ip}:{port}" if ip.version == 4 else f"[{ip}]:{port}"
 
 
 def _check_prefix(compact: str) -> None:
@@ -342,7 +373,7 @@ def _truncated_error() -> CollaError:
     return CollaError(
         "invite_truncated",
         "The end of the invite is missing.",
-        "Copy the whole invite; it begins with 'colla2' and may be several lines long.",
+        "Copy the whole invite; it begins with 'colla3' and may be several lines long.",
     )
 
 

@@ -13,10 +13,10 @@ token, because it appears on the `wget` command line.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import time
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -29,8 +29,10 @@ from colla.fair_pool import FairPool, identify_client
 from colla.host.bundle import (
     MAKE_HINT,
     SAFE_ADDRESS,
+    build_download_script,
     build_install_command,
     format_requirements,
+    hash_script,
     is_shell_script,
 )
 from colla.http.head import HEAD_END, MalformedHeadError, encode_head, parse_request_head
@@ -75,9 +77,9 @@ FETCH_WAIT_S = 20.0
 
 
 class InstallerQuery(msgspec.Struct, frozen=True):
-    """Asks at which public address a node serves the installer with this checksum under this URL path.
+    """Asks at which public address a node serves the download script with this hash under this URL path.
 
-    The response is "" if the node has no public address or has a different installer.
+    The response is "" if the node has no public address or lacks one of the script's installers.
     """
 
     sha256: str
@@ -89,13 +91,23 @@ LOCATE_INSTALLER = RpcMethod(
 )
 
 
-def derive_download_path(installer: InstallerInfo, join_token: bytes) -> str:
-    """Return the unguessable URL path at which the holder of one invite may download an installer.
+def derive_download_path(script: str, join_token: bytes) -> str:
+    """Return the unguessable URL path at which the holder of one invite may fetch a download script.
 
     `join_token` is the public key of the invite's credential. The path is a hash of that key and of the
-    installer's checksum, so it does not reveal the credential.
+    script, so it does not reveal the credential.
     """
-    return digest(b"colla bundle" + join_token + installer.sha256.encode())[:10].hex()
+    return digest(b"colla bundle" + join_token + script.encode())[:8].hex()
+
+
+def _list_scripts(installers: list[InstallerInfo]) -> dict[str, tuple[InstallerInfo, ...]]:
+    """Return script -> its installers, for each selection of the at most three shell installers.
+
+    An invite names only those that its node had at the time, and must still work when there are more.
+    """
+    usable = [one for one in installers if is_shell_script(one)]
+    selections = (one for count in range(len(usable)) for one in itertools.combinations(usable, count + 1))
+    return {build_download_script(one): one for one in selections}
 
 
 class InstallerServer:
@@ -172,16 +184,18 @@ class InstallerServer:
             return None
         installers, warnings = await self._fetch_for_invite([one for one in offered if is_shell_script(one)])
         key = SecretKey(decode_join_token(join_token).seed).public
-        locate = partial(derive_download_path, join_token=key)
-        queries = asyncio.gather(*(self._find_peer_addresses(one, locate(one)) for one in installers))
-        own_address, by_installer = await asyncio.gather(self._get_public_address(), queries)
-        public = filter(None, (own_address, *(address for found in by_installer for address in found)))
-        addresses = list(dict.fromkeys((*public, *self._list_local_addresses())))
+        command, public = "", []
+        if installers:
+            script = build_download_script(installers)
+            path = derive_download_path(script, key)
+            query = InstallerQuery(hash_script(script), path)
+            own, others = await asyncio.gather(self._get_public_address(), self._find_peer_addresses(query))
+            public = list(filter(None, (own, *others)))
+            if addresses := list(dict.fromkeys((*public, *self._list_local_addresses()))):
+                command = build_install_command(join_token, addresses, path, script)
         return InstallCommandInfo(
-            build_install_command(join_token, addresses, installers, locate)
-            if addresses and installers
-            else "",
-            bool(own_address) or all(by_installer),
+            command,
+            bool(public),
             format_requirements(installers),
             self._error,
             (*warnings, *describe_age(offered)),
@@ -208,13 +222,11 @@ class InstallerServer:
                 warnings.append(Finding("waiting", "installer_pending", text))
         return installers, warnings
 
-    async def _find_peer_addresses(self, installer: InstallerInfo, path: str) -> list[str]:
+    async def _find_peer_addresses(self, query: InstallerQuery) -> list[str]:
         """Return the public addresses of other nodes that serve the installer."""
         me = self._core().identity.node
         peers = [node for node in self._list_reachable_nodes()[: 2 * ADDRESSES_MAX + 1] if node != me]
-        found = await asyncio.gather(
-            *(self._query_peer(node, InstallerQuery(installer.sha256, path)) for node in peers)
-        )
+        found = await asyncio.gather(*(self._query_peer(node, query) for node in peers))
         return [address for address in found if address][:ADDRESSES_MAX]
 
     def _list_local_addresses(self) -> list[str]:
@@ -291,7 +303,12 @@ class InstallerServer:
             finally:
                 slot.release()
             request = parse_request_head(head)
-            if request.method == "GET" and (installer := self._find_installer(request.target)):
+            path, _, sha256 = request.target.removeprefix("/").partition("/")
+            script, installers = self._find_script(path) if request.method == "GET" else ("", ())
+            if script and not sha256:
+                head = encode_head("HTTP/1.0 200 OK", [("Content-Length", len(script))])
+                writer.write(head + script.encode())
+            elif installer := next((one for one in installers if one.sha256 == sha256), None):
                 await self._send_bundle(installer, writer)
         except CollaError as error:
             log.info("an installer that an invite names is not available: %s", error)
@@ -300,16 +317,15 @@ class InstallerServer:
         finally:
             writer.close()
 
-    def _find_installer(self, target: str) -> InstallerInfo | None:
-        """Return the installer that a URL path names for an open invite."""
+    def _find_script(self, path: str) -> tuple[str, tuple[InstallerInfo, ...]]:
+        """Return the script that a URL path names for an open invite, and its installers, or ("", ())."""
         tokens = self._list_open_join_tokens()
         found = (
-            one
-            for one in self._installers
-            for key in tokens
-            if target == f"/{derive_download_path(one, key)}"
+            (script, installers)
+            for script, installers in _list_scripts(self._installers).items()
+            if any(path == derive_download_path(script, key) for key in tokens)
         )
-        return next(found, None)
+        return next(found, ("", ()))
 
     async def _send_bundle(self, bundle: InstallerInfo, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -350,11 +366,12 @@ class InstallerServer:
             return ""
 
     async def _address_for(self, sha256: str, path: str) -> str:
-        while any(one.sha256 == sha256 for one in await self._bundles.list_installers()):
+        while sha256 in map(hash_script, _list_scripts(await self._bundles.list_installers())):
             await self._refresh()
-            if installer := self._find_installer(f"/{path}"):
-                if not installer.file:
-                    self._bundles.start_fetch(installer)
+            if installers := self._find_script(path)[1]:
+                for installer in installers:
+                    if not installer.file:
+                        self._bundles.start_fetch(installer)
                 return await self._get_public_address()
             # The query arrived before the join token's record did.
             await asyncio.sleep(JOIN_TOKEN_POLL_S)

@@ -49,13 +49,23 @@ def parse_error_code(text: str) -> str:
 
 def test_join_token_survives_case_changes_and_line_breaks() -> None:
     text = encode_join_token(make_join_token())
-    assert text.startswith("colla2")
+    assert text.startswith("colla3")
     lines = "\n  ".join(text[at : at + 60] for at in range(0, len(text), 60))
     assert decode_join_token(f" {lines.upper()} \n") == make_join_token()
 
 
 def test_join_token_fits_in_chat_message() -> None:
     assert len(encode_join_token(make_join_token(CONTACTS_MAX))) < 900
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["192.0.2.1:7000", "[2001:db8::1]:7", "[2001:DB8::1]:7", "192.0.2.1:070000", "[fe80::1%a]:7", "::1:7"],
+)
+def test_a_short_token_keeps_every_address_exactly(address: str) -> None:
+    token = make_join_token()
+    token = msgspec.structs.replace(token, contacts=(JoinContact(token.author, (address,)),))
+    assert decode_join_token(text := encode_join_token(token)) == token and len(text) < 260
 
 
 def test_every_truncation_is_reported_as_truncated() -> None:
@@ -69,7 +79,7 @@ def test_invalid_text_is_reported_as_malformed() -> None:
     for wrong in (
         "",
         "hello",
-        "https://example.org/colla2",
+        "https://example.org/colla3",
         text + "qq",
         text + text,
         "x" * 100_000,
@@ -94,7 +104,7 @@ def test_join_token_encoding_is_canonical() -> None:
 
 def test_unknown_join_token_version_is_reported() -> None:
     text = encode_join_token(make_join_token())
-    assert parse_error_code("colla1" + text[6:]) == parse_error_code("colla3" + text[6:]) == "invite_version"
+    assert parse_error_code("colla1" + text[6:]) == parse_error_code("colla4" + text[6:]) == "invite_version"
 
 
 def test_join_token_contacts_are_limited() -> None:
