@@ -89,7 +89,7 @@ async def kill_wiki_primaries(cluster: DemoCluster) -> None:
     )
     await cluster.restart(*(item.name for item in cluster.nodes.values() if not item.is_on))
     # The later acts kill more nodes at once than a volume's quorum can tolerate.
-    await cluster.laptop.run_colla("deactivate", WIKI)
+    await cluster.laptop.run_colla("stop", WIKI)
     await cluster.wait_for_replicas(time.time())
     act.ended_s = time.time()
 
@@ -174,7 +174,7 @@ async def manage_on_one_node(cluster: DemoCluster) -> None:
         await cluster.laptop.run_colla(*arguments)
         await _wait_for_notes(cluster, f"notes, {verb}\n")
         cluster.screen.print_detail(f"The service {NOTES} is {verb} and responds.", "green")
-    await cluster.laptop.run_colla("deactivate", NOTES)
+    await cluster.laptop.run_colla("stop", NOTES)
     await cluster.observer.wait_for(
         f"{NOTES} to be inactive",
         lambda view: (
@@ -182,7 +182,7 @@ async def manage_on_one_node(cluster: DemoCluster) -> None:
         ),
         REPAIR_TIMEOUT_S,
     )
-    await cluster.laptop.run_colla("activate", NOTES)
+    await cluster.laptop.run_colla("start", NOTES)
     await _wait_for_notes(cluster, "notes, updated\n")
     cluster.screen.print_detail(f"The service {NOTES} is deactivated and activated again.", "green")
     await cluster.laptop.run_colla("rm", NOTES, "--yes")
@@ -250,7 +250,7 @@ async def drain_and_refuse(cluster: DemoCluster) -> None:
     act = await begin_act(cluster, "Refuse other members' services")
     cluster.screen.print_line(f"{owner} runs `colla node contribute --own-only` on {name}.")
     await cluster.nodes[name].run_colla("node", "contribute", "--own-only")
-    await cluster.nodes[name].run_colla("node", "drain", "--undo")
+    await cluster.nodes[name].run_colla("node", "resume")
     node_count = len(cluster.contributors)
     await cluster.laptop.run_colla("scale", SITE, str(node_count), "--no-wait")
     cluster.screen.print_line(f"ana scales {SITE} to {node_count} replicas, one for each contributing node.")

@@ -228,18 +228,20 @@ class DemoCluster:
             "create",
             GROUP,
             *election,
-            *contribution,
+            "--contribute",
+            "nothing",
             "--gateway-port",
             "0",
             "--no-lan",
             "--no-autostart",
         )
+        await first_node.run_colla("node", "contribute", *contribution)
         self.screen.print_detail(f"{FIRST_NODE} created the group (election: {self.election}).")
         await asyncio.gather(
             self._join_laptop(port),
-            self._join(self.nodes["ana-mini"], FIRST_NODE, (*contribution, "--gateway-port", "0")),
+            self._join(self.nodes["ana-mini"], FIRST_NODE, contribution),
             self._join_ben(contribution),
-            self._join(self.nodes["cleo-vps"], FIRST_NODE, (*contribution, "--gateway-port", "0")),
+            self._join(self.nodes["cleo-vps"], FIRST_NODE, contribution),
         )
         self._start_task(self.observer.poll_status())
         for node in self.nodes.values():
@@ -250,7 +252,7 @@ class DemoCluster:
         )
 
     async def _join_laptop(self, port: str) -> None:
-        await self._join(self.laptop, FIRST_NODE, ("--contribute", "nothing", "--gateway-port", port))
+        await self._join(self.laptop, FIRST_NODE, (), port)
         self.screen.print_line(f"Watch the nodes in the dashboard: http://localhost:{port}/", "bold cyan")
 
     def _choose_contribution(self) -> tuple[str, ...]:
@@ -263,16 +265,19 @@ class DemoCluster:
 
     async def _join_ben(self, contribution: tuple[str, ...]) -> None:
         """Join Ben's first node with Ana's invite, and his second node with his own invite."""
-        arguments = (*contribution, "--gateway-port", "0")
-        await self._join(self.nodes["ben-nas"], FIRST_NODE, arguments)
-        await self._join(self.nodes["ben-pi"], "ben-nas", arguments)
+        await self._join(self.nodes["ben-nas"], FIRST_NODE, contribution)
+        await self._join(self.nodes["ben-pi"], "ben-nas", contribution)
 
-    async def _join(self, node: DemoHost, inviter: str, arguments: tuple[str, ...]) -> None:
+    async def _join(
+        self, node: DemoHost, inviter: str, contribution: tuple[str, ...], port: str = "0"
+    ) -> None:
         is_own_node = node.owner == self.nodes[inviter].owner
         async with self.nodes[inviter].open_client() as client:
             join_token = (await client.create_invite(InviteRequest(own_node=is_own_node))).join_token
-        names = ("--member", node.owner, "--node-name", node.name, "--no-lan")
-        await node.run_colla("join", "--no-autostart", *names, *arguments, stdin=join_token)
+        names = ("--member", node.owner, "--node-name", node.name, "--no-lan", "--gateway-port", port)
+        await node.run_colla("join", "--no-autostart", *names, "--contribute", "nothing", stdin=join_token)
+        if contribution:
+            await node.run_colla("node", "contribute", *contribution)
         self.screen.print_detail(f"{node.name} (owner: {node.owner}) joined with an invite from {inviter}.")
 
     # -- services and load -----------------------------------------------------------------------------------

@@ -61,18 +61,17 @@ spec:
       containers:
         - name: node
           image: localhost/colla:latest
-          # These are the options of `colla join`. Change them later with `colla node contribute`.
+          # These are the options of `colla join`.
           args:
             - --member=cluster
             - --node-name=cluster
             - --no-lan
-            - --contribute=all
-            - --environments=static,kubernetes
-            - --disk=8GB
-            # A namespace cannot limit the processes of a pod; the kubelet's podPidsLimit does. Without this
-            # option, the node therefore runs only the services of its own member.
-            - --unsandboxed
           env:
+            # The first start passes these options to `colla node contribute`, with which you can change them.
+            # A namespace cannot limit the processes of a pod; the kubelet's podPidsLimit does. Without
+            # --unsandboxed, the node therefore runs only the services of its own member.
+            - name: COLLA_CONTRIBUTE
+              value: --contribute=all --environments=static,kubernetes --disk=8GB --unsandboxed
             - name: COLLA_INVITE
               valueFrom:
                 secretKeyRef: {name: colla-invite, key: invite}

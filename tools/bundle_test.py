@@ -196,7 +196,7 @@ def run_scenario(directory: Path, bundle: Path) -> None:
         colla group create club --member anna --node-name attic --environments static --no-lan
         mkdir site && echo '{PAGE}' > site/index.html
         colla deploy site --name books --replicas 1 --timeout {STEP_TIMEOUT_S}
-        colla node pause
+        colla node drain --now
     """)
 
     line = anna.run("colla invite").strip()
@@ -208,7 +208,7 @@ def run_scenario(directory: Path, bundle: Path) -> None:
     join_and_serve(ben, line, "the one-line command")
     ben.run(f"~/.local/share/colla-program/current/bin/python -c '{IMPORTS}'")
 
-    ben.run("colla invite --file; colla node pause")
+    ben.run("colla invite --file; colla node drain --now")
     root.run("install -m 644 home/ben/join-club.sh home/carla")
     cut = carla.attempt("head -c 9000000 join-club.sh > cut.sh; sh cut.sh")
     expect(

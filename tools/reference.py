@@ -30,7 +30,7 @@ import reference_words as words
 import typer.main
 
 from colla.api.protocol import API_VERSION
-from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, build_cli
+from colla.cli.app import COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, build_cli
 from colla.cli.command import GLOBAL_OPTIONS_PANEL
 from colla.cli.context import EXIT_CODES
 from colla.cli.help_text import format_argument, format_option, format_option_help
@@ -206,7 +206,7 @@ def struct_section(struct: type[msgspec.Struct]) -> str:
 
 
 def commands() -> Iterator[tuple[str, Any]]:
-    """Yield the full name and the Typer object of each command. Aliases are left out."""
+    """Yield the full name and the Typer object of each command."""
     root = typer.main.get_command(build_cli())
     for path in COMMANDS:
         found: Any = root
@@ -230,9 +230,7 @@ def command_section(name: str, command: Any) -> str:
     own = [each for each in options if each.rich_help_panel != GLOBAL_OPTIONS_PANEL and each.name != "help"]
     usage = " ".join([name, *(["[OPTIONS]"] if options else []), *(format_argument(each) for each in places)])
     examples = [line.removeprefix("  $ ") for line in command.epilog.splitlines()[1:]]
-    aliases = [code(f"colla {alias}") for alias, target in ALIASES.items() if f"colla {target}" == name]
     text = f"### {name}\n\n{command.help}\n\n    {usage}\n\n"
-    text += f"Aliases: {', '.join(aliases)}\n\n" if aliases else ""
     rows = [(code(format_argument(each)), each.help or "") for each in places]
     rows += [(code(format_option(each)), format_option_help(each)) for each in own]
     if rows:

@@ -11,7 +11,7 @@ SETTINGS = {
     "group_name": "The group's name.",
     "node": "This node's id. The node does not start if `node.key` does not match it.",
     "node_name": (
-        "This node's name in the group. Editing it here has no effect after joining; use `colla node rename`."
+        "This node's name in the group. Editing it here has no effect after joining; use `colla rename node`."
     ),
     "member_name": "The member's name, used when the node creates or joins the group.",
     "port": (
@@ -43,7 +43,7 @@ SETTINGS = {
     "join_token": "The join token, until the group has admitted this node. It is empty afterward.",
     "peers": "The nodes to contact first, until the group has admitted this node.",
     "contribution": "The resources that this node contributes. `colla node contribute` writes this table.",
-    "custom_environments": "The custom execution environments. `colla environment add` writes this list.",
+    "custom_environments": "The custom execution environments. `colla node environment add` adds one.",
     "public_gateway": "The limits and the access log of the gateways for other machines.",
 }
 
@@ -145,7 +145,7 @@ CONTRIBUTION = {
         "Default: no."
     ),
     "draining": "Whether the node refuses new replicas and moves its current ones away (`colla node drain`).",
-    "paused": "Whether the node has stopped running anything for the group (`colla node pause`).",
+    "paused": "Whether the node has stopped running anything for the group (`colla node drain --now`).",
 }
 
 CUSTOM_ENVIRONMENT = {

@@ -152,8 +152,8 @@ REFUSALS = {
         'labels."colla.port-25" = "yes"',
         "node contribute --egress --port-25",
     ),
-    "paused": ("node pause", "", "", "node resume"),
-    "draining": ("node drain --no-wait", "", "", "node drain --undo"),
+    "paused": ("node drain --now", "", "", "node resume"),
+    "draining": ("node drain --no-wait", "", "", "node resume"),
     "no-executor": ("node contribute --agents -executor", "", "", "node contribute --agents"),
     "no-dispatcher": ("node contribute --agents -dispatcher", "", "", "node contribute --agents"),
 }
@@ -233,19 +233,18 @@ def build_failure_case(code: str, flags: str) -> Case:
 
 
 CASES |= {
-    f"failed-{name}": (build_failure_case(*row[:2]), (f"service deploy {row[2]}",))
-    for name, row in FAILURES.items()
+    f"failed-{name}": (build_failure_case(*row[:2]), (f"deploy {row[2]}",)) for name, row in FAILURES.items()
 }
 
 
-@covers("service deploy --volume")
+@covers("deploy --volume")
 def writes_to_home_directory(user: AdviceUser) -> None:
     files = {"app.py": "import pathlib; (pathlib.Path.home() / 'notes').write_text('a')" + SERVER}
     user.follow_flags(user.deploy(files), files)
     assert "outside a volume" not in user.run(f"why {user.name}")
 
 
-@covers("service deploy --volume")
+@covers("deploy --volume")
 def writes_beside_the_volume(user: AdviceUser) -> None:
     code = "import os, threading\nopen('media/a', 'a').write('a')\n"
     code += "def write(): open('notes', 'w').write('b'); threading.Timer(0.5, write).start()\nwrite()"
@@ -272,17 +271,17 @@ def declared_secret_is_missing(user: AdviceUser) -> None:
     assert "secret set" not in user.run("status")
 
 
-@covers("service deploy --grant")
+@covers("deploy --grant")
 def project_requests_a_privilege(user: AdviceUser) -> None:
     files = SITE | {"colla.toml": "public = true"}
     user.follow_flags(user.deploy(files, code=1), files)
     assert user.ask(lambda client: client.get_service(user.name)).specification.public
 
 
-@covers("service release")
+@covers("domain unbind")
 def domain_belongs_to_another_service(user: AdviceUser) -> None:
     user.deploy(SITE, "--name holder --domain a.example.org --domain b.example.org")
-    user.follow(user.deploy(SITE, "--domain a.example.org", 1), "service release")
+    user.follow(user.deploy(SITE, "--domain a.example.org", 1), "domain unbind")
     user.deploy(SITE, "--domain a.example.org")
     assert user.ask(lambda client: client.get_service("holder")).specification.domains == ("b.example.org",)
     user.run("rm holder --yes")
@@ -307,33 +306,33 @@ def group_has_one_administrator(user: AdviceUser) -> None:
 # -- Undoing a command.
 
 
-@covers("service activate")
+@covers("start")
 def service_is_inactive(user: AdviceUser) -> None:
     user.deploy(SITE, "--inactive")
     user.follow(user.run(f"open {user.name}", 1), "start")
     user.wait_for_page()
 
 
-@covers("snapshot create", "snapshot restore", "volume scale", "trash restore", "service rm --purge")
+@covers("snapshot create", "restore", "volume set --replicas", "rm --purge")
 def volume_commands(user: AdviceUser) -> None:
     user.deploy({"app.py": SERVER}, "--volume /data")
     user.write_data("old")
     output = user.follow(user.run(f"snapshot ls {user.name}"), "snapshot create")
     snapshot = output.partition("Created snapshot ")[2].split()[0]
     user.write_data("new")
-    output = user.run(f"snapshot restore {user.name}@{snapshot} --yes")
+    output = user.run(f"restore {user.name}@{snapshot} --yes")
     assert user.read_data() == "old"
-    user.follow(output, "snapshot restore")
+    user.follow(output, "restore")
     assert user.read_data() == "new"
-    user.follow(user.run(f"scale {user.name} 2", 1), "volume scale")
+    user.follow(user.run(f"scale {user.name} 2", 1), "volume set")
     assert user.ask(lambda client: client.get_service(user.name)).specification.volume.replicas == 2
-    user.follow(user.run(f"rm {user.name} --yes"), "trash restore")
+    user.follow(user.run(f"rm {user.name} --yes"), "restore")
     assert user.read_data() == "new"
     user.follow(user.run(f"rm {user.name} --yes"), "rm")
-    assert user.name not in user.run("trash ls")
+    assert user.name not in user.run("ls --trash")
 
 
-@covers("service rollback --with-volume")
+@covers("rollback --with-volume")
 def failed_update_damaged_the_volume(user: AdviceUser) -> None:
     user.deploy({"app.py": SERVER}, "--volume /data")
     user.write_data("old")
@@ -343,7 +342,7 @@ def failed_update_damaged_the_volume(user: AdviceUser) -> None:
     assert user.read_data() == "old"
 
 
-@covers("service scale", "service rollback")
+@covers("scale", "rollback")
 def update_failed_after_it_had_served(user: AdviceUser) -> None:
     user.run("node contribute --agents all", node=user.peer)
     user.deploy({"app.py": SERVER})
@@ -358,7 +357,7 @@ def update_failed_after_it_had_served(user: AdviceUser) -> None:
     )
     user.follow(user.deploy({"app.py": exits_after_serving}, "--watch 60", code=1), "rollback")
     assert user.ask(lambda client: client.get_service(user.name)).object == before.object
-    user.follow(user.run(f"volume scale {user.name} 2", 1), "scale")
+    user.follow(user.run(f"volume set {user.name} --replicas 2", 1), "scale")
     assert len(user.ask(lambda client: client.get_service(user.name)).locations) == 2
 
 
@@ -430,71 +429,73 @@ def test_contribute_counts_only_replicas_that_must_leave(user: AdviceUser) -> No
 
 
 READ_ONLY = (
-    "alert ls", "alert test", "df", "service incidents",
-    "app ls", "backup ls", "dashboard", "doctor", "environment check", "environment ls", "events",
-    "invite ls", "job history", "job ls", "service logs --container",
-    "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
-    "secret ls", "secret show", "service inspect", "service logs", "service ls", "service open",
-    "service port-forward", "service ps", "service why", "snapshot ls", "status", "token ls", "trash ls",
+    "alert ls", "alert test", "df", "stats",
+    "app ls", "backup ls", "dashboard", "doctor", "node environment ls", "events",
+    "invite ls", "job ls", "logs --container",
+    "member ls", "message ls", "node logs", "node ls", "object get", "object ls",
+    "secret ls", "inspect", "logs", "ls", "open",
+    "port-forward", "why", "snapshot ls", "status", "token ls",
     "volume export", "volume inspect",
-    "deploy-key ls", "env ls", "group audit", "metrics show",
+    "deploy-key ls", "env ls", "group audit",
 )  # fmt: skip
 """The commands that change nothing in the group, so they cannot claim to fix a problem."""
 WITHOUT_CASE = {
     "It is the next step of a task, and fixes no problem.": (
-        "app catalog add", "app install --name", "environment add", "group create", "group join",
-    "invite create",
-        "invite create --file", "invite create --my-node", "node contribute", "object put", "service deploy",
-        "service deploy --inactive", "service deploy --secrets", "service exec", "snapshot clone",
-        "metrics enable", "token create", "token create --dashboard", "up --verbose",
+        "app catalog", "app install", "app install --name",
+        "node environment add", "node environment add --check",
+        "group create", "join", "invite create",
+        "invite create --file", "invite create --my-node", "node contribute", "object put", "deploy",
+        "deploy --inactive", "deploy --secrets", "exec", "restore --clone",
+        "metrics --enable", "token create", "token create --dashboard", "up --verbose",
     ),
     "The user must choose what to remove or stop, and the command does only that.": (
-        "app catalog rm", "down", "environment rm", "group leave", "node autostart --remove", "node pause",
-        "node rm", "secret rm", "service allow", "service deactivate", "service rm", "snapshot rm",
+        "app catalog --remove", "down", "node environment rm", "group leave", "node autostart --remove",
+        "node drain --now",
+        "node rm", "secret rm", "service allow", "stop", "rm", "snapshot rm",
     ),
     "The problem needs routers, a LAN or a domain, which this group does not have.": (
-        "group join --external-relay", "invite create --external-relay", "node connect",
+        "join --external-relay", "invite create --external-relay", "node connect",
         "node contribute --address", "node contribute --forwarding", "node contribute --gateway",
-        "node contribute --relay", "service deploy --internet", "service deploy --public --domain",
+        "node contribute --relay", "deploy --internet", "deploy --public --domain",
     ),
     "The problem needs a full disk, a missing sandbox, a compiler or edited settings.": (
         "node contribute --allow-member", "node contribute --disk", "node contribute --unsandboxed",
-        "service deploy --name --command",
+        "deploy --name --command",
     ),
     "The problem needs a third node, or a lost node, member or volume, which would spoil the shared group.": (
         "group leave --force",
         "group recovery restore", "group recovery restore --with-invite", "invite create --member",
-        "node drain", "service transfer", "service transfer --to",
-        "snapshot restore --at", "volume failover --force", "volume restore --from",
+        "node drain", "service set --owner",
+        "failover --force", "restore --from",
     ),
-    "The problem needs an attacker. `test_incident_response.py` runs this command.": ("node confirm",),
+    "The problem needs an attacker. `test_incident_response.py` runs this command.": ("invite confirm",),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run", "backup hosted", "backup hosted --remove",
         "backup hosted --rollback", "backup hosted --transfer-to", "node contribute --deny-member",
     ),
     "The problem needs a service with standbys. `test_standbys.py` runs these commands.": (
-        "service drill", "service move", "service prefer",
+        "drill", "service move", "service set --prefer",
     ),
     "The problem needs a scheduled job. `test_jobs.py` runs these commands.": (
-        "job add", "job failover --force",
+        "job add", "failover --force",
     ),
     "The dashboard sends this to another member. `test_dashboard_actions.py` follows it in the dashboard.": (
         "node contribute --exec",
     ),
     "`test_deploy_sources.py` runs these commands.": (
-        "deploy-key create", "env set", "service deploy --gateway",
+        "deploy-key create", "env set", "deploy --gateway",
     ),
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),
     "The problem needs a domain. `test_internet.py` runs these commands in the test Internet.": (
         "domain check", "domain ls",
-        "domain add", "domain add --gateway", "domain add --remove-gateway", "domain bind", "domain unbind",
+        "domain add", "domain add --gateway", "domain add --remove-gateway", "domain bind",
         "node contribute --https", "node contribute --no-https",
     ),
     "The problem needs a domain. `test_public_ports.py` runs these commands.": (
-        "domain unpublish", "node contribute --public-ports", "service deploy --public-port",
+        "node contribute --public-ports", "deploy --public-port",
     ),
     "The problem needs a provider or a zone. `test_dns_failover.py` sets both up with these options.": (
         "domain add --dns", "node contribute --name-server",
@@ -507,16 +508,16 @@ WITHOUT_CASE = {
     ),
     "The problem needs bundles for several platforms.": ("invite create --platform",),
     "The problem is a user header on a public service, and the option only removes `public`.": (
-        "service deploy --private",
+        "deploy --private",
     ),
     "The problem needs a Docker daemon. `test_docker_failover.py` runs this command.": (
         "node contribute --root-containers",
     ),
-    "The problem needs two services that claimed one name during a partition.": ("service rename",),
-    "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume resize",),
-    "The problem needs a volume beyond its reserve.": ("service restart",),
+    "The problem needs two services that claimed one name during a partition.": ("rename",),
+    "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume set --size",),
+    "The problem needs a volume beyond its reserve.": ("restart",),
     "The problem needs an export of a development version.": ("volume import",),
-    "The problem is a denied home page. `test_directory_content.py` runs it.": ("service deploy --name",),
+    "The problem is a denied home page. `test_directory_content.py` runs it.": ("deploy --name",),
 }  # fmt: skip
 """Each reason for having no case -> the forms of the suggested commands to which it applies."""
 

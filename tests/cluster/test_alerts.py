@@ -251,7 +251,7 @@ async def test_overdue_backup_is_reported_and_a_slow_first_start_is_not(cluster:
     (project := cluster.base / "slow").mkdir()
     (project / "Procfile").write_text("release: sleep 130\nweb: python3 -m http.server $PORT\n")
     await colla(attic, "deploy", project, "--replicas", 1, "--timeout", 300)
-    assert "with no incident" in await colla(attic, "service", "incidents", "slow")
+    assert "with no incident" in await colla(attic, "stats", "slow", "--incidents")
     assert "cellar is offline" in await colla(attic, "events")
     await eventually(lambda: cluster.servers.hooks, "an alert", 360)
     await cluster.expect(inboxes, "Alert: The backup of wiki is overdue")

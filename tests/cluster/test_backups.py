@@ -184,7 +184,7 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     rows = await eventually(lambda: cluster.request(new, None))
     assert set(before) <= set(rows)
     assert (await new.ask(lambda client: client.get_service("wiki"))).specification.env["MODE"] == "club"
-    assert SECRET in await colla(new, "secret show wiki")
+    assert SECRET in await colla(new, "secret ls wiki --show")
     await colla(new, f"volume export wiki {base}/restored.tar")
     shutil.unpack_archive(base / "restored.tar", base / "exported", filter="data")
     assert read_rows(base / "exported" / "data" / "wiki.db") == rows
@@ -298,7 +298,7 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     await cluster.deploy(desk)
     await colla(desk, f"backup enable wiki --to {cluster.base}/disk")
     await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
-    assert "backups of wiki have stopped" in await colla(desk, "service transfer wiki --to ben")
+    assert "backups of wiki have stopped" in await colla(desk, "service set wiki --owner ben")
     for node in (desk, attic):
         schedule = await wait_for_schedule(node, lambda one: one.findings)
         assert (schedule.interval_s, schedule.due_s) == (0, 0)
@@ -308,7 +308,7 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     await colla(attic, "backup disable wiki")
     await wait_for_schedule(attic, lambda one: not one.service)
 
-    assert "backups" not in await colla(attic, "service transfer wiki --to anna")
+    assert "backups" not in await colla(attic, "service set wiki --owner anna")
     await wait_for_schedule(desk, lambda one: one.interval_s and not one.findings)
 
 
@@ -418,12 +418,12 @@ async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners
     assert "does not open" in await colla(laptop, restore, code=1, stdin="a wrong key")
     await colla(laptop, restore, stdin=key)
     rows = await eventually(lambda: cluster.request(laptop, None))
-    assert {private, *before} <= set(rows) and SECRET in await colla(laptop, "secret show wiki")
+    assert {private, *before} <= set(rows) and SECRET in await colla(laptop, "secret ls wiki --show")
     await colla(laptop, "backup enable wiki --to member:ben --key-file -", stdin=key)
     assert "warning" not in await colla(laptop, "backup run wiki")
     assert not find_files_with(attic.home, private, SECRET, key)
 
-    await colla(attic, "node pause --force")
+    await colla(attic, "node drain --now --no-wait")
     assert "It is paused" in await colla(laptop, "backup run wiki", code=1)
     (hosted,) = await attic.ask(lambda client: client.list_hosted_repositories())
     await run("cp", "-r", hosted.path, disk := cluster.base / "disk")

@@ -412,7 +412,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
     await tab.locator(".card", has_text="Turn on backups").get_by_label("Where").select_option("")
     await tab.get_by_text("I already have backups there").click()
-    await club.fill({"Repository": repository.address, "Recovery key": repository.recovery_key})
+    await club.fill({"Repository": repository.address, "Backup key": repository.backup_key})
     await club.button("Turn on backups").click()
     await wait_for_api(club, schedules, lambda found: any(one.interval_s for one in found))
     await tab.get_by_text("Change the schedule").click()

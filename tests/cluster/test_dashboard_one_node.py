@@ -273,11 +273,11 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
             await club.fill({"Repository": address, "Access key ID": key_id, "Secret access key": secret})
             await club.check_accessibility("s3-backups")
             await club.button("Turn on backups").click()
-            recovery_key = await tab.locator(".copyable code").inner_text()
+            backup_key = await tab.locator(".copyable code").inner_text()
             await club.button("I have saved it").click()
             await club.button("Restore as a copy").wait_for()
             query = BackupListRequest(
-                GUESTBOOK, BackupRepository(address, recovery_key, credentials=CREDENTIALS)
+                GUESTBOOK, BackupRepository(address, backup_key, credentials=CREDENTIALS)
             )
             assert len(await attic.ask(lambda client: client.list_backups(query))) == 1
             assert (tmp_path / "s3" / "club" / "diary" / "config").exists()

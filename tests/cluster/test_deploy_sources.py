@@ -96,7 +96,7 @@ async def test_repository_image_and_pod_are_deployed_and_their_variables_changed
     await expect_page(attic, "shop", "one file 1")
 
     await colla(attic.home, "env", "set", "shop", "MODE=live")
-    await colla(attic.home, "env", "unset", "shop", "DEBUG")
+    await colla(attic.home, "env", "set", "shop", "--unset", "DEBUG")
     assert await fetch_front_page(attic, "shop") == "one live None"
     assert await colla(attic.home, "env", "ls", "shop") == "DEBUG\t\tremoved\nMODE\tlive\tcommand\n"
     assert "shop is unchanged" in await colla(attic.home, "deploy", url)

@@ -139,7 +139,7 @@ async def assert_serves(primary: ContainerNode, client: ContainerNode, rows: set
 
 async def change_volume(cluster: ContainerCluster, at: ContainerNode, name: str, size_mib: int) -> Any:
     """Resize the volume, import a directory and write a file with an attribute. Return all of the files."""
-    await cluster.colla(at, "volume", "resize", "board", f"{size_mib}M")
+    await cluster.colla(at, "volume", "set", "board", "--size", f"{size_mib}M")
     assert (await at.ask(lambda api: api.get_volume("board"))).max_size_bytes // 10**6 in range(
         size_mib, 2 * size_mib
     )
@@ -217,7 +217,7 @@ async def test_plain_docker_runs_other_members_containers_only_after_opting_in()
         assert await request(docker, "GET", service="mine") == "served"
 
         await cluster.colla(other, "deploy", str(other.user_directory / "theirs"), "--inactive")
-        refusal = await cluster.colla(other, "activate", "theirs", "--timeout=20", code=1, with_stderr=True)
+        refusal = await cluster.colla(other, "start", "theirs", "--timeout=20", code=1, with_stderr=True)
         assert "only its owner's containers" in " ".join(refusal.split())
         advice = await cluster.colla(
             docker, "node", "contribute", "--environments", "+container", with_stderr=True
@@ -226,7 +226,12 @@ async def test_plain_docker_runs_other_members_containers_only_after_opting_in()
         warning = await cluster.colla(docker, "node", "contribute", "--root-containers", with_stderr=True)
         assert "would control the computer" in " ".join(warning.split())
         assert await request(other, "GET", service="theirs") == "served"
-        print(refusal, advice, warning, await cluster.colla(docker, "environment", "ls", with_stderr=True))
+        print(
+            refusal,
+            advice,
+            warning,
+            await cluster.colla(docker, "node", "environment", "ls", with_stderr=True),
+        )
 
         await cluster.colla(docker, "node", "contribute", "--no-root-containers")
 
@@ -265,7 +270,7 @@ async def test_a_transferred_service_loses_host_root_on_its_creators_node() -> N
         await cluster.colla(creator, "deploy", str(archive), "--timeout=900")
         assert await request(other, "GET") == "served" and set(list_programs()) == {"root"}
 
-        await cluster.colla(creator, "service", "transfer", "board", "--to", "ben")
+        await cluster.colla(creator, "service", "set", "board", "--owner", "ben")
         await eventually(is_refused, "the creator's node declines a new replica")
         assert creator.docker is not None
         await eventually(lambda: not creator.docker.engine.call("GET", "/containers/json"), "it has stopped")

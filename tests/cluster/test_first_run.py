@@ -35,7 +35,7 @@ def colla(node: RealNode, *words: str) -> str:
     }
     keys, terminal = pty.openpty()
     with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
-        typing.write(b"\n" * 4)
+        typing.write(b"\n" * 6)
         command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
         done = subprocess.run(command, stdin=stdin, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -63,6 +63,7 @@ async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path)
             and "sudo sh -c" in output
             and "apparmor_parser" in output
         )
+        assert "What is your name" in output and "use your Internet connection? [y/N]" in output
         assert "process" not in (await attic.ask(lambda client: client.get_node())).contribution.environments
         bwrap.unlink()
         assert "warning" not in await asyncio.to_thread(colla, attic, "deploy", str(site))

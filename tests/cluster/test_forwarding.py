@@ -124,7 +124,7 @@ async def test_forwarders_behind_nat_replace_each_other_until_the_direct_path_re
             return await count_forwarded_bytes(one) > before + 300_000
 
         await eventually(has_started, "the download passes through the forwarder")
-        await run_cli(one, "node", "pause")
+        await run_cli(one, "node", "drain", "--now")
         at_pause = await count_forwarded_bytes(one)
         assert at_pause < len(content)
         await expect_path(b, c, "forwarded", two)

@@ -89,8 +89,8 @@ class FloodedGateway:
         for words in (
             ("domain", "add", DOMAIN, "--gateway", "vps", "--dns", "zone", *authority, "--no-wait"),
             ("deploy", str(directory), "--command", "python3 app.py", "--public", "--domain", HOST, *ports),
-            ("domain", "publish", DOMAIN, str(TCP), "app", "--to", str(TCP), "--no-wait"),
-            ("domain", "publish", DOMAIN, f"{UDP}/udp", "app", "--no-wait"),
+            ("domain", "bind", f"{DOMAIN}:{TCP}", "app", "--to", str(TCP), "--no-wait"),
+            ("domain", "bind", f"{DOMAIN}:{UDP}/udp", "app", "--no-wait"),
         ):
             done = await internet.run_colla(shed, *words)
             assert done.returncode == 0, done.stderr

@@ -120,7 +120,7 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
         ticks = Counter((await cluster.get_until_ok(other, "/ticks", "shop")).text.splitlines())
         assert len(ticks) >= 2 and set(ticks.values()) == {1}
         assert (await wait_for_run(other, "shop", "slow", "lost")).node == primary.name
-        assert "lost: its node went offline" in await colla(other, "job", "history", "shop")
+        assert "lost: its node went offline" in await colla(other, "job", "ls", "shop", "--history")
 
         # A deploy keeps the job that a command added, and restores the one of colla.toml.
         await colla(other, "job", "rm", "shop", "tick")
@@ -166,7 +166,7 @@ async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_p
             await browser.tab.get_by_text("Jobs are skipped here").wait_for(state="detached")
             await browser.confirm("Remove fail")
             await browser.tab.get_by_text("Failed: exit code 4").wait_for(state="detached")
-        assert "nothing to force" in await colla(shed, "job", "failover", "bot", "--force", code=1)
+        assert "nothing to force" in await colla(shed, "failover", "bot", "--force", code=1)
         await eventually(lambda: shed.ask(lambda client: client.start_job("bot", "greet")))
         await wait_for_run(shed, "bot", "greet", "succeeded", "attic")
 
@@ -229,5 +229,5 @@ async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> N
         # A clone is for looking at old data, which a job could delete.
         owner = cluster.nodes[0]
         snapshot = (await owner.ask(lambda client: client.create_snapshot("bot"))).snapshot
-        await colla(owner, "snapshot", "clone", f"bot@{snapshot}")
+        await colla(owner, "restore", f"bot@{snapshot}", "--clone")
         assert "tidy" not in await colla(owner, "job", "ls", "bot-old")

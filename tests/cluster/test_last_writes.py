@@ -94,7 +94,7 @@ async def test_drain_waits_for_the_last_writes(tmp_path: Path) -> None:
         assert "sending the last writes of wiki" in output and "still stores the volume of wiki" in output
 
 
-@pytest.mark.parametrize("command", ["node pause", "down", "group leave --now --yes"])
+@pytest.mark.parametrize("command", ["node drain --now", "down", "group leave --now --yes"])
 async def test_stopping_node_sends_the_last_writes(tmp_path: Path, command: str) -> None:
     # The program needs longer to save than a node that cannot wait would give it.
     async with game_cluster(tmp_path, 3_000_000, save_s=2.5) as cluster:

@@ -165,7 +165,7 @@ async def test_sandbox_has_limits_under_cgroup_v2(group: MachineGroup) -> None:
     assert (await group.get_until_ok(attic, "/allocate", "probe")).text == "-9"
     await attic.ask(lambda client: client.remove_service("probe"))
     for node in group.nodes:
-        await group.colla(node, "node", "drain", "--undo")
+        await group.colla(node, "node", "resume")
 
 
 async def test_rootless_podman_runs_a_container_with_a_volume(group: MachineGroup) -> None:

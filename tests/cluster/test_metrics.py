@@ -94,7 +94,7 @@ async def get_gateway(node: RealNode) -> str:
 
 @contextmanager
 def run_prometheus(directory: Path, scrape_configs: list[str]) -> Iterator[str]:
-    """Run Prometheus with the configurations that `colla metrics enable` printed, and yield its URL."""
+    """Run Prometheus with the configurations that `colla metrics --enable` printed, and yield its URL."""
     jobs = "".join(one.removeprefix("scrape_configs:\n") for one in scrape_configs)
     (directory / "prometheus.yml").write_text(f"global:\n  scrape_interval: 3s\nscrape_configs:\n{jobs}")
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -127,7 +127,7 @@ async def expect(prometheus: str, expression: str) -> None:
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="Prometheus is not installed")
 async def test_prometheus_scrapes_a_group(group: list[RealNode], tmp_path: Path) -> None:
-    configs = [await run_colla(one, "metrics", "enable", "--listen", "127.0.0.1:0") for one in group]
+    configs = [await run_colla(one, "metrics", "--enable", "--listen", "127.0.0.1:0") for one in group]
     endpoint = await group[1].ask(lambda client: client.get_metrics_endpoint())
     gateway = await get_gateway(group[1])
     url = f"http://{endpoint.listen}/metrics"
@@ -167,9 +167,9 @@ async def test_prometheus_scrapes_a_group(group: list[RealNode], tmp_path: Path)
 
     old = {"Authorization": f"Bearer {endpoint.token}"}
     assert (await get(url, **old))[0] == 200
-    await run_colla(group[1], "metrics", "enable", "--rotate")
+    await run_colla(group[1], "metrics", "--enable", "--rotate")
     assert (await get(url, **old))[0] == 401
-    await run_colla(group[1], "metrics", "disable")
+    await run_colla(group[1], "metrics", "--disable")
     with pytest.raises(aiohttp.ClientConnectionError):
         await get(url)
 
@@ -237,7 +237,7 @@ async def test_incidents_and_usage_of_a_group(group: list[RealNode], tmp_path: P
     incident = await wait_for_incident(others[0], "app", 1, "resolved")
     assert incident.cause.startswith((f"{runner} went offline", f"{runner} stopped responding"))
     assert await list_incidents(others[1]) == (incident,)
-    assert "down" in await run_colla(others[0], "incidents", "app", terminal=True)
+    assert "down" in await run_colla(others[0], "stats", "app", "--incidents", terminal=True)
 
     # The node that was off fetches the incident by itself, and keeps it when it is the only one left.
     await victim.up()

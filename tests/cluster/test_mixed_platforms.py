@@ -28,7 +28,7 @@ pytestmark = [
 ]
 PLATFORMS = (LINUX_X86_64, LINUX_AARCH64, WINDOWS_X86_64)
 # The emulated computer has no sandbox.
-OPTIONS = "--environments static,process --unsandboxed --no-lan --gateway-port 0"
+OPTIONS = "--environments static,process --no-lan --gateway-port 0"
 COMPILED_APP = """
 import http.server, os, platform, msgspec
 
@@ -63,6 +63,7 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
         try:
             await attic.run(f"sh {files[0]} group create club --member anna --node-name attic {OPTIONS}")
             await attic.run(f"""
+                colla node contribute --unsandboxed
                 colla upgrade --yes {" ".join(files)}
                 mkdir native && echo native >native/index.html && cp /bin/busybox native
                 colla deploy native --command './busybox httpd -f -p $PORT'
@@ -70,6 +71,7 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
             install = json.loads(await attic.run("colla invite --json"))["install"]
             assert not install["findings"]
             await pi.run(f"{install['command']} --member ben --node-name pi --contribute all {OPTIONS}")
+            await pi.run("colla node contribute --unsandboxed")
             async with wine.windows_computer(base) as laptop:
                 await laptop.join(attic, "--contribute", "all")
                 await eventually(lambda: sees_nodes(attic, 3), "attic sees the others")

@@ -90,7 +90,7 @@ async def test_udp_port_opens_only_with_every_consent_and_closes_again(internet,
     (directory := tmp_path / "game").mkdir()
     (directory / "game.py").write_text(ECHO_PROGRAM)
     deploy = ("deploy", str(directory), "--command", "python3 game.py")
-    publish = ("domain", "publish", DOMAIN, "27015/udp", "game")
+    publish = ("domain", "bind", f"{DOMAIN}:27015/udp", "game")
 
     async def echoes() -> bool:
         done = await internet.run("visitor", sys.executable, "-c", UDP_CLIENT, f"game.{DOMAIN}")
@@ -104,7 +104,7 @@ async def test_udp_port_opens_only_with_every_consent_and_closes_again(internet,
     await run(internet, "node", "contribute", "--public-ports", on="attic")
     await eventually(echoes, "the program answers a visitor")
     assert "27015/udp (game)" in await run(internet, "domain", "ls")
-    await run(internet, "domain", "unpublish", DOMAIN, "27015/udp")
+    await run(internet, "domain", "unbind", f"{DOMAIN}:27015/udp")
 
     async def is_closed() -> bool:
         return not await echoes()
@@ -124,7 +124,7 @@ async def test_gitea_accepts_git_push_over_ssh_before_and_after_a_failover(inter
         internet, "deploy", str(directory), *options, "--domain", f"git.{DOMAIN}", "--public-port", "2222"
     )
     await run(internet, "node", "contribute", "--public-ports", on="attic")
-    await run(internet, "domain", "publish", DOMAIN, "22", "git", "--no-wait")
+    await run(internet, "domain", "bind", f"{DOMAIN}:22", "git", "--no-wait")
 
     async def succeeds(script: str) -> bool:
         # A changed host key is refused, so the second push also shows that the key has survived.

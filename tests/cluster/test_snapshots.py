@@ -145,7 +145,7 @@ async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(cluster
         text in shown
         for text in (branch, "voter\tprimary", "before an update", "on only one disk", "change capture")
     )
-    await cluster.colla(f"snapshot restore wiki@{branch} --yes")
+    await cluster.colla(f"restore wiki@{branch} --yes")
     await cluster.colla(f"volume export wiki {cluster.base}/now.tar")
     assert read_export(cluster.base / "now.tar")[0] == await cluster.read() == ["one", "two", "three"]
     await cluster.colla(f"snapshot rm wiki@{branch} --yes")
@@ -164,8 +164,8 @@ async def test_a_manual_snapshot_is_restored_after_a_restart(cluster: SnapshotCl
     assert after.locations[0].replica != before.locations[0].replica
     assert after.specification == before.specification and await cluster.read() == ["one", "two"]
     assert "no previous version" in await cluster.colla("rollback wiki", code=1)
-    assert (await cluster.colla("volume ls")).startswith("wiki\tattic\t1/1")
-    await cluster.colla(f"snapshot restore wiki@{snapshot} --yes")
+    assert (await cluster.colla("volume inspect")).startswith("wiki\tattic\t1/1")
+    await cluster.colla(f"restore wiki@{snapshot} --yes")
     assert await cluster.read() == ["one"]
 
 
@@ -193,10 +193,10 @@ async def test_volume_replicas_retain_snapshots_that_outlive_the_primary(cluster
     primary = (await cluster.until(lambda now: now.primary)).primary
     cluster.nodes[primary].cut_power()
     await cluster.until(lambda now: now.primary not in ("", primary) and count_copies(now) == 2)
-    await cluster.colla(f"volume export wiki {cluster.base}/old.tar --at {name}")
+    await cluster.colla(f"volume export wiki@{name} {cluster.base}/old.tar")
     assert read_export(cluster.base / "old.tar") == (["one"], {"KEY": "first"})
-    await cluster.colla(f"snapshot clone wiki@{name}")
-    await cluster.colla(f"snapshot restore wiki@{name} --yes")
+    await cluster.colla(f"restore wiki@{name} --clone")
+    await cluster.colla(f"restore wiki@{name} --yes")
     assert await cluster.read() == await cluster.read("wiki-old") == ["one"]
     await cluster.colla(f"snapshot rm wiki@{name} --yes")
     await cluster.colla("volume inspect wiki")
@@ -213,11 +213,11 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
     await cluster.colla("secret set wiki KEY", typed="first")
     await cluster.write("one")
     await cluster.colla("rm wiki --yes")
-    assert "wiki" in await cluster.colla("trash ls") and "wiki" not in await cluster.colla("ls")
+    assert "wiki" in await cluster.colla("ls --trash") and "wiki" not in await cluster.colla("ls")
     assert "in the trash" in await cluster.colla(f"deploy {cluster.directory}", code=1)
     await cluster.colla(f"volume export wiki {tar}")
     assert read_export(tar) == (["one"], {"KEY": "first"})
-    await cluster.colla("trash restore wiki")
+    await cluster.colla("restore wiki")
     assert (await cluster.read(), await key()) == (["one"], "first")
     (volume_replica,) = cluster.attic.directory.glob(
         f"{VOLUMES_DIRECTORY}/{json.loads(await cluster.colla('inspect wiki --json'))['id']}"
@@ -228,20 +228,15 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
     await cluster.deploy("--volume /data")
     await cluster.colla("secret set wiki KEY", typed="second")
     await cluster.write("other")
-    undo = (
-        (await cluster.colla(f"volume restore wiki --from {tar} --yes"))
-        .split("@")[-1]
-        .split()[0]
-        .rstrip("`.")
-    )
+    undo = (await cluster.colla(f"restore wiki --from {tar} --yes")).split("@")[-1].split()[0].rstrip("`.")
     assert (await cluster.read(), await key()) == (["one"], "first")
-    await cluster.colla(f"snapshot clone wiki@{undo}")
+    await cluster.colla(f"restore wiki@{undo} --clone")
     assert (await cluster.read("wiki-old"), await key("wiki-old"), await cluster.read()) == (
         ["other"],
         "second",
         ["one"],
     )
-    await cluster.colla(f"snapshot restore wiki --at {undo} --yes")
+    await cluster.colla(f"restore wiki@{undo} --yes")
     assert (await cluster.read(), await key()) == (["other"], "second")
 
 
@@ -275,7 +270,7 @@ async def test_large_volume_round_trips_and_snapshots_deduplicate(cluster: Snaps
     with tarfile.open(cluster.base / "in.tar", "w") as tar:
         tar.add(cluster.base / "film", "data/film")
     await cluster.deploy("--volume /data --inactive")
-    await cluster.colla(f"volume restore wiki --from {cluster.base}/in.tar --yes")
+    await cluster.colla(f"restore wiki --from {cluster.base}/in.tar --yes")
     await cluster.deploy("--env NEW=1")
     await cluster.write("one")
     await cluster.deploy("--env NEW=2")
@@ -299,23 +294,23 @@ async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: Snap
     for at in ("cellar", "shed"):
         for line in (
             f"volume export wiki {cluster.base}",
-            "snapshot restore wiki --at 0s --yes",
-            "snapshot clone wiki",
+            "restore wiki@0s --yes",
+            "restore wiki --clone",
             "snapshot create wiki",
             "snapshot rm wiki@0s --yes",
             "rollback wiki",
-            "volume failover wiki --force --yes",
+            "failover wiki --force --yes",
         ):
             await cluster.colla(line, at, code=1)
-    assert "needs no failover" in await cluster.colla("volume failover wiki --force", code=1)
+    assert "needs no failover" in await cluster.colla("failover wiki --force", code=1)
     await cluster.until(lambda now: sorted(one.role for one in now.replicas) == ["voter", "voter", "witness"])
     loft = await cluster.join("loft", "anna")
-    await cluster.colla("volume scale wiki 3")
+    await cluster.colla("volume set wiki --replicas 3")
     await cluster.wait_for_voters(3)
     await cluster.until(lambda now: len(now.replicas) == 3 and not now.error)
     await asyncio.gather(*(asyncio.to_thread(cluster.nodes[one].cut_power) for one in ("attic", "cellar")))
-    await cluster.until(lambda now: "colla volume failover" in now.error)
-    output = await cluster.colla("volume failover wiki --force --yes")
+    await cluster.until(lambda now: "colla failover" in now.error)
+    output = await cluster.colla("failover wiki --force --yes")
     assert "loft has the writes up to" in output and "attic" in output and "may be missing" in output
     assert await cluster.read() == ["my-diary"]
     assert [
@@ -323,7 +318,7 @@ async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: Snap
     ] == ["data"]
     loft.cut_power()
     await eventually(lambda: sees_nodes(cluster.laptop, 2))
-    export = f"volume export wiki {cluster.base}/last.tar --at 0s"
+    export = f"volume export wiki@0s {cluster.base}/last.tar"
     assert "No online node stores snapshot" in await cluster.colla(export, code=1)
     service = (await shed.ask(lambda client: client.get_service("wiki"))).id
     name = f".services/{service}/.history/{writer[:16]}/0"
@@ -458,7 +453,7 @@ async def test_interrupted_restore_leaves_the_volume_unchanged(
         return any((cluster.attic.directory / VOLUMES_DIRECTORY).glob("*/staged.db"))
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL):
-        command = await start_command(cluster, f"volume restore wiki --from {archive} --yes")
+        command = await start_command(cluster, f"restore wiki --from {archive} --yes")
         await eventually(is_staging, "the primary receives the archive")
         output = await interrupt(command, number)
         await eventually(lambda: not is_staging(), "the primary is done with the archive")
@@ -466,15 +461,13 @@ async def test_interrupted_restore_leaves_the_volume_unchanged(
         assert "KEY" not in await cluster.colla("secret ls wiki")
         assert number == signal.SIGKILL or "The restore of wiki was canceled." in output
 
-    command = await start_command(cluster, f"volume restore wiki --from {archive} --yes")
+    command = await start_command(cluster, f"restore wiki --from {archive} --yes")
     await eventually(is_staging)
     await eventually(
         lambda: cluster.laptop.ask(lambda client: client.list_secrets("wiki")), "it has committed"
     )
     assert "too late to cancel the restore of wiki" in await interrupt(command, signal.SIGINT)
-    undo = await eventually(
-        lambda: re.search(r"run `colla (snapshot restore \S+)`", cluster.laptop.log_tail())
-    )
+    undo = await eventually(lambda: re.search(r"run `colla (restore \S+)`", cluster.laptop.log_tail()))
     assert await cluster.read() == []
     await cluster.colla(f"{undo[1]} --yes")
     assert await cluster.read() == ["one"]

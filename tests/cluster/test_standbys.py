@@ -143,7 +143,7 @@ async def test_drill_proves_each_standby_while_clients_write(tmp_path: Path) -> 
             assert f"Moved wiki to {home.name}" in await run_colla(at, "service", "move", "wiki", home.name)
             await cluster.wait_for_more_notes(10)
         assert not await cluster.find_lost_notes(at)
-        await run_colla(at, "service", "prefer", "wiki", first.name)
+        await run_colla(at, "service", "set", "wiki", "--prefer", first.name)
         assert f"preferred node {first.name}" in await run_colla(at, "inspect", "wiki")
         await first.stop()
         await first.up()

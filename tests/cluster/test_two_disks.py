@@ -81,7 +81,7 @@ async def test_restore_that_loses_its_second_disk_reports_an_unknown_outcome(tmp
         first, second = cluster.running_except(primary)
         await first.stop()
         restoring = asyncio.create_task(
-            run_colla(primary, "volume", "restore", "wiki", "--yes", "--from", str(archive))
+            run_colla(primary, "restore", "wiki", "--yes", "--from", str(archive))
         )
         await cluster.wait_for_volume(primary, lambda data: data.size_bytes >= PHOTO_BYTES)
         await second.stop()
@@ -92,7 +92,7 @@ async def test_status_says_that_writes_wait_while_both_standbys_are_paused(tmp_p
     async with wiki_cluster(tmp_path, 3) as cluster:
         primary = await deploy_on_three(cluster)
         for node in cluster.running_except(primary):
-            await run_colla(node, "node", "pause")
+            await run_colla(node, "node", "drain", "--now")
         await cluster.wait_for_volume(primary, lambda data: "paused" in data.error)
         assert "wiki is down, because each write needs two disks" in await run_colla(primary, "status")
 
@@ -126,7 +126,7 @@ async def test_last_node_waits_and_names_the_command_that_continues_alone(
             await node.stop()
 
         def find_command(text: str) -> list[str] | None:
-            found = re.search(r"colla (volume failover wiki --force)", text)
+            found = re.search(r"colla (failover wiki --force)", text)
             return found[1].split() if found and all(node.name in text for node in missing) else None
 
         async def read_error_page() -> list[str] | None:

@@ -212,7 +212,7 @@ async def test_two_nodes_lose_standby_then_primary(tmp_path: Path, consistency: 
         )
         await fail_power(first, destroyed=first)
         if consistency == "consistent":
-            await wait_for_503(cluster, other, "colla volume failover wiki")
+            await wait_for_503(cluster, other, "colla failover wiki")
             await other.ask(lambda client: client.force_failover("wiki", other.name))
 
 

@@ -49,7 +49,7 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         primary = await cluster.wait_for_primary(2)
         (other,) = cluster.running_except(primary)
         assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 512 << 20
-        await run_colla(other, "volume", "resize", "wiki", "2M")
+        await run_colla(other, "volume", "set", "wiki", "--size", "2M")
         await run_colla(first, "restart", "wiki")
         await eventually(lambda: other.ask(is_serving_version_2))
         await cluster.write_until_confirmed(other)
@@ -57,26 +57,26 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
 
         assert (await cluster.ask(other, "PUT", "/direct/a", data=bytes(1_800_000))).status == 200
         refused = await cluster.ask(other, "PUT", "/direct/b", data=bytes(500_000))
-        assert refused.status == 507 and "colla volume resize" in refused.text
+        assert refused.status == 507 and "colla volume set" in refused.text
 
         async def warns_of_fullness() -> bool:
             # Volume replicas report their size once a second.
-            warning = "% full. Delete some data. To enlarge the volume, run `colla volume resize wiki"
+            warning = "% full. Delete some data. To enlarge the volume, run `colla volume set wiki --size"
             return warning in await run_colla(other, "status")
 
         await eventually(warns_of_fullness)
-        assert "holds more" in await run_colla(other, "volume", "resize", "wiki", "1M", succeeds=False)
+        assert "holds more" in await run_colla(other, "volume", "set", "wiki", "--size", "1M", succeeds=False)
 
         fill = "head -c 9000000 /dev/urandom 2>&1 > big | grep -q 'No space left'"
         assert (await cluster.ask(other, "POST", "/shell", data=fill)).status == 200
         assert (await cluster.ask(other, "GET", "/sentences")).status == 200
         for command in (["status"], ["why", "wiki"], ["volume", "inspect", "wiki"]):
             output = await run_colla(other, *command)
-            assert "4,194,304 bytes" in output and "`colla volume resize wiki" in output
+            assert "4,194,304 bytes" in output and "`colla volume set wiki --size" in output
         delete = "rm big && head -c 1000000 /dev/urandom > small"
         assert (await cluster.ask(other, "POST", "/shell", data=delete)).status == 200
 
-        assert "not confirmed" not in await run_colla(other, "volume", "resize", "wiki", "100M")
+        assert "not confirmed" not in await run_colla(other, "volume", "set", "wiki", "--size", "100M")
         await cluster.write_until_confirmed(other)
         await run_colla(first, "deploy", project)
         assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 100 << 20
@@ -116,9 +116,9 @@ async def test_directory_is_imported_from_another_node(tmp_path: Path) -> None:
         (other,) = cluster.running_except(primary)
         command = ("volume", "import", "wiki", source.parent, "--to")
         assert "not in the volume" in await run_colla(other, *command, "/etc", succeeds=False)
-        await run_colla(other, "volume", "resize", "wiki", "10M")
-        assert "colla volume resize" in await run_colla(other, *command, "/data/files", succeeds=False)
-        await run_colla(other, "volume", "resize", "wiki", "100M")
+        await run_colla(other, "volume", "set", "wiki", "--size", "10M")
+        assert "colla volume set" in await run_colla(other, *command, "/data/files", succeeds=False)
+        await run_colla(other, "volume", "set", "wiki", "--size", "100M")
         await interrupt_after_estimate(other, *command, "/data/files")
         assert "Imported " in await run_colla(other, *command, "/data/files")
         listed = await cluster.ask(

@@ -66,7 +66,8 @@ async def group(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
         servers = await make_group(base, "hashing", 2, ("static", "process"))
         try:
             async with wine.windows_computer(base) as laptop:
-                joined = await laptop.join(servers[0], "--contribute", "all", "--label", "os=windows")
+                joined = await laptop.join(servers[0], "--contribute", "all")
+                await laptop.colla("node", "contribute", "--label", "os=windows")
                 await eventually(lambda: sees_nodes(laptop, 3), "the laptop sees all")
                 await run_on_linux(servers[0], "member", "role", "zoe", "administrator")
                 yield MixedGroup(laptop, servers, bundle, joined)

@@ -5,11 +5,8 @@ from __future__ import annotations
 from advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
 
 MENTIONS = {
-    ("cli/app.py", "service"),
     ("cli/contribution.py", "exec"),
-    ("cli/objects.py", "object inspect"),
-    ("cli/volumes.py", "volume export"),
-    ("host/bundle.py", "invite --file>&2;exit 1' colla"),
+    ("cli/snapshots.py", "volume export"),
     ("project/compose/containers.py", "deploy"),
     ("project/compose/containers.py", "logs"),
     ("project/local_data.py", "volume import"),

@@ -184,7 +184,7 @@ def test_corrupted_join_token_never_parses_as_another(data: st.DataObject) -> No
 
 @given(st.text(max_size=200))
 def test_no_text_crashes_the_reader(text: str) -> None:
-    for candidate in (text, "colla2" + text):
+    for candidate in (text, "colla3" + text):
         try:
             decode_join_token(candidate)
         except CollaError:

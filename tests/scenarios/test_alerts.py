@@ -533,7 +533,7 @@ def test_causes_that_end_while_deliveries_fail_are_reported_later(count: int) ->
     fail_deliveries(group, "")
     expect(group, UP.format("pinned"), "Resolved: The backup of web no longer fails")
     (message,) = [one.effect.text for host in group.hosts for one in host.alerts.delivered]
-    assert 'The alert "pinned is down" was due' in message and "`colla service incidents pinned`" in message
+    assert 'The alert "pinned is down" was due' in message and "`colla stats pinned --incidents`" in message
     expect_silence(group)
 
 

@@ -126,7 +126,7 @@ def test_side_with_the_administrator_wins_a_partition(group: SimGroup) -> None:
     group.run_until(lambda: group[1].core.catalog.service(earlier) is not None, 60.0, "the loser is known")
     assert get_agreed(group, earlier).lost_domains == (DOMAIN,)
     (warning,) = map(str, list_name_conflicts(group[2].core))
-    assert "belongs to the service two" in warning and f"`colla service release one {DOMAIN}`" in warning
+    assert "belongs to the service two" in warning and f"`colla domain unbind {DOMAIN} one`" in warning
 
 
 def test_unwitnessed_claims_get_nothing_until_one_is_withdrawn(group: SimGroup) -> None:

@@ -152,7 +152,7 @@ def test_last_node_waits_until_a_forced_failover_lowers_min_replicas_for_a_while
         host.stop()
         wiki.group.run(15.0)
     trouble = wiki.status(last).trouble
-    assert all(text in trouble for text in ("colla volume failover wiki --force", *(h.name for h in missing)))
+    assert all(text in trouble for text in ("colla failover wiki --force", *(h.name for h in missing)))
     wiki.apply(acts.Failover(at_s=0, service="wiki", node=last.name, to=last.name))
     wiki.expect_write_within(FAILOVER_S)
     assert wiki.status(last).min_replicas == 1 and wiki.status(last).single_disk_warning

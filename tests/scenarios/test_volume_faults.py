@@ -291,7 +291,7 @@ def test_forced_failover_keeps_old_primarys_writes_as_a_branch() -> None:
     wiki.group.call(first, SetMemberRole(wiki.group.get_owner(other).id, Role.ADMINISTRATOR))
     wiki.apply(acts.Partition(at_s=0, side=("writer",)))
     assert wiki.confirming_nodes(VOTED_OUT_S) == [first]
-    assert "colla volume failover" in wiki.status(other).trouble
+    assert "colla failover" in wiki.status(other).trouble
     other.submit(ForceFailover(wiki.service, other.node))
     assert other in wiki.confirming_nodes(SUCCESSOR_S)
     taken = other.volumes.get_state(wiki.service).notes

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import typer
 
 import colla
-from colla.cli.app import ALIASES, COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
+from colla.cli.app import COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
 
 SOURCE = Path(colla.__file__).parent
 VALUE = "1"
@@ -36,7 +36,7 @@ class Suggestion(NamedTuple):
 
     @property
     def command(self) -> str:
-        """The command's full name, such as `service why` for `why blog`, or "" if it is unknown."""
+        """The command's full name, such as `invite create` for `invite`, or "" if it is unknown."""
         return _split_command(self.words)[0]
 
     @property
@@ -61,8 +61,8 @@ def _load_cli() -> Any:
 def _split_command(words: list[str]) -> tuple[str, list[str]]:
     for count in (3, 2, 1):
         name = " ".join(words[:count])
-        if name in COMMANDS or name in ALIASES:
-            return ALIASES.get(name, name), words[count:]
+        if name in COMMANDS:
+            return name, words[count:]
     if words[0] in DEFAULT_SUBCOMMANDS:
         return f"{words[0]} {DEFAULT_SUBCOMMANDS[words[0]]}", words[1:]
     return "", words

@@ -75,7 +75,7 @@ class MachineGroup(WikiCluster):
         await self.wait_for_volume(self.nodes[0], lambda report: report.primary == HOST_NAME, name)
         await self.write_until_confirmed(self.nodes[0])
         for node in self.nodes:
-            await self.colla(node, "node", "drain", "--undo")
+            await self.colla(node, "node", "resume")
         await self.wait_for_volume(self.nodes[0], is_replicated, name)
 
     def print_logs(self) -> None:

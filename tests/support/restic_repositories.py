@@ -14,7 +14,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
-KEY = "the recovery key"
+KEY = "the backup key"
 
 
 def run_restic(repository: Path, *arguments: object) -> subprocess.CompletedProcess[bytes]:

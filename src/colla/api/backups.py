@@ -24,12 +24,12 @@ class BackupRepository(msgspec.Struct, frozen=True):
     Attributes:
         address: `member:NAME` or `node:NAME` for the caller's repository on another member's node, an
             absolute path, `sftp:USER@HOST:/PATH` or `s3:https://HOST/BUCKET`.
-        recovery_key: Its password. When backups are enabled, empty means the previous key or a new one.
+        backup_key: Its password. When backups are enabled, empty means the previous key or a new one.
         credentials: For S3, the values of `AWS_ACCESS_KEY_ID` and the other `AWS_` variables, by name.
     """
 
     address: str
-    recovery_key: _Credential = ""
+    backup_key: _Credential = ""
     credentials: dict[str, _Credential] = {}
 
     def __repr__(self) -> str:
@@ -75,7 +75,7 @@ class BackupEnableResponse(msgspec.Struct, frozen=True):
     """The new schedule, and the key without which the repository cannot be read."""
 
     schedule: BackupScheduleInfo
-    recovery_key: str
+    backup_key: str
 
     def __repr__(self) -> str:
         return f"BackupEnableResponse({self.schedule})"

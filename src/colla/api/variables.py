@@ -17,7 +17,7 @@ class ServiceVariableInfo(msgspec.Struct, frozen=True):
         value: The value. In a pod, `{{secret:NAME}}` stands for the value of that secret.
         container: The container that gets it, or "" if the service is not a pod.
         source: `command` if `colla env set` or `colla deploy --env` set it, so that later deploys keep it.
-            `files` if the project's files did. `removed` if `colla env unset` hides it from those files.
+            `files` if the project's files did. `removed` if `--unset` hides it from those files.
     """
 
     name: str

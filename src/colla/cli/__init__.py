@@ -7,28 +7,28 @@ import os
 import sys
 
 FIRST_HELP = """\
-colla keeps a group's services running on the computers that its members own.
+colla keeps a group's apps running on the computers that its members own.
 
 Get started
-  colla group create NAME   Create a group and start its first node
-  colla invite              Invite a person, who then runs `colla join`
-  colla deploy PATH         Deploy a website, a program or a Compose app
-  colla token create NAME   Give a phone on your network access to services
+  colla group create NAME       Create a group (or `colla join` with an invite)
+  colla app install wiki        Install an app (`colla app ls` lists them)
+  colla open wiki               Open it in your browser
+  colla invite                  Invite a friend, whose computer adds a spare
+  colla deploy PATH             Deploy your own website, program or Compose app
+  colla token create NAME       Give a phone on your network access
 
-Inspect
-  colla dashboard           Open the dashboard in your browser
-  colla status              Show the state of all nodes and services
-  colla ls                  List services (also: ps, inspect, logs)
-  colla why SERVICE         Explain where a service runs and what it lacks
-  colla snapshot ls SERVICE List the snapshots that you can restore
-  colla doctor              Check this node for problems
-
-Manage this node
-  colla node contribute     Show or change the resources that it contributes
-  colla up -d, colla down   Start or stop this node
+Keep your apps safe
+  colla status                  Show what runs, what is at risk and what to do
+  colla why wiki                Explain where an app runs and what it lacks
+  colla restore wiki@yesterday  Return to an earlier state
+  colla backup enable wiki --to member:ben   Back up to a friend (or to a disk)
+  colla dashboard               Do all this in your browser
 
 More
-  colla help [COMMAND]      List all commands, or explain one
+  colla node contribute         Show or change what this computer contributes
+  colla up -d, colla down       Start or stop its node
+  colla doctor                  Check it for problems
+  colla help [COMMAND]          List all commands, or explain one
 """
 """The output of `colla --help`. It fits a screen of 80 columns by 24 lines."""
 

@@ -13,7 +13,7 @@ from colla.model.text import ELSEWHERE
 from colla.platforms import quote_argument
 
 COMMAND = re.compile(r"`colla ([a-z][^`\n]*)`")
-WITHOUT_GROUP = ("join", "group join", "group create", "group ls", "app catalog")
+WITHOUT_GROUP = ("join", "group create", "group ls", "app catalog")
 """The commands that do not act on the selected group."""
 
 

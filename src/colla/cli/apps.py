@@ -37,9 +37,6 @@ if TYPE_CHECKING:
     from colla.project.deploy_plan import DeployOptions
 
 AppArgument = Annotated[str, typer.Argument(metavar="APP", help="The name of the app in the catalog.")]
-SourceArgument = Annotated[
-    str, typer.Argument(metavar="CATALOG", help="The URL or path of the catalog, or `coolify`.")
-]
 SettingOption = Annotated[
     list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="Set an app setting. Repeatable.")
 ]
@@ -72,6 +69,9 @@ async def list_apps(
     ] = "",
     category: Annotated[str, typer.Option("--category", help="List only the apps of this category.")] = "",
     source: FromOption = "",
+    verbose: Annotated[
+        bool, typer.Option("--verbose", "-v", help="Show the images, volumes and settings of the app WORD.")
+    ] = False,
 ) -> None:
     """List colla's starter apps and the apps of the added catalogs.
 
@@ -79,7 +79,13 @@ async def list_apps(
         colla app ls
         colla app ls wiki
         colla app ls --category media
+        colla app ls ghost --verbose
     """
+    if verbose:
+        if not word:
+            raise typer.BadParameter("it needs the name of an app", param_hint="--verbose")
+        _show_app(context, word, source)
+        return
     apps = load_apps(context, source)
     if category and category.lower() not in (categories := sorted({item.category for item in apps})):
         hint = f"The categories are: {', '.join(categories)}."
@@ -97,7 +103,7 @@ async def list_apps(
         ),
     )
     if all(item.starter for item in apps):
-        context.out.note("For several hundred apps in containers, run `colla app catalog add coolify`.")
+        context.out.note("For several hundred apps in containers, run `colla app catalog coolify`.")
 
 
 def format_requirements(app: CatalogApp) -> str:
@@ -110,12 +116,7 @@ def format_requirements(app: CatalogApp) -> str:
     )
 
 
-async def inspect_app(context: CommandContext, app: AppArgument, source: FromOption = "") -> None:
-    """Show the images, memory, volumes and settings of an app.
-
-    Examples:
-        colla app inspect ghost
-    """
+def _show_app(context: CommandContext, app: str, source: str) -> None:
     (found,) = load_apps(context, source, app)
     if context.out.json:
         context.out.print_json(found)
@@ -165,8 +166,8 @@ async def install(
 
     Examples:
         colla app install wiki
-        colla app install ghost
-        colla app install ghost --name blog --from ./apps.json
+        colla app install wiki --name recipes --allow mine
+        colla app install ghost --env MAIL_OPTIONS_PORT=587 --public --domain blog.example.org
     """
     from colla.project.deploy_plan import DeployOptions
 
@@ -310,13 +311,34 @@ async def _find_upgrade(
     return app, upgrade
 
 
-async def add_catalog(context: CommandContext, source: SourceArgument) -> None:
-    """Add Coolify's public app catalog, or another one in its format.
+async def manage_catalogs(
+    context: CommandContext,
+    source: Annotated[
+        str, typer.Argument(metavar="CATALOG", help="Its URL or path, or `coolify`. Default: reload all.")
+    ] = "",
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the catalog.")] = False,
+) -> None:
+    """Add or reload Coolify's public app catalog, or another one in its format. Installed apps do not change.
 
     Examples:
-        colla app catalog add coolify
-        colla app catalog add https://example.org/apps.json
+        colla app catalog coolify
+        colla app catalog https://example.org/apps.json
+        colla app catalog ./apps.json --remove
     """
+    store = _open_app_catalog(context)
+    if remove and not source:
+        raise typer.BadParameter("it needs the catalog to remove", param_hint="--remove")
+    if remove:
+        store.remove(source)
+        context.out.print_result({"source": source}, f"Removed the catalog {source}.")
+        return
+    if not (sources := [source] if source else [one.source for one in store.list_catalogs()]):
+        context.out.note("You have added no catalog. Add one with `colla app catalog coolify`.")
+    for one in sources:
+        _add_catalog(context, one)
+
+
+def _add_catalog(context: CommandContext, source: str) -> None:
     with context.out.show_progress(f"Reading {source}"):
         catalog = _open_app_catalog(context).add(source)
     supported = sum(not item.unsupported for item in catalog.apps)
@@ -329,23 +351,3 @@ async def add_catalog(context: CommandContext, source: SourceArgument) -> None:
     context.out.print_result(
         {"source": catalog.source, "apps": len(catalog.apps), "accepted": supported}, text
     )
-
-
-async def update_catalogs(context: CommandContext) -> None:
-    """Reload all app catalogs. Installed apps are not changed.
-
-    Examples:
-        colla app catalog update
-    """
-    for catalog in _open_app_catalog(context).list_catalogs():
-        await add_catalog(context, catalog.source)
-
-
-async def remove_catalog(context: CommandContext, source: SourceArgument) -> None:
-    """Remove an app catalog. Installed apps are not changed.
-
-    Examples:
-        colla app catalog rm ./apps.json
-    """
-    _open_app_catalog(context).remove(source)
-    context.out.print_result({"source": source}, f"Removed the catalog {source}.")

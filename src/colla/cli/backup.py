@@ -41,7 +41,7 @@ FromOption = Annotated[
     str, typer.Option("--from", metavar="REPOSITORY", help=f"{REPOSITORY_HELP} Default: that of SERVICE.")
 ]
 KeyFileOption = Annotated[
-    str, typer.Option("--key-file", metavar="FILE", help="A file with the recovery key, or - for stdin.")
+    str, typer.Option("--key-file", metavar="FILE", help="A file with the backup key, or - for stdin.")
 ]
 OptionalServiceArgument = Annotated[str, typer.Argument(metavar="[SERVICE]", help="The name of the service.")]
 
@@ -49,7 +49,7 @@ OptionalServiceArgument = Annotated[str, typer.Argument(metavar="[SERVICE]", hel
 def _read_key(key_file: str) -> str:
     key = (sys.stdin.readline() if key_file == "-" else Path(key_file).read_text(errors="replace")).strip()
     if not key:
-        raise CollaError("bad_usage", "The recovery key is empty.", "Check the value of --key-file.")
+        raise CollaError("bad_usage", "The backup key is empty.", "Check the value of --key-file.")
     return key
 
 
@@ -73,9 +73,9 @@ def _select_source(context: CommandContext, name: str, address: str, key_file: s
     elif context.out.can_ask:
         import getpass
 
-        key = getpass.getpass("Recovery key: ", stream=sys.stderr).strip()
+        key = getpass.getpass("Backup key: ", stream=sys.stderr).strip()
     else:
-        raise CollaError("bad_usage", "The recovery key is missing.", "Pass it with `--key-file FILE`.")
+        raise CollaError("bad_usage", "The backup key is missing.", "Pass it with `--key-file FILE`.")
     return BackupListRequest(name, _describe_repository(address, key))
 
 
@@ -94,7 +94,7 @@ async def enable_backups(
     ] = "1d",
     key_file: KeyFileOption = "",
 ) -> None:
-    """Schedule encrypted backups of a service, and print the recovery key.
+    """Schedule encrypted backups of a service, and print the backup key.
 
     Each backup holds the volume, the program, the settings and the secrets. Your own nodes make them with
     restic. With member:NAME, a node of that member stores them, and cannot read them. For S3, set
@@ -118,10 +118,10 @@ async def enable_backups(
     first = "" if enabled.schedule.last_backup_s else " The first backup starts now."
     context.out.note(
         f"{name} is backed up to {enabled.schedule.repository} every {format_duration(interval_s)}.{first} "
-        "Keep this recovery key outside the group. If your nodes are lost, nobody can read the backups "
+        "Keep this backup key outside the group. If your nodes are lost, nobody can read the backups "
         "without it:"
     )
-    context.out.print_verbatim(enabled.recovery_key)
+    context.out.print_verbatim(enabled.backup_key)
 
 
 async def disable_backups(context: CommandContext, name: ServiceArgument) -> None:
@@ -239,7 +239,7 @@ async def restore_backup(
 ) -> None:
     """Create a service from a backup, in any group. No existing service is changed.
 
-    With --from, you need only the repository's address, its credentials and the recovery key. SERVICE is
+    With --from, you need only the repository's address, its credentials and the backup key. SERVICE is
     needed if the repository holds several services.
 
     Examples:
@@ -281,7 +281,7 @@ async def manage_hosted_repositories(
 
     You cannot read them. They count against the disk space that you contribute, including deleted files,
     which are kept for 30 days. To put a repository on a disk, copy its DIRECTORY while this node is paused.
-    Plain restic opens the copy with the owner's recovery key.
+    Plain restic opens the copy with the owner's backup key.
 
     Examples:
         colla backup hosted
@@ -308,7 +308,7 @@ async def manage_hosted_repositories(
             f"{transfer_to or member} --rollback {before.isoformat(timespec='seconds')}`."
         )
     if transfer_to:
-        context.out.note(f"The repository now belongs to {transfer_to}, who needs its recovery key.")
+        context.out.note(f"The repository now belongs to {transfer_to}, who needs its backup key.")
     if remove:
         context.out.note(
             f"Removed the repository. If you want neither new backups nor services of {member} here, run "

@@ -87,7 +87,6 @@ GLOBAL_OPTIONS: dict[str, tuple[object, object]] = {
 ServiceArgument = Annotated[
     str, typer.Argument(metavar="SERVICE", help="The name of the service.", autocompletion=complete_services)
 ]
-NewNameArgument = Annotated[str, typer.Argument(metavar="NEW_NAME", help="The new name.")]
 ReasonOption = Annotated[str, typer.Option("--reason", help="The reason, which all members can read.")]
 WaitOption = Annotated[
     bool, typer.Option("--wait/--no-wait", help="Wait until the replicas are ready (the default).")
@@ -138,7 +137,17 @@ class WrappedHelpCommand(TyperCommand):
 
 
 class CommandGroup(TyperGroup):
-    """A group of commands whose help wraps at word boundaries."""
+    """A group of commands whose help wraps at word boundaries, and that answers a guess with a command."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Return the command that `args` name. If there is none, fail with those that the user may mean."""
+        if args[0] not in self.commands and not ctx.resilient_parsing:
+            from colla.cli.guesses import guess_commands
+
+            if found := guess_commands(ctx.command_path.split()[1:], args):
+                choices = " or ".join(f"`colla {one}`" for one in found)
+                ctx.fail(f"No such command {args[0]!r}. Did you mean {choices}?")
+        return super().resolve_command(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write(format_help(self, ctx))
@@ -150,7 +159,6 @@ def register_command(
     *,
     examples: tuple[str, ...] = (),
     name: str | None = None,
-    summary: str = "",
     shared: Iterable[str] = GLOBAL_OPTIONS,
 ) -> Callable[[CommandHandler], CommandHandler]:
     """Return a decorator that registers a function as a command of `app`. Its docstring is the help text.
@@ -158,7 +166,6 @@ def register_command(
     Args:
         panel: The section of the parent's help that lists the command.
         examples: Example command lines. The default is the lines below `Examples:` in the docstring.
-        summary: The text in the parent's help. The default is the first sentence of the docstring.
         shared: The global options that the command accepts.
     """
 
@@ -169,7 +176,7 @@ def register_command(
             name=name or handler.__name__.replace("_", "-"),
             cls=WrappedHelpCommand,
             help=_unwrap_paragraphs(text),
-            short_help=summary or _extract_first_sentence(text),
+            short_help=_extract_first_sentence(text),
             epilog="\n".join(["Examples:", *lines]),
             rich_help_panel=panel,
         )(_wrap_handler(handler, shared))

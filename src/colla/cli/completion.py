@@ -21,12 +21,9 @@ def complete_services(context: typer.Context, incomplete: str) -> list[str]:
     return _complete(context, incomplete, Client.list_services)
 
 
-def complete_trashed_services(context: typer.Context, incomplete: str) -> list[str]:
-    """Return the names of removed but still restorable services that start with `incomplete`.
-
-    This is for shell completion. The result is empty if the local node cannot be reached.
-    """
-    return _complete(context, incomplete, Client.list_trash)
+def complete_restorable_services(context: typer.Context, incomplete: str) -> list[str]:
+    """Return shell completions as `complete_services` does, including the services in the trash."""
+    return [*complete_services(context, incomplete), *_complete(context, incomplete, Client.list_trash)]
 
 
 def complete_nodes(context: typer.Context, incomplete: str) -> list[str]:

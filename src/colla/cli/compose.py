@@ -113,8 +113,8 @@ def _print_project_summary(context: CommandContext, project: ComposeProject) -> 
         )
     if project.generated:
         out.note(
-            f"Generated secrets: {format_list(project.generated)}. Read them with `colla secret show "
-            f"{specification.name}`."
+            f"Generated secrets: {format_list(project.generated)}. Read them with `colla secret ls "
+            f"{specification.name} --show`."
         )
     if project.volumes:
         out.note(f"Volume: {format_list(project.volumes)}.")

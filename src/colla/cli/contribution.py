@@ -1,7 +1,7 @@
 """Turns command-line options and interactive answers into a node's `Contribution`.
 
-`group create`, `join` and `node contribute` share these options. Only the settings that the owner specifies
-change. A node always runs the user agent, because its owner reaches the group through it.
+`node contribute` has all options, and `group create` and `join` three of them. Only the settings that the
+owner specifies change. A node always runs the user agent, because its owner reaches the group through it.
 """
 
 from __future__ import annotations
@@ -51,7 +51,6 @@ DEFAULT_DISK_BYTES_MAX = 10_000_000_000
 BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container", "kubernetes")
 ENVIRONMENTS_WAIT_S = 20.0
 FORWARDING_HINT = " (turn it on with --forwarding)"
-PANEL = "Contribution of this node"
 ANY, NONE = "any", "none"
 LOCAL_PROXIES = ("127.0.0.1", "::1")
 ROOT_CONTAINERS_WARNING = (
@@ -80,7 +79,47 @@ class HostResources(msgspec.Struct, frozen=True):
 
 
 def _declare_option(names: str, text: str, metavar: str | None = None, **limits: Any) -> Any:
-    return typer.Option(names, help=text, metavar=metavar, rich_help_panel=PANEL, **limits)
+    return typer.Option(names, help=text, metavar=metavar, **limits)
+
+
+PresetOption = Annotated[
+    str | None,
+    _declare_option(
+        "--contribute",
+        "`all` (every agent, with default limits) or `nothing`.",
+        "WHAT",
+    ),
+]
+EnvironmentsOption = Annotated[
+    str | None,
+    _declare_option(
+        "--environments",
+        "Allowed environments, such as static,process,wasm,container, or `none`. "
+        "+KIND adds one, -KIND removes one.",
+        "LIST",
+    ),
+]
+EgressOption = Annotated[
+    bool | None,
+    _declare_option(
+        "--egress/--no-egress",
+        "Let services that request it reach the Internet. This computer and its LAN stay unreachable.",
+    ),
+]
+
+
+@dataclass(frozen=True)
+class InitialOptions:
+    """The few of the `ContributionOptions` that a new node takes."""
+
+    preset: PresetOption = None
+    environments: EnvironmentsOption = None
+    egress: EgressOption = None
+
+    @property
+    def is_specified(self) -> bool:
+        """Whether the options say what to contribute, as in a script, so that nothing needs to be asked."""
+        return self.preset is not None or self.environments is not None
 
 
 @dataclass(frozen=True)
@@ -90,7 +129,7 @@ class ContributionOptions:
     None means that an option was not specified, so that its setting stays as it is.
 
     Attributes:
-        preset: `all` for the default resources, `nothing`, or a list as in `agents`.
+        preset: `all` for the default resources, or `nothing`.
         agents: The comma-separated roles that the node takes on, such as `executor` (runs replicas) and
             `repository` (stores files).
         share: The percentage of the resources that one other member may use.
@@ -101,14 +140,7 @@ class ContributionOptions:
         forwarding: Whether the node does the same over its own connections, which needs no open port.
     """
 
-    preset: Annotated[
-        str | None,
-        _declare_option(
-            "--contribute",
-            "`all` (every agent, with default limits), `nothing`, or agents such as executor,repository.",
-            "WHAT",
-        ),
-    ] = None
+    preset: PresetOption = None
     agents: Annotated[
         str | None,
         _declare_option(
@@ -145,15 +177,7 @@ class ContributionOptions:
             max=100,
         ),
     ] = None
-    environments: Annotated[
-        str | None,
-        _declare_option(
-            "--environments",
-            "Allowed environments, such as static,process,wasm,container, or `none`. "
-            "+KIND adds one, -KIND removes one.",
-            "LIST",
-        ),
-    ] = None
+    environments: EnvironmentsOption = None
     unsandboxed: Annotated[
         bool | None,
         _declare_option(
@@ -198,13 +222,7 @@ class ContributionOptions:
             f"{', '.join(ISOLATIONS)}, or `none`.",
         ),
     ] = None
-    egress: Annotated[
-        bool | None,
-        _declare_option(
-            "--egress/--no-egress",
-            "Let services that request it reach the Internet. This computer and its LAN stay unreachable.",
-        ),
-    ] = None
+    egress: EgressOption = None
     port_25: Annotated[
         bool | None,
         _declare_option(
@@ -479,9 +497,7 @@ def parse_agents(text: str) -> tuple[AgentKind, ...]:
     requested = [name.strip().lower() for name in text.split(",") if name.strip()]
     unknown = [name for name in requested if name not in known_agents and name != "all"]
     if unknown or not requested:
-        raise typer.BadParameter(
-            f"{text!r} is not valid; the agents are {', '.join(known_agents)} (or all, or nothing)"
-        )
+        raise typer.BadParameter(f"{text!r} is not valid; the agents are {', '.join(known_agents)} (or all)")
     if "all" in requested:
         return ALL_AGENTS
     return tuple(agent for agent in ALL_AGENTS if agent == AgentKind.USER or agent in requested)
@@ -496,7 +512,7 @@ def _apply_preset(preset: str | None, base: Contribution, host: HostResources) -
         )
     if preset == "nothing":
         return msgspec.structs.replace(NO_CONTRIBUTION, labels=base.labels, voting=base.voting)
-    return _set_agents(base, parse_agents(preset), host)
+    raise typer.BadParameter(f"{preset!r} is not valid; choose all or nothing", param_hint="--contribute")
 
 
 def _set_agents(base: Contribution, agents: tuple[AgentKind, ...], host: HostResources) -> Contribution:
@@ -834,9 +850,26 @@ async def warn_about_sandbox(out: CommandOutput, client: Client, contribution: C
         if report.refuses_untrusted:
             out.warn(
                 f"This node cannot enforce all resource limits in the {report.kind} environment (see "
-                "`colla environment ls`). It therefore runs only your programs there, and those of members "
-                "listed in --allow-member. Other members can use only static and wasm."
+                "`colla node environment ls`). It therefore runs only your programs there, and those of "
+                "members listed in --allow-member. Other members can use only static and wasm."
             )
+
+
+def choose_contribution(
+    out: CommandOutput, options: InitialOptions, base: Contribution, host: HostResources, *, may_ask: bool
+) -> Contribution:
+    """Return what a new node contributes: the user's answers, or else `base`, as changed by `options`."""
+    egress = options.egress
+    if may_ask:
+        base = ask_contribution(out, host)
+        if egress is None and base.has_agent(AgentKind.EXECUTOR):
+            out.note(
+                "Some apps need the Internet, for example to send mail or alerts. That traffic would come "
+                "from your address. Your own network stays closed to them."
+            )
+            egress = out.ask_yes_no("May the group's apps use your Internet connection?", default=False)
+    given = ContributionOptions(preset=options.preset, environments=options.environments, egress=egress)
+    return apply_contribution_options(given, base, host)
 
 
 def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:

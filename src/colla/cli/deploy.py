@@ -275,10 +275,9 @@ async def deploy(
         colla deploy ./site
         colla deploy ./shop --name shop --replicas 5 --env MODE=live
         colla deploy . --command 'python3 app.py' --healthcheck /up
-        colla deploy ./wiki --volume /data
-        colla deploy nginx:alpine --name web
+        colla deploy ./wiki --volume /data --internet
+        colla deploy nginx:alpine --name web --public --domain www.example.org
         colla deploy https://example.org/ada/shop.git#v2:server
-        colla deploy ./draft --inactive
         colla deploy ./shop --unset domain --unset env.MODE
     """
     from colla.project.deploy_plan import DeployOptions
@@ -494,7 +493,7 @@ def _note_oidc_settings(context: CommandContext, report: ServiceInfo, before: Se
         context.out.note(
             f"Configure OpenID Connect in the app with the client ID {OIDC_CLIENT_ID}, the issuer in its "
             f"variable {OIDC_URL_VARIABLE} (in a sandbox, http://127.0.0.1:{OIDC_PORT}), and the client "
-            f"secret that `colla secret show {report.name} {OIDC_CLIENT_SECRET}` prints."
+            f"secret that `colla secret ls {report.name} {OIDC_CLIENT_SECRET} --show` prints."
         )
 
 

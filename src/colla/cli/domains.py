@@ -24,10 +24,10 @@ CHECK_INTERVAL_S = 2.0
 
 DomainArgument = Annotated[str, typer.Argument(metavar="DOMAIN", help="The domain, such as our-club.org.")]
 HostArgument = Annotated[
-    str, typer.Argument(metavar="HOST", help="The host name, such as wiki.our-club.org.")
-]
-PortArgument = Annotated[
-    str, typer.Argument(metavar="PORT", help="The port that visitors connect to, such as 2222 or 27015/udp.")
+    str,
+    typer.Argument(
+        metavar="HOST", help="A host name such as wiki.our-club.org, or a domain's port: our-club.org:2222."
+    ),
 ]
 DnsOption = Annotated[
     str,
@@ -257,45 +257,6 @@ async def bind_host(
     service: Annotated[
         str, typer.Argument(metavar="SERVICE", help="The service.", autocompletion=complete_services)
     ],
-    wait: WaitOption = True,
-) -> None:
-    """Make a name in one of the group's domains lead to a service.
-
-    The domain's owner and administrators can do this. Their own services can also get a name with `--domain`
-    in a deploy. The name becomes public, because certificates are logged. A private service stays private.
-
-    Examples:
-        colla domain bind wiki.our-club.org wiki
-    """
-    async with context.open_client() as client:
-        response = await client.bind_host(host, service)
-        _report_change(context, response, f"{host} now leads to {service}.")
-        if wait:
-            await _show_remaining_steps(context, client, response.domain.name)
-
-
-async def unbind_host(context: CommandContext, host: HostArgument) -> None:
-    """Undo `colla domain bind`.
-
-    Examples:
-        colla domain unbind wiki.our-club.org
-    """
-    async with context.open_client() as client:
-        response = await client.unbind_host(host)
-    _report_change(context, response, f"{host} is no longer bound to a service.")
-    if service := response.domain.hosts.get(host):
-        context.out.warn(
-            f"It still leads to {service}, until you run `colla service release {service} {host}`."
-        )
-
-
-async def publish_port(
-    context: CommandContext,
-    name: DomainArgument,
-    port: PortArgument,
-    service: Annotated[
-        str, typer.Argument(metavar="SERVICE", help="The service.", autocompletion=complete_services)
-    ],
     target: Annotated[
         int,
         typer.Option(
@@ -304,28 +265,64 @@ async def publish_port(
     ] = 0,
     wait: WaitOption = True,
 ) -> None:
-    """Forward a TCP or UDP port of a domain's gateways to a service, for SSH or a game.
+    """Make a name or a port of one of the group's domains lead to a service.
 
-    Anyone on the Internet can then connect, so the program must authenticate its users itself. The service
-    must have been deployed with --public-port, and each gateway's owner must contribute --public-ports.
+    The domain's owner and administrators can do this. Their own services can also get a name with `--domain`
+    in a deploy. The name becomes public, because certificates are logged. A private service stays private.
+
+    A TCP or UDP port is for SSH or a game. Anyone on the Internet can connect to it, so the program must
+    authenticate its users itself. The service must have been deployed with --public-port, and each gateway's
+    owner must contribute --public-ports.
 
     Examples:
-        colla domain publish our-club.org 2222 git
-        colla domain publish our-club.org 27015/udp game --to 27016
+        colla domain bind wiki.our-club.org wiki
+        colla domain bind our-club.org:2222 git
+        colla domain bind our-club.org:27015/udp game --to 27016
     """
+    name, has_port, port = host.partition(":")
+    if target and not has_port:
+        raise typer.BadParameter(f"it needs a port, as in {name}:2222", param_hint="--to")
     async with context.open_client() as client:
-        response = await client.publish_port(name, PortPublishRequest(port, service, target))
-        _report_change(context, response, f"Port {port} of {response.domain.name} is assigned to {service}.")
+        if has_port:
+            response = await client.publish_port(name, PortPublishRequest(port, service, target))
+            text = f"Port {port} of {response.domain.name} is assigned to {service}."
+        else:
+            response, text = await client.bind_host(host, service), f"{host} now leads to {service}."
+        _report_change(context, response, text)
         if wait:
             await _show_remaining_steps(context, client, response.domain.name)
 
 
-async def unpublish_port(context: CommandContext, name: DomainArgument, port: PortArgument) -> None:
-    """Undo `colla domain publish`. The gateways close the port and end its connections.
+async def unbind_host(
+    context: CommandContext,
+    host: HostArgument,
+    claimant: Annotated[
+        str,
+        typer.Argument(
+            metavar="SERVICE",
+            help="Take the name from this service, which got it in a deploy.",
+            autocompletion=complete_services,
+        ),
+    ] = "",
+) -> None:
+    """Stop a name or a port from leading to a service. The gateways end a port's connections.
+
+    If a project's files list the name, remove it there too.
 
     Examples:
-        colla domain unpublish our-club.org 2222
+        colla domain unbind wiki.our-club.org
+        colla domain unbind our-club.org:2222
+        colla domain unbind blog.example.org blog
     """
+    name, has_port, port = host.partition(":")
     async with context.open_client() as client:
-        response = await client.unpublish_port(name, port)
-    _report_change(context, response, f"{response.domain.name} no longer publishes port {port}.")
+        if claimant:
+            change = await client.release_domain(claimant, host)
+            context.out.print_result(change, f"{change.name} no longer has the domain {host}.")
+            return
+        response = await (client.unpublish_port(name, port) if has_port else client.unbind_host(host))
+    _report_change(context, response, f"{host} is no longer bound to a service.")
+    if service := response.domain.hosts.get(host):
+        context.out.warn(
+            f"It still leads to {service}, until you run `colla domain unbind {host} {service}`."
+        )

@@ -29,46 +29,38 @@ ContainerOption = Annotated[
 async def set_variables(
     context: CommandContext,
     service: ServiceArgument,
-    pairs: Annotated[list[str], typer.Argument(metavar="KEY=VALUE...", help="The variables.")],
+    pairs: Annotated[list[str] | None, typer.Argument(metavar="KEY=VALUE...", help="The variables.")] = None,
+    unset: Annotated[
+        list[str] | None, typer.Option("--unset", metavar="KEY", help="Remove this variable. Repeatable.")
+    ] = None,
     container: ContainerOption = "",
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
-    """Set environment variables of a service. Its replicas restart one by one.
+    """Set or remove environment variables of a service. Its replicas restart one by one.
 
     Later deploys keep the values, even if the project's files have others. Every member can read the
     variables of a program, so use `colla secret set` for passwords. The values for a Compose app are
     stored as secrets.
 
+    A removed variable that came from the project's files stays removed until you deploy with --unset env.KEY.
+    For one that you set yourself, the next deploy uses the files' value again, if they have one.
+
     Examples:
         colla env set shop MODE=live LOG_LEVEL=debug
         colla env set wiki TZ=Europe/Madrid --container db
+        colla env set shop --unset LOG_LEVEL
     """
-    values = parse_option(parse_pairs, pairs, "KEY=VALUE")
-    request = ChangeVariablesRequest(set=values, container=container)
-    await _change(
-        context, service, request, f"Set {format_list(list(values))} for", timeout if wait else None
-    )
-
-
-async def unset_variables(
-    context: CommandContext,
-    service: ServiceArgument,
-    names: Annotated[list[str], typer.Argument(metavar="KEY...", help="The names of the variables.")],
-    container: ContainerOption = "",
-    wait: WaitOption = True,
-    timeout: TimeoutOption = WAIT_S,
-) -> None:
-    """Remove environment variables of a service. Its replicas restart one by one.
-
-    A variable that came from the project's files stays removed until you deploy with --unset env.KEY. For one
-    that you set yourself, the next deploy uses the files' value again, if they have one.
-
-    Examples:
-        colla env unset shop LOG_LEVEL
-    """
-    request = ChangeVariablesRequest(unset=tuple(names), container=container)
-    await _change(context, service, request, f"Removed {format_list(names)} from", timeout if wait else None)
+    values, names = parse_option(parse_pairs, pairs or [], "KEY=VALUE"), tuple(unset or ())
+    if not (values or names) or any(name in values for name in names):
+        raise typer.BadParameter("name each variable once, as KEY=VALUE or with --unset")
+    action = f"Set {format_list(list(values))} for"
+    if names:
+        action = (
+            f"Changed {format_list([*values, *names])} of" if values else f"Removed {format_list(names)} from"
+        )
+    request = ChangeVariablesRequest(set=values, unset=names, container=container)
+    await _change(context, service, request, action, timeout if wait else None)
 
 
 async def _change(

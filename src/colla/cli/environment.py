@@ -1,4 +1,4 @@
-"""`colla environment`: commands that add, list, remove and test execution environments."""
+"""`colla node environment`: commands that add, list, remove and test execution environments."""
 
 from __future__ import annotations
 
@@ -28,15 +28,39 @@ EXIT_NOT_AN_ENVIRONMENT = 2
 EXIT_BAD_SAMPLE = 64
 
 
-async def add_environment(context: CommandContext, program: ProgramArgument) -> None:
-    """Add an execution environment to this node.
+async def add_environment(
+    context: CommandContext,
+    program: ProgramArgument,
+    check: Annotated[
+        bool, typer.Option("--check", help="Only run the protocol's conformance tests. No group is needed.")
+    ] = False,
+    artifact: Annotated[
+        Path | None,
+        typer.Option(
+            "--artifact",
+            metavar="DIRECTORY",
+            help="A sample service to run. It must respond with 200 for / and with 404 for unknown paths.",
+        ),
+    ] = None,
+    config: Annotated[
+        str, typer.Option("--config", metavar="JSON", help="The rest of the sample service's specification.")
+    ] = "",
+) -> None:
+    """Add an execution environment to this node, or test one.
 
     The node tests the program and starts it on every later start. Services of this kind can then run here.
+    The tests of --check start, query, kill and restart the program, and print one line per rule.
 
     Examples:
-        colla environment add node environment.mjs
-        colla environment add -- ./mine --verbose
+        colla node environment add node environment.mjs
+        colla node environment add -- ./mine --verbose
+        colla node environment add --check --artifact ./app --config '{"command": ["./app"]}' ./mine
     """
+    if check:
+        await _run_conformance_tests(context, program, artifact, config)
+        return
+    if artifact or config:
+        raise typer.BadParameter("--artifact and --config need --check")
     async with context.open_client() as client:
         report = await client.add_environment(make_paths_absolute(program))
     if context.out.json:
@@ -58,7 +82,7 @@ async def list_environments(context: CommandContext) -> None:
     """List the execution environments of this node with their status, isolation and enforced limits.
 
     Examples:
-        colla environment ls
+        colla node environment ls
     """
     async with context.open_client() as client:
         reports = await client.list_environments()
@@ -85,7 +109,7 @@ async def remove_environment(
     """Remove an added execution environment. Its replicas stop, and move to other nodes if possible.
 
     Examples:
-        colla environment rm node-functions
+        colla node environment rm node-functions
     """
     async with context.open_client() as client:
         await client.remove_environment(kind)
@@ -93,29 +117,9 @@ async def remove_environment(
         context.out.print_text(f"Removed the environment {kind}.")
 
 
-async def check(
-    context: CommandContext,
-    program: ProgramArgument,
-    artifact: Annotated[
-        Path | None,
-        typer.Option(
-            "--artifact",
-            metavar="DIRECTORY",
-            help="A sample service to run. It must respond with 200 for / and with 404 for unknown paths.",
-        ),
-    ] = None,
-    config: Annotated[
-        str, typer.Option("--config", metavar="JSON", help="The rest of the sample service's specification.")
-    ] = "",
+async def _run_conformance_tests(
+    context: CommandContext, program: list[str], artifact: Path | None, config: str
 ) -> None:
-    """Run the conformance tests of the environment protocol against a program.
-
-    The tests start, query, kill and restart the program, and print one line per rule. No group is needed.
-
-    Examples:
-        colla environment check --artifact ./sample node environment.mjs
-        colla environment check --artifact ./app --config '{"command": ["./app"]}' ./mine
-    """
     require_linux("Custom environments work")
     options = ["--json"] if context.out.json else []
     options += ["--artifact", str(artifact)] if artifact else []

@@ -1,4 +1,4 @@
-"""`colla events` and `colla node events`: commands that show, follow and publish events."""
+"""Shows, follows and publishes the group's events (`colla events`), and follows this node's own."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import typer
 from colla.api.local_node import NodeEventInfo
 from colla.api.messaging import GroupEventInfo
 from colla.cli.command import node_stopped_error
-from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext
 from colla.cli.messages import format_timestamp
 from colla.cli.output import format_count
@@ -124,22 +123,10 @@ def _show_event(context: CommandContext, event: GroupEventInfo) -> None:
         context.out.print_row(cells)
 
 
-async def show_node_events(
-    context: CommandContext,
-    kind: Annotated[list[str] | None, typer.Option("--kind", help="Show only this kind. Repeatable.")] = None,
-    service: Annotated[
-        str | None,
-        typer.Option("--service", help="Show only events of this service.", autocompletion=complete_services),
-    ] = None,
-    new: Annotated[bool, typer.Option("--new", help="Skip past events.")] = False,
+async def follow_node_events(
+    context: CommandContext, kind: list[str] | None, service: str | None, *, new: bool
 ) -> None:
-    """Show the recent events of this node, and follow new ones until you press Ctrl-C.
-
-    Examples:
-        colla node events
-        colla node events --service blog
-        colla node events --json --kind master_elected
-    """
+    """Print this node's events of the given kinds and service, and with `new` no past ones, until Ctrl-C."""
     started_s = time.time()
     async with context.open_client() as client:
         service_id = (await client.get_service(service)).id if service is not None else ""

@@ -1,10 +1,10 @@
-"""`colla group ls`, `inspect` and `audit`. `create` and `join` are in `cli.up`, `leave` in `cli.removal`."""
+"""`colla group ls` and `audit`. `create` and `join` are in `cli.up`, `leave` in `cli.removal`."""
 
 from __future__ import annotations
 
 from colla.api.paths import list_group_directories
 from colla.cli.context import CommandContext
-from colla.cli.output import format_time, shorten_id
+from colla.cli.output import format_time
 from colla.cli.up import read_group_status
 
 
@@ -28,35 +28,11 @@ async def list_groups(context: CommandContext) -> None:
             item.member or "–",
             f"http://NAME.localhost:{item.gateway.rpartition(':')[2]}/" if item.gateway else "–",
             str(item.port) if item.port else "–",
+            item.directory,
         )
         for item in found
     ]
-    context.out.print_table(("GROUP", "STATUS", "NODE", "MEMBER", "SERVICE URL", "PORT"), rows)
-
-
-async def inspect_group(context: CommandContext) -> None:
-    """Show details of the group and of this node's membership.
-
-    Examples:
-        colla group inspect
-    """
-    async with context.open_client() as client:
-        node = await client.get_node()
-        members = await client.list_members()
-    if context.out.json:
-        context.out.print_json(node)
-        return
-    context.out.print_pairs(
-        (
-            ("group", node.group_name),
-            ("id", node.group),
-            ("election", node.election),
-            ("members", str(len(members))),
-            ("you", node.member_name),
-            ("this node", f"{node.name} ({shorten_id(node.node)})"),
-            ("directory", str(context.find_group_directory())),
-        )
-    )
+    context.out.print_table(("GROUP", "STATUS", "NODE", "MEMBER", "SERVICE URL", "PORT", "DIRECTORY"), rows)
 
 
 async def show_audit_log(context: CommandContext) -> None:

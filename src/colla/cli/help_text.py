@@ -11,6 +11,8 @@ WIDTH_MAX = 100
 TERM_COLUMNS_MAX = 32
 """A longer option name gets a line of its own, and its description starts on the next line."""
 DESCRIPTION_COLUMNS_MIN = 30
+FEW_OPTIONS_MAX = 7
+"""A command with more options than these lists the common ones first, which are those in its examples."""
 
 
 def format_help(command: Any, context: Any) -> str:
@@ -31,6 +33,15 @@ def format_help(command: Any, context: Any) -> str:
         else:
             usage.append(format_argument(item))
             sections.setdefault("Arguments", []).append((format_argument(item), item.help or ""))
+    if len(options := sections.get("Options", [])) > FEW_OPTIONS_MAX + 1:  # One of them is --help.
+        shown = set(command.epilog.split())
+        common = [one for one in options if shown.intersection(one[0].replace(",", "").split())]
+        parts = {"Common options": common, "More options": [one for one in options if one not in common]}
+        sections = {
+            title: entries
+            for key, all_entries in sections.items()
+            for title, entries in (parts if key == "Options" else {key: all_entries}).items()
+        }
     lines = [*wrap_words(f"Usage: {' '.join(usage)}", width, 4), "", *_wrap_paragraphs(command.help, width)]
     for title, entries in sections.items():
         lines += ["", f"{title}:", *_format_definition_list(entries, width)]

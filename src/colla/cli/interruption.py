@@ -36,7 +36,7 @@ _SERVICE = "services/(?P<name>[^/]+)"
 _PERMANENT = "This cannot be undone."
 _UNDO_RESTORE = (
     "The previous contents are saved. To undo it, find them with `colla snapshot ls {name}`, and run "
-    "`colla snapshot restore {name}@NAME`."
+    "`colla restore {name}@NAME`."
 )
 CHANGES: Final = {
     "POST releases": ChangeTexts(
@@ -57,13 +57,13 @@ CHANGES: Final = {
     f"POST {_SERVICE}/volume/failover": ChangeTexts(
         "failover of {name}",
         "Writes that only the offline nodes have are saved as a branch when those nodes return. "
-        "`colla snapshot ls {name}` lists it, and `colla snapshot restore {name}@BRANCH` returns to it.",
+        "`colla snapshot ls {name}` lists it, and `colla restore {name}@BRANCH` returns to it.",
     ),
     f"POST {_SERVICE}/snapshots": ChangeTexts("snapshot of {name}", "`colla snapshot ls {name}` lists it."),
     f"DELETE {_SERVICE}/snapshots/.+": ChangeTexts("deletion of the snapshot of {name}", _PERMANENT),
     f"(POST|DELETE) {_SERVICE}/backup-schedule": ChangeTexts(
         "change to the backups of {name}",
-        "`colla backup ls` shows the result. Enabling backups again prints the recovery key.",
+        "`colla backup ls` shows the result. Enabling backups again prints the backup key.",
     ),
     f"POST {_SERVICE}/backups": ChangeTexts("backup of {name}", "`colla backup ls` shows when it is done."),
     "(POST|DELETE) alerts(/[^/]+)?": ChangeTexts(
@@ -82,11 +82,13 @@ CHANGES: Final = {
     ),
     f"POST {_SERVICE}/activate": ChangeTexts("start of {name}", "To undo it, run `colla stop {name}`."),
     f"POST {_SERVICE}/deactivate": ChangeTexts("stop of {name}", "To undo it, run `colla start {name}`."),
-    f"POST {_SERVICE}/restart": ChangeTexts("restart of {name}", "`colla ps {name}` shows its progress."),
+    f"POST {_SERVICE}/restart": ChangeTexts(
+        "restart of {name}", "`colla inspect {name}` shows its progress."
+    ),
     f"POST {_SERVICE}/move": ChangeTexts(
         "move of {name}",
         "It is abandoned unless it ends within seconds, and {name} stays wherever it then runs. "
-        "`colla ps {name}` shows where.",
+        "`colla inspect {name}` shows where.",
     ),
     f"POST {_SERVICE}/env": ChangeTexts(
         "change to the variables of {name}", "`colla env ls {name}` lists them."
@@ -100,8 +102,7 @@ CHANGES: Final = {
     ),
     f"DELETE {_SERVICE}": ChangeTexts(
         "removal of {name}",
-        "If `colla trash ls` lists it, undo this with `colla trash restore {name}`. "
-        "Otherwise it is permanent.",
+        "If `colla ls --trash` lists it, undo this with `colla restore {name}`. Otherwise it is permanent.",
     ),
     "POST services": ChangeTexts(
         "deployment of {name}",
@@ -109,7 +110,7 @@ CHANGES: Final = {
     ),
     "POST objects": ChangeTexts(
         "upload of {name}",
-        "`colla object inspect {name}` lists its versions. To undo it, put the previous content again.",
+        "`colla object ls {name} --versions` lists its versions. To undo it, put the previous content again.",
         "Nothing was replaced. Run the command again to resume.",
     ),
     "POST objects/get": ChangeTexts(
@@ -128,7 +129,7 @@ CHANGES: Final = {
     ),
     "POST contribute": ChangeTexts(
         "change to this node's contribution",
-        "`colla node contribute` shows it. Undo a drain with `colla node drain --undo`, and a pause with "
+        "`colla node contribute` shows it. Undo a drain with `colla node resume`, and a pause with "
         "`colla node resume`. The node keeps sending the last writes of its programs while it is online.",
     ),
     "POST shutdown": ChangeTexts("shutdown of this node", "Start it again with `colla up -d`."),

@@ -76,16 +76,28 @@ def _print_problems(context: CommandContext, found: JobListResponse) -> None:
         context.out.warn(text)
 
 
-async def list_jobs(context: CommandContext, service: ServiceArgument) -> None:
+async def list_jobs(
+    context: CommandContext,
+    service: ServiceArgument,
+    name: Annotated[str, typer.Argument(metavar="JOB", help="Show the history of this job.")] = "",
+    history: Annotated[
+        bool, typer.Option("--history", help="Show each job's last 20 runs, and the times that were skipped.")
+    ] = False,
+) -> None:
     """List the scheduled jobs of a service, with their next and last runs.
 
     Times are shown in this computer's time zone.
 
     Examples:
         colla job ls shop
+        colla job ls shop --history
+        colla job ls shop cleanup
     """
     async with context.open_client() as client:
         found = await client.list_jobs(service)
+    if name or history:
+        _show_history(context, found, name)
+        return
     if context.out.json:
         context.out.print_json(found)
         return
@@ -155,19 +167,7 @@ async def remove_job(context: CommandContext, service: ServiceArgument, name: Jo
         context.out.note("Remove it from colla.toml too, or the next deploy adds it again.")
 
 
-async def show_history(
-    context: CommandContext,
-    service: ServiceArgument,
-    name: Annotated[str, typer.Argument(metavar="JOB", help="The job. Default: all jobs.")] = "",
-) -> None:
-    """Show the last 20 runs of each job, and the times that were skipped.
-
-    Examples:
-        colla job history shop
-        colla job history shop cleanup
-    """
-    async with context.open_client() as client:
-        found = await client.list_jobs(service)
+def _show_history(context: CommandContext, found: JobListResponse, name: str) -> None:
     chosen = (_find_job(found, name),) if name else found.jobs
     if context.out.json:
         context.out.print_json(chosen)
@@ -223,32 +223,9 @@ async def _wait_for_result(client: Client, service: str, name: str, run_id: str)
         if run is not None and run.state != "running":
             return run
         if (waited_s := waited_s + RESULT_POLL_S) > job.job.timeout_s + RESULT_SLACK_S:
-            hint = f"Run `colla job history {service}` later."
+            hint = f"Run `colla job ls {service} --history` later."
             raise CollaError("timeout", f"The result of the job {name} has not arrived.", hint)
         await asyncio.sleep(RESULT_POLL_S)
-
-
-async def force_failover(
-    context: CommandContext,
-    service: ServiceArgument,
-    force: Annotated[bool, typer.Option("--force", help="Accept that a job can run twice.")] = False,
-) -> None:
-    """Resume a service's jobs after the nodes that vote on their runs were permanently lost.
-
-    If those nodes are only unreachable, they keep running the jobs too, until they are connected again.
-
-    Examples:
-        colla job failover shop --force
-    """
-    if not force:
-        raise CollaError(
-            "not_confirmed",
-            "If the missing nodes still run the service, its jobs will run twice.",
-            f"If they are permanently lost, run `colla job failover {service} --force`.",
-        )
-    async with context.open_client() as client:
-        change = await client.force_job_failover(service)
-    context.out.print_result(change, f"The nodes that are online now vote on the jobs of {change.name}.")
 
 
 async def run_once(

@@ -18,6 +18,7 @@ import typer
 from colla.api.local_node import ContributeResponse, LocalNodeInfo
 from colla.api.paths import LOG_NAME, STOPPING_LOG_PREFIX
 from colla.cli.command import TimeoutOption, identify_node, read_node_identity, wait_for_exit
+from colla.cli.completion import complete_services
 from colla.cli.context import POLL_INTERVAL_S, CommandContext, poll_until
 from colla.cli.contribution import (
     ContributionOptions,
@@ -28,6 +29,7 @@ from colla.cli.contribution import (
     report_contribution_changes,
     warn_about_sandbox,
 )
+from colla.cli.event_streams import follow_node_events
 from colla.cli.output import StatusLine, format_count, format_replicas, format_size
 from colla.cli.up import kill_hung_node, stop_service
 from colla.cli.upgrade import find_upgrading_node
@@ -251,13 +253,28 @@ async def show_node_logs(
         int, typer.Option("--tail", "-n", metavar="COUNT", min=1, help="How many recent lines to show.")
     ] = 50,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines.")] = False,
+    events: Annotated[
+        bool, typer.Option("--events", help="Follow the running node's structured events instead.")
+    ] = False,
+    kind: Annotated[
+        list[str] | None, typer.Option("--kind", help="Show only events of this kind. Repeatable.")
+    ] = None,
+    service: Annotated[
+        str | None,
+        typer.Option("--service", help="Show only events of this service.", autocompletion=complete_services),
+    ] = None,
+    new: Annotated[bool, typer.Option("--new", help="Show only new events.")] = False,
 ) -> None:
     """Show the log of this node. This also works while the node is stopped.
 
     Examples:
         colla node logs
         colla node logs --tail 200 --follow
+        colla node logs --events --service blog
     """
+    if events or kind or service or new:
+        await follow_node_events(context, kind, service, new=new)
+        return
     path = context.find_group_directory() / LOG_NAME
     if not path.exists():
         raise CollaError(
@@ -267,8 +284,8 @@ async def show_node_logs(
     _show_lines(context, newest)
     while follow:
         await asyncio.sleep(LOG_POLL_INTERVAL_S)
-        position, new = _read_from(path, position)
-        _show_lines(context, new)
+        position, added = _read_from(path, position)
+        _show_lines(context, added)
 
 
 def _show_lines(context: CommandContext, lines: list[str]) -> None:
@@ -315,8 +332,8 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
         colla node contribute
         colla node contribute --contribute all
         colla node contribute --cpus 1.5 --memory 2GiB --disk 20GB
-        colla node contribute --environments +container
-        colla node contribute --environments static --allow-member ana --label site=home
+        colla node contribute --environments +container --egress
+        colla node contribute --allow-member ana --label site=home
     """
     async with context.open_client() as client:
         current = (await client.get_node()).contribution
@@ -349,25 +366,33 @@ async def _resolve_member_names(client: Client, contribution: Contribution) -> C
 
 async def drain(
     context: CommandContext,
-    undo: Annotated[bool, typer.Option("--undo", help="Accept new replicas again.")] = False,
+    now: Annotated[
+        bool, typer.Option("--now", help="Pause this node: stop its replicas at once, even if none can move.")
+    ] = False,
     wait: Annotated[
         bool, typer.Option("--wait/--no-wait", help="Wait until all replicas have moved (the default).")
     ] = True,
     timeout: TimeoutOption = DRAIN_TIMEOUT_S,
 ) -> None:
-    """Move all replicas from this node to other nodes, and accept no new ones.
+    """Move all replicas from this node to other nodes, and accept none until `colla node resume`.
 
     A program with a volume starts on another node once its last writes have arrived there. The timeout does
     not apply while they are being sent. The node keeps storing a volume until another node has replaced it.
 
+    With --now, the command waits only for those last writes. With --no-wait or after Ctrl-C, the node sends
+    them in the background.
+
     Examples:
         colla node drain
-        colla node drain --undo
+        colla node drain --now
     """
+    if now:
+        await _pause(context, wait=wait)
+        return
     async with context.open_client() as client:
         node = await client.get_node()
-        response = await _update_contribution(client, draining=not undo)
-        if not undo and wait and (response.replicas_left or node.volumes):
+        response = await _update_contribution(client, draining=True)
+        if wait and (response.replicas_left or node.volumes):
             if response.replicas_left:
                 await _check_drain_target(client, response.replicas_left)
             node = await _wait_until_moved(context, client, node, timeout)
@@ -375,11 +400,9 @@ async def drain(
     if context.out.json:
         context.out.print_json(response)
         return
-    if undo:
-        context.out.print_text("This node accepts replicas again.")
-    elif wait:
+    if wait:
         context.out.print_text(
-            f"This node is drained. {_describe_stored_data(node)}Run `colla node drain --undo` to accept "
+            f"This node is drained. {_describe_stored_data(node)}Run `colla node resume` to accept "
             "replicas again."
         )
     else:
@@ -403,9 +426,8 @@ async def _check_drain_target(client: Client, replicas: int) -> None:
     raise CollaError(
         "nowhere_to_go",
         f"{format_replicas(replicas)} cannot move, because no other online node accepts replicas.",
-        "This node keeps running its replicas until another node can take them. Run `colla node "
-        "pause` to stop "
-        "them, or `colla node drain --undo` to cancel the drain.",
+        "This node keeps running its replicas until another node can take them. Run "
+        "`colla node drain --now` to stop them, or `colla node resume` to cancel the drain.",
     )
 
 
@@ -438,8 +460,8 @@ async def _wait_until_moved(
             raise CollaError(
                 "timeout",
                 f"{format_replicas(left)} did not move within {timeout_s:.0f} s.",
-                "This node keeps running its replicas until another node takes them. Run `colla node pause` "
-                "to stop them.",
+                "This node keeps running its replicas until another node takes them. Run "
+                "`colla node drain --now` to stop them.",
             )
         progress.update("waiting for the programs to start on other nodes")
         waiting = await poll_until(list_waiting, lambda names: not names, timeout_s, LOG_POLL_INTERVAL_S)
@@ -453,19 +475,11 @@ async def _wait_until_moved(
     return await client.get_node()
 
 
-async def pause(context: CommandContext, force: ForceOption = False) -> None:
-    """Stop all replicas on this node immediately, and accept none until `colla node resume`.
-
-    The command then waits while the node sends the programs' last writes to other nodes. --force or Ctrl-C
-    ends that wait, and the node sends them in the background.
-
-    Examples:
-        colla node pause
-    """
+async def _pause(context: CommandContext, *, wait: bool) -> None:
     async with context.open_client() as client:
         await warn_about_absence(context, client, stays_online=True)
         response = await _update_contribution(client, paused=True)
-        if _has_busy_volume(node := await client.get_node()) and not force:
+        if _has_busy_volume(node := await client.get_node()) and wait:
             with context.out.show_progress("stopping the replicas") as progress:
                 node = await follow_last_writes(
                     context, client, progress, lambda node: not _has_busy_volume(node), DRAIN_TIMEOUT_S

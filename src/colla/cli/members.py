@@ -1,4 +1,4 @@
-"""`colla member`: commands that list members and their presence, and change roles, names and membership."""
+"""`colla member`: commands that list members and their presence, and change roles and membership."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import typer
 from colla.api.members import MemberSummary, RemovalItem, RemovalRequest
 from colla.api.messaging import MemberPresenceInfo
 from colla.cli.command import (
-    NewNameArgument,
     ReasonOption,
     YesOption,
     node_stopped_error,
@@ -141,17 +140,6 @@ async def set_role(
     report_group_change(context, response, f"{name} now has the role {role}.")
 
 
-async def rename_member(context: CommandContext, name: MemberArgument, new: NewNameArgument) -> None:
-    """Rename a member. You can rename yourself, and administrators can rename anyone.
-
-    Examples:
-        colla member rename ben benjamin
-    """
-    async with context.open_client() as client:
-        response = await client.rename_member(name, new)
-    report_group_change(context, response, f"Renamed {name} to {new}.")
-
-
 async def remove_member(
     context: CommandContext,
     name: MemberArgument,
@@ -165,7 +153,7 @@ async def remove_member(
     The nodes that the member added for others are removed too, and the open invites, access tokens, deploy
     keys and releases of all those nodes end. The command first lists them, and what stays for you to review.
     It also works for a member who has already left. The member's other changes remain valid, and later ones
-    are ignored. Their services stop until someone runs `colla service transfer`. A person who was removed by
+    are ignored. Their services stop until `colla service set` gives them a new owner. A person removed by
     mistake can be invited again as a new member.
 
     Examples:

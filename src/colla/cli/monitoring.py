@@ -1,4 +1,4 @@
-"""`colla stats`, `colla incidents` and `colla metrics`: resource usage, availability and Prometheus."""
+"""`colla stats` and `colla metrics`: resource usage, availability and Prometheus."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from colla.api.monitoring import (
     UptimeResponse,
     UsageSeries,
 )
-from colla.cli.command import ServiceArgument
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_duration, format_list, format_size
@@ -77,17 +76,31 @@ async def show_stats(
     ] = "",
     node: Annotated[str, typer.Option("--node", metavar="NODE", help="Show the graphs of this node.")] = "",
     period: Annotated[PeriodChoice, typer.Option(help="The time that graphs cover.")] = PeriodChoice.HOUR,
+    incidents: Annotated[
+        bool, typer.Option("--incidents", help="Show when SERVICE was down in the last 90 days, and why.")
+    ] = False,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", metavar="COUNT", min=1, help="How many incidents to list.")
+    ] = 20,
 ) -> None:
-    """Show the CPU, memory, disk and requests of services and nodes, with graphs.
+    """Show the CPU, memory, disk and requests of services and nodes, or the uptime of a service.
 
     A CPU value of 100% is one busy core. A node's values are those of its whole computer. Requests count on
     the node whose gateway received them, and errors are responses with a 5xx status.
+
+    Time in which a service was deactivated, or in which no node observed it, is not part of its uptime.
 
     Examples:
         colla stats
         colla stats shop --period day
         colla stats --node attic
+        colla stats shop --incidents
     """
+    if incidents:
+        if not name:
+            raise typer.BadParameter("it needs the name of a service", param_hint="--incidents")
+        await _show_incidents(context, name, limit)
+        return
     async with context.open_client() as client:
         report = _select_node(await client.get_usage(name, period.value), node)
     if context.out.json:
@@ -190,22 +203,7 @@ def draw_graph(values: Sequence[float | None], width: int) -> str:
     return "".join(bars)
 
 
-async def show_incidents(
-    context: CommandContext,
-    name: ServiceArgument,
-    limit: Annotated[
-        int, typer.Option("--limit", "-n", metavar="COUNT", min=1, help="How many incidents to list.")
-    ] = 20,
-) -> None:
-    """Show when a service was down in the last 90 days and why, with its uptime on each day.
-
-    Time in which no node observed the service is unknown. It does not count as up, and neither it nor the
-    time in which the service was deactivated is part of the percentage.
-
-    Examples:
-        colla incidents shop
-        colla incidents shop --json | jq '.uptime_ratio'
-    """
+async def _show_incidents(context: CommandContext, name: str, limit: int) -> None:
     async with context.open_client() as client:
         report = await client.get_uptime(name)
     out = context.out
@@ -221,7 +219,7 @@ async def show_incidents(
     for incident in report.incidents[:limit]:
         out.print_quotation(describe_incident(incident))
     if len(report.incidents) > limit:
-        out.note(f"Run `colla incidents {report.service} --limit {len(report.incidents)}` to list all.")
+        out.note(f"Run `colla stats {name} --incidents --limit {len(report.incidents)}` to list all.")
     if report.silent_nodes:
         out.warn(f"{format_list(report.silent_nodes)} did not respond, so recent time may be missing.")
 
@@ -263,18 +261,14 @@ def describe_incident(incident: IncidentInfo) -> str:
     return f"{time.strftime('%Y-%m-%d', start)} down {period} ({duration}{failures}): {cause}"
 
 
-async def show_metrics_endpoint(context: CommandContext) -> None:
-    """Show where this node serves its Prometheus metrics, and the configuration that scrapes them.
-
-    Examples:
-        colla metrics show
-    """
-    async with context.open_client() as client:
-        _show_endpoint(context, await client.get_metrics_endpoint())
-
-
-async def enable_metrics_endpoint(
+async def manage_metrics_endpoint(
     context: CommandContext,
+    enable: Annotated[
+        bool | None,
+        typer.Option(
+            "--enable/--disable", help="Open a port for Prometheus, or close it and delete its token."
+        ),
+    ] = None,
     listen: Annotated[
         str,
         typer.Option(
@@ -285,28 +279,26 @@ async def enable_metrics_endpoint(
     ] = "",
     rotate: Annotated[bool, typer.Option("--rotate", help="Replace the token.")] = False,
 ) -> None:
-    """Let a Prometheus on another computer, or of another user, scrape this node with a token.
+    """Show where this node serves its Prometheus metrics, or let another computer scrape them with a token.
 
     The port speaks plain HTTP and serves only /metrics. Use it on a LAN or a VPN, or behind a TLS proxy.
 
     Examples:
-        colla metrics enable
-        colla metrics enable --listen 127.0.0.1:9642
+        colla metrics
+        colla metrics --enable --listen 127.0.0.1:9642
+        colla metrics --disable
     """
+    if (listen or rotate) and not enable:
+        raise typer.BadParameter("--listen and --rotate need --enable")
     async with context.open_client() as client:
-        listen = listen or (await client.get_metrics_endpoint()).listen or DEFAULT_LISTEN
-        _show_endpoint(context, await client.enable_metrics_endpoint(listen, rotate=rotate))
-
-
-async def disable_metrics_endpoint(context: CommandContext) -> None:
-    """Close this node's port for Prometheus, and delete its token.
-
-    Examples:
-        colla metrics disable
-    """
-    async with context.open_client() as client:
-        endpoint = await client.disable_metrics_endpoint()
-    context.out.print_result(endpoint, f"Only you can read this node's metrics now, at {endpoint.local_url}.")
+        if enable:
+            listen = listen or (await client.get_metrics_endpoint()).listen or DEFAULT_LISTEN
+            endpoint = await client.enable_metrics_endpoint(listen, rotate=rotate)
+        elif enable is None:
+            endpoint = await client.get_metrics_endpoint()
+        else:
+            endpoint = await client.disable_metrics_endpoint()
+    _show_endpoint(context, endpoint)
 
 
 def _show_endpoint(context: CommandContext, endpoint: MetricsEndpointInfo) -> None:
@@ -317,7 +309,7 @@ def _show_endpoint(context: CommandContext, endpoint: MetricsEndpointInfo) -> No
         out.print_json(endpoint)
     elif not endpoint.listen:
         out.print_verbatim(endpoint.local_url)
-        out.note("Only your user on this computer can read that. For others, run `colla metrics enable`.")
+        out.note("Only your user on this computer can read that. For others, run `colla metrics --enable`.")
     else:
         address, _, port = endpoint.listen.rpartition(":")
         target = f"{socket.gethostname() if address in ('0.0.0.0', '[::]') else address}:{port}"

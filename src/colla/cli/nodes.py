@@ -1,14 +1,15 @@
-"""Commands on all nodes of the group: `colla node ls`, `inspect`, `rename` and `rm`."""
+"""Commands on all nodes of the group: `colla node ls`, `colla node rm` and `colla invite confirm`."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
 
 from colla.api.members import NodeRemovalRequest, NodeSummary
-from colla.cli.command import NewNameArgument, ReasonOption, YesOption, report_group_change
+from colla.cli.command import ReasonOption, YesOption, report_group_change
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.group_status import format_node_status
@@ -36,41 +37,34 @@ NODE_COLUMNS = (
 )
 
 
-async def list_nodes(context: CommandContext) -> None:
+async def list_nodes(
+    context: CommandContext,
+    name: Annotated[
+        str | None,
+        typer.Argument(metavar="NODE", help="Show this node in detail.", autocompletion=complete_nodes),
+    ] = None,
+) -> None:
     """List the nodes of the group, their status, what they contribute, and their versions.
 
     Examples:
         colla node ls
+        colla node ls attic
         colla node ls --json | jq '.[].name'
     """
     async with context.open_client() as client:
         found = await client.list_nodes()
+    if name is not None:
+        _show_node(context, found, name)
+        return
     context.out.print_rows(found, NODE_COLUMNS, _format_node_row)
     for text in () if context.out.json else filter(None, (node.incompatibility for node in found)):
         context.out.warn(text)
 
 
-async def inspect_node(
-    context: CommandContext,
-    name: Annotated[
-        str | None,
-        typer.Argument(metavar="NODE", help="The node. Default: this node.", autocompletion=complete_nodes),
-    ] = None,
-) -> None:
-    """Show the status, the contribution and the labels of one node.
-
-    Examples:
-        colla node inspect
-        colla node inspect attic
-    """
-    async with context.open_client() as client:
-        found = [
-            item for item in await client.list_nodes() if (item.me if name is None else item.name == name)
-        ]
-    if not found:
-        text = f"The group has no node named {name}." if name else "This node has not joined the group yet."
-        raise CollaError("not_found", text, "Run `colla node ls` to list the nodes.")
-    node = found[0]
+def _show_node(context: CommandContext, nodes: Sequence[NodeSummary], name: str) -> None:
+    if (node := next((item for item in nodes if item.name == name), None)) is None:
+        hint = "Run `colla node ls` to list the nodes."
+        raise CollaError("not_found", f"The group has no node named {name}.", hint)
     if context.out.json:
         context.out.print_json(node)
         return
@@ -102,17 +96,6 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
     )
 
 
-async def rename_node(context: CommandContext, name: NodeArgument, new: NewNameArgument) -> None:
-    """Rename a node. You can rename your own nodes, and administrators can rename any node.
-
-    Examples:
-        colla node rename laptop attic
-    """
-    async with context.open_client() as client:
-        response = await client.rename_node(name, new)
-    report_group_change(context, response, f"Renamed {name} to {new}.")
-
-
 async def confirm_node(
     context: CommandContext,
     node_id: Annotated[str, typer.Argument(metavar="ID", help="The ID that the new computer shows.")],
@@ -122,7 +105,7 @@ async def confirm_node(
     Confirm only an ID that you have read on your own computer, where `colla join` shows it.
 
     Examples:
-        colla node confirm 3fa85f64c2d19b07e6a1
+        colla invite confirm 3fa85f64c2d19b07e6a1
     """
     async with context.open_client() as client:
         response = await client.confirm_node(node_id)

@@ -120,7 +120,9 @@ async def get(
     ] = None,
     version: Annotated[
         str | None,
-        typer.Option("--version", metavar="ID", help="Get this version. `colla object inspect` lists them."),
+        typer.Option(
+            "--version", metavar="ID", help="Get this version, from `colla object ls NAME --versions`."
+        ),
     ] = None,
     replace: Annotated[bool, typer.Option("--replace", help="Overwrite the destination.")] = False,
 ) -> None:
@@ -162,7 +164,7 @@ async def _resolve_version(client: Client, name: str, prefix: str) -> str:
         raise CollaError(
             "not_found",
             f"{name} has no version {prefix}.",
-            f"Run `colla object inspect {name}` to list its versions.",
+            f"Run `colla object ls {name} --versions` to list its versions.",
         )
     return found.pop()
 
@@ -170,13 +172,25 @@ async def _resolve_version(client: Client, name: str, prefix: str) -> str:
 async def list_objects(
     context: CommandContext,
     prefix: Annotated[str, typer.Argument(help="List only the names that start with this prefix.")] = "",
+    versions: Annotated[
+        bool,
+        typer.Option("--versions", help="List the versions of the object that has exactly this name."),
+    ] = False,
 ) -> None:
     """List the objects of the group.
+
+    Only the contents of an object's current version and of conflicting versions are kept.
 
     Examples:
         colla object ls
         colla object ls albums/
+        colla object ls albums/2026 --versions
     """
+    if versions:
+        if not prefix:
+            raise typer.BadParameter("it needs the name of an object", param_hint="--versions")
+        await _list_versions(context, prefix)
+        return
     async with context.open_client() as client:
         reports = [report async for report in client.iter_objects(prefix)]
     if context.out.json:
@@ -218,14 +232,7 @@ def _format_notes(report: NamedObjectInfo) -> str:
     return ", ".join(notes)
 
 
-async def inspect_object(context: CommandContext, name: NameArgument) -> None:
-    """Show the current, conflicting and earlier versions of an object.
-
-    Only the contents of the current version and of conflicting versions are kept.
-
-    Examples:
-        colla object inspect albums/2026
-    """
+async def _list_versions(context: CommandContext, name: str) -> None:
     async with context.open_client() as client:
         versions = await client.list_object_versions(name)
     if context.out.json:

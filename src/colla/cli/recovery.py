@@ -14,7 +14,7 @@ import typer
 
 from colla.api.invites import InviteRequest
 from colla.cli.context import CommandContext
-from colla.cli.contribution import ContributionOptions
+from colla.cli.contribution import InitialOptions
 from colla.cli.recovery_file import RecoveryFile, read_recovery_file
 from colla.cli.up import (
     ExternalRelayOption,
@@ -118,7 +118,7 @@ def _write_durably(descriptor: int, path: Path, data: bytes) -> None:
 async def restore_recovery_file(
     context: CommandContext,
     file: FileArgument,
-    options: ContributionOptions,
+    options: InitialOptions,
     with_invite: Annotated[
         bool,
         typer.Option(
@@ -139,7 +139,7 @@ async def restore_recovery_file(
     invite and use --with-invite.
 
     Examples:
-        colla group recovery restore club.recovery
+        colla group recovery restore club.recovery --node-name laptop --contribute all
         colla group recovery restore club.recovery --with-invite < invite.txt
     """
     content = read_recovery_file(file)

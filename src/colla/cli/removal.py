@@ -68,7 +68,7 @@ async def leave(
     The node first hands over its replicas, volumes and objects. It refuses to leave with the last copy of any
     data, or as the only administrator. Then it stops, and its files, service unit and container images are
     removed. Your other nodes stay in the group. If this is your last node, your membership ends, and your
-    services stop until someone runs `colla service transfer`.
+    services stop until `colla service set` gives them a new owner.
 
     Examples:
         colla group leave

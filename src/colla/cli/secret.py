@@ -62,14 +62,25 @@ async def set_secrets(
         await report_restart(context, client, before, change, text, timeout if wait else None)
 
 
-async def list_secrets(context: CommandContext, service: ServiceArgument) -> None:
-    """List the secrets of a service without their values.
+async def list_secrets(
+    context: CommandContext,
+    service: ServiceArgument,
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="The secret. Default: all.")] = None,
+    show: Annotated[
+        bool, typer.Option("--show", help="Print the values, such as generated passwords, if you own it.")
+    ] = False,
+) -> None:
+    """List the secrets of a service, or show their values.
 
     Examples:
         colla secret ls shop
+        colla secret ls wiki --show
     """
+    if show:
+        await _show_values(context, service, name)
+        return
     async with context.open_client() as client:
-        reports = await client.list_secrets(service)
+        reports = [one for one in await client.list_secrets(service) if name in (None, one.name)]
     if context.out.json:
         context.out.print_json(reports)
         return
@@ -90,18 +101,7 @@ async def list_secrets(context: CommandContext, service: ServiceArgument) -> Non
         context.out.note("The nodes that are chosen to run the service can also read them.")
 
 
-async def show_secrets(
-    context: CommandContext,
-    service: ServiceArgument,
-    name: Annotated[
-        str | None, typer.Argument(metavar="NAME", help="The secret. Default: all secrets.")
-    ] = None,
-) -> None:
-    """Show the secret values of a service that you own, such as generated passwords.
-
-    Examples:
-        colla secret show wiki
-    """
+async def _show_values(context: CommandContext, service: str, name: str | None) -> None:
     async with context.open_client() as client:
         values = await client.get_secret_values(service)
         elsewhere = [

@@ -208,7 +208,7 @@ async def execute(
 
     Examples:
         colla exec shop ls -l
-        colla exec shop --node attic ps
+        colla exec shop --node attic status
     """
     code: int | None = None
     async with context.open_client() as client:
@@ -229,7 +229,7 @@ async def execute(
                 raise CollaError(
                     "not_run",
                     f"The command failed on {output.node}: {output.error}",
-                    f"Run `colla ps {name}` to list the replicas, and choose another with --node.",
+                    f"Run `colla inspect {name}` to list the replicas, and choose another with --node.",
                 )
             code = output.exit_code
     if code is None:

@@ -1,23 +1,21 @@
-"""`colla service` and `colla trash`: commands that inspect, change and remove deployed services."""
+"""Commands that inspect, change and remove deployed services."""
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import re
 import shlex
 import time
 from collections.abc import Callable
 from typing import Annotated
 
-import msgspec
 import typer
 
-from colla.api.members import NodeSummary
 from colla.api.services import NodePlacementInfo, ServiceChangeResponse, ServiceInfo, WhyResponse
 from colla.api.volumes import TRASH_RETENTION_DAYS
 from colla.cli.command import (
     WAIT_S,
-    NewNameArgument,
     ServiceArgument,
     TimeoutOption,
     VerboseOption,
@@ -25,7 +23,10 @@ from colla.cli.command import (
     YesOption,
     report_group_change,
 )
-from colla.cli.completion import complete_members, complete_services, complete_trashed_services
+from colla.cli.completion import (
+    complete_members,
+    complete_nodes,
+)
 from colla.cli.context import CommandContext
 from colla.cli.deploy import (
     ALLOW_HELP,
@@ -53,38 +54,22 @@ from colla.model.text import ELSEWHERE
 from colla.project.egress_diagnosis import REQUEST_HINT, format_blocked_warning, is_network_error
 
 
-class ServiceReplicaList(msgspec.Struct, frozen=True):
-    """The JSON output of `colla ps` for one service."""
-
-    service: str
-    url: str
-    replicas: tuple[ReplicaListEntry, ...]
-
-
-class ReplicaListEntry(msgspec.Struct, frozen=True):
-    """One running replica in the output of `colla ps`.
-
-    Attributes:
-        node: The ID of the node that runs it.
-        path: How this node is connected to that node, such as directly or through a relay. It is `local` for
-            this node itself, and "" if unknown.
-        rtt_ms: The round-trip time to that node, or 0 if unknown.
-    """
-
-    replica: str
-    node: str
-    node_name: str
-    path: str
-    rtt_ms: float
-
-
-async def list_services(context: CommandContext) -> None:
-    """List the services of the group.
+async def list_services(
+    context: CommandContext,
+    trash: Annotated[
+        bool, typer.Option("--trash", help="List the removed services whose volumes are still stored.")
+    ] = False,
+) -> None:
+    """List the services of the group. `colla inspect` shows where one of them runs.
 
     Examples:
         colla ls
+        colla ls --trash
         colla ls --json | jq '.[].url'
     """
+    if trash:
+        await _list_trash(context)
+        return
     async with context.open_client() as client:
         found = await client.list_services()
     context.out.print_rows(
@@ -105,63 +90,6 @@ async def list_services(context: CommandContext) -> None:
 
 def _format_replica_count(report: ServiceInfo) -> str:
     return f"{len(report.locations)}/{report.desired_replicas}" if report.active else "–"
-
-
-async def list_replicas(
-    context: CommandContext,
-    name: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="SERVICE", help="The service. Default: all services.", autocompletion=complete_services
-        ),
-    ] = None,
-) -> None:
-    """List running replicas, their nodes, and how this node reaches them.
-
-    Examples:
-        colla ps
-        colla ps blog
-    """
-    async with context.open_client() as client:
-        reports = await client.list_services() if name is None else (await client.get_service(name),)
-        nodes = {item.node: item for item in await client.list_nodes()}
-    services = [_build_replica_list(report, nodes) for report in reports]
-    if context.out.json:
-        context.out.print_json(services if name is None else services[0])
-        return
-    if name is not None:
-        check_active(reports[0])
-        if not services[0].replicas:
-            raise CollaError(
-                "service_down", f"No replica of {name} is ready.", f"Run `colla why {name}` for details."
-            )
-    context.out.print_table(
-        ("NODE", "SERVICE", "REPLICA", "CONNECTION"),
-        [
-            (item.node_name, service.service, shorten_id(item.replica), _format_connection(item))
-            for service in services
-            for item in service.replicas
-        ],
-    )
-
-
-def _build_replica_list(report: ServiceInfo, nodes: dict[str, NodeSummary]) -> ServiceReplicaList:
-    replicas = []
-    for item in report.locations:
-        node = nodes.get(item.node)
-        is_local = node is not None and node.me
-        path = "local" if is_local else node.path if node is not None else ""
-        rtt_ms = node.rtt_ms if node is not None else 0.0
-        replicas.append(ReplicaListEntry(item.replica, item.node, item.node_name, path, rtt_ms))
-    return ServiceReplicaList(report.name, report.url, tuple(replicas))
-
-
-def _format_connection(replica: ReplicaListEntry) -> str:
-    return (
-        f"{replica.path or 'not connected'} {replica.rtt_ms:.0f} ms"
-        if replica.rtt_ms
-        else replica.path or "–"
-    )
 
 
 async def inspect_service(
@@ -230,19 +158,17 @@ async def activate(
     """Activate a service, so that the group keeps its replicas running.
 
     Examples:
-        colla activate blog
         colla start blog
     """
     async with context.open_client() as client:
         change = await client.activate(name)
-        await _report_change(context, client, change, f"Activated {change.name}", timeout if wait else None)
+        await report_change(context, client, change, f"Activated {change.name}", timeout if wait else None)
 
 
 async def deactivate(context: CommandContext, name: ServiceArgument) -> None:
     """Deactivate a service and stop its replicas. You can activate it again later.
 
     Examples:
-        colla deactivate blog
         colla stop blog
     """
     async with context.open_client() as client:
@@ -282,7 +208,7 @@ async def scale(
 ) -> None:
     """Set the number of replicas of a stateless service.
 
-    A stateful service always runs one replica. Use `colla volume scale` to change how many nodes store its
+    A stateful service always runs one replica. Use `colla volume set` to change how many nodes store its
     volume.
 
     Examples:
@@ -293,11 +219,11 @@ async def scale(
             raise CollaError(
                 "bad_replicas",
                 f"{name} has a volume, so it always runs one replica.",
-                f"To change the number of volume replicas, run `colla volume scale {name} {replicas}`.",
+                f"To store it on that many nodes, run `colla volume set {name} --replicas {replicas}`.",
             )
         change = await client.scale(name, replicas)
         text = f"Scaled {change.name} to {format_replicas(replicas)}"
-        await _report_change(context, client, change, text, timeout if wait else None)
+        await report_change(context, client, change, text, timeout if wait else None)
 
 
 async def allow(
@@ -328,9 +254,10 @@ async def allow(
     warn_if_no_dispatcher(context, report)
 
 
-async def _report_change(
+async def report_change(
     context: CommandContext, client: Client, change: ServiceChangeResponse, text: str, wait_s: float | None
 ) -> None:
+    """Print `text`, after waiting up to `wait_s` seconds for the changed service's replicas."""
     report = await client.get_service(change.name)
     if wait_s is not None and report.active:
         with context.out.show_progress(f"{text}; waiting for its replicas") as progress:
@@ -349,7 +276,7 @@ async def remove_service(
 ) -> None:
     """Remove a service.
 
-    A service with a volume stays in the trash for 30 days, and `colla trash restore` brings it back. Any
+    A service with a volume stays in the trash for 30 days, and `colla restore` brings it back. Any
     other service is removed permanently.
 
     Examples:
@@ -370,18 +297,13 @@ async def remove_service(
             context.out.note(
                 f"{name} stays in the trash until "
                 f"{format_time((await client.get_service(name)).purge_at_s)}. "
-                f"Restore it with `colla trash restore {name}`, or delete it now with `colla rm "
+                f"Restore it with `colla restore {name}`, or delete it now with `colla rm "
                 f"{name} --purge`."
             )
     context.out.print_result(change, f"Removed {change.name}. {format_stored_on(change.durable_nodes)}")
 
 
-async def list_trash(context: CommandContext) -> None:
-    """List the removed services whose volumes are still stored.
-
-    Examples:
-        colla trash ls
-    """
+async def _list_trash(context: CommandContext) -> None:
     async with context.open_client() as client:
         found = await client.list_trash()
     context.out.print_rows(
@@ -389,112 +311,111 @@ async def list_trash(context: CommandContext) -> None:
         ("SERVICE", "OWNER", "KEPT UNTIL"),
         lambda item: (item.name, item.owner, format_time(item.purge_at_s)),
     )
-    hint = "Restore a service with `colla trash restore NAME`, or delete it now with `colla rm NAME --purge`."
+    hint = "Restore a service with `colla restore NAME`, or delete it now with `colla rm NAME --purge`."
     context.out.note(hint if found else "The trash is empty.")
 
 
-async def restore_from_trash(
+class Renamable(enum.StrEnum):
+    """What `colla rename` can rename."""
+
+    SERVICE = "service"
+    NODE = "node"
+    MEMBER = "member"
+
+
+async def rename(
     context: CommandContext,
-    name: Annotated[
-        str,
-        typer.Argument(
-            metavar="SERVICE",
-            help="The name of the removed service.",
-            autocompletion=complete_trashed_services,
-        ),
-    ],
-    wait: WaitOption = True,
-    timeout: TimeoutOption = WAIT_S,
+    kind: Annotated[Renamable, typer.Argument(metavar="KIND", help="service, node or member.")],
+    name: Annotated[str, typer.Argument(help="The current name.")],
+    new: Annotated[str, typer.Argument(metavar="NEW_NAME", help="The new name.")],
 ) -> None:
-    """Restore a removed service with its volume, and activate it.
+    """Rename a service, a node or a member. You can rename your own, and administrators can rename any.
+
+    A service's URL changes too, and its replicas restart one by one. Use its new name in later deploys:
+    `colla deploy PATH --name NEW_NAME`.
 
     Examples:
-        colla trash restore wiki
+        colla rename service blog journal
+        colla rename node laptop attic
+        colla rename member ben benjamin
     """
     async with context.open_client() as client:
-        if not (await client.get_service(name)).purge_at_s:
-            raise CollaError("not_found", f"{name} is not in the trash.", "Run `colla trash ls` to list it.")
-        change = await client.activate(name)
-        await _report_change(context, client, change, f"Restored {change.name}", timeout if wait else None)
+        calls = {"service": client.rename_service, "node": client.rename_node, "member": client.rename_member}
+        response = await calls[kind](name, new)
+    report_group_change(context, response, f"Renamed {name} to {new}.")
 
 
-async def rename_service(context: CommandContext, service: ServiceArgument, new: NewNameArgument) -> None:
-    """Rename a service. Its URL changes too.
-
-    The replicas restart one by one, because programs receive the service name at start-up. Use the new name
-    in later deploys: `colla deploy PATH --name NEW_NAME`.
-
-    Examples:
-        colla service rename blog journal
-    """
-    async with context.open_client() as client:
-        response = await client.rename_service(service, new)
-    report_group_change(context, response, f"Renamed {service} to {new}.")
-
-
-async def release_domain(
+async def configure_service(
     context: CommandContext,
     service: ServiceArgument,
-    domain: Annotated[str, typer.Argument(metavar="DOMAIN", help="The domain to release.")],
-) -> None:
-    """Remove a domain from a service, so that another service can take it.
-
-    The service's owner, its delegates and administrators can do this. If the project's files list the domain,
-    remove it there too.
-
-    Examples:
-        colla service release blog blog.example.org
-    """
-    async with context.open_client() as client:
-        change = await client.release_domain(service, domain)
-    context.out.print_result(change, f"{change.name} no longer has the domain {domain}.")
-
-
-async def transfer_service(
-    context: CommandContext,
-    service: ServiceArgument,
-    member: Annotated[
+    owner: Annotated[
         str,
         typer.Option(
-            "--to", metavar="MEMBER", help="The new owner. Default: you.", autocompletion=complete_members
+            "--owner",
+            metavar="MEMBER",
+            help="Transfer it to this member, or `me`. Only its owner or an administrator can do this.",
+            autocompletion=complete_members,
+        ),
+    ] = "",
+    delegates: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--delegate",
+            metavar="MEMBER",
+            help="Let exactly these members change it as its owner can, or `none`. Repeatable.",
+            autocompletion=complete_members,
+        ),
+    ] = None,
+    preferred: Annotated[
+        str,
+        typer.Option(
+            "--prefer",
+            metavar="NODE",
+            help="The node to which it returns, for example after a failover, or `none`.",
+            autocompletion=complete_nodes,
         ),
     ] = "",
 ) -> None:
-    """Transfer a service to a new owner. Only its owner or an administrator can do this.
+    """Set the owner, the delegates or the preferred node of a service.
 
-    When a member leaves or is removed, their services stop until they are transferred. A transfer removes the
-    service's delegates, and its scheduled backups stop until the new owner enables them.
+    When a member leaves or is removed, their services stop until they have a new owner. A transfer removes
+    the service's delegates, and its scheduled backups stop until the new owner enables them.
 
-    Examples:
-        colla service transfer calendar
-        colla service transfer calendar --to ben
-    """
-    async with context.open_client() as client:
-        response = await client.transfer_service(service, member)
-    report_group_change(context, response, f"{service} now belongs to {member or 'you'}.")
-
-
-async def delegate(
-    context: CommandContext,
-    service: ServiceArgument,
-    members: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="MEMBER", help="The delegates. Name none to remove all.", autocompletion=complete_members
-        ),
-    ] = None,
-) -> None:
-    """Let other members change a service as its owner can. The new list replaces the previous one.
+    A service moves to its preferred node once that has been online and ready for five minutes. After each
+    return that does not last an hour, the next one waits four times as long.
 
     Examples:
-        colla service delegate calendar ben cleo
+        colla service set calendar --owner ben
+        colla service set calendar --delegate ben --delegate cleo
+        colla service set wiki --prefer attic
     """
+    if sum(map(bool, (owner, delegates, preferred))) != 1:
+        raise typer.BadParameter("pass exactly one of --owner, --delegate and --prefer")
     async with context.open_client() as client:
-        response = await client.set_delegates(service, members or [])
-    text = (
-        f"{format_list(members)} may now change {service}." if members else f"{service} has no delegates now."
+        if preferred:
+            await _prefer_node(context, client, service, "" if preferred == "none" else preferred)
+        elif delegates:
+            members = [] if "none" in delegates else delegates
+            text = f"{format_list(members)} may now change {service}."
+            response = await client.set_delegates(service, members)
+            report_group_change(context, response, text if members else f"{service} has no delegates now.")
+        else:
+            member = "" if owner == "me" else owner
+            response = await client.transfer_service(service, member)
+            report_group_change(context, response, f"{service} now belongs to {member or 'you'}.")
+
+
+async def _prefer_node(context: CommandContext, client: Client, name: str, node: str) -> None:
+    report = await client.get_service((await client.set_preferred_node(name, node)).name)
+    name, node = report.name, report.preferred_node
+    context.out.print_result(
+        report, f"{name} prefers {node}." if node else f"{name} has no preferred node now."
     )
-    report_group_change(context, response, text)
+    if node and all(one.node_name != node for one in report.locations):
+        context.out.note(
+            f"It moves there once {node} has been ready for it for five minutes. To move it now, run "
+            f"`colla service move {name} {node}`."
+        )
 
 
 async def show_logs(

@@ -1,4 +1,4 @@
-"""`colla snapshot` and `colla rollback`: commands that return a service to an earlier state."""
+"""`colla snapshot`, `colla restore` and `colla rollback`: the ways back to a service's earlier state."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ import typer
 from colla.api.services import ServiceInfo
 from colla.api.volumes import SnapshotInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, ServiceArgument, YesOption
-from colla.cli.completion import complete_services
+from colla.cli.completion import complete_restorable_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_list, format_size, format_time, parse_duration
+from colla.cli.services import report_change
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
@@ -27,14 +28,13 @@ SNAPSHOT_REASONS = {
     "import": "before a restore, with secrets",
 }
 TIME_PATTERN = re.compile(r"(?:(\d{4}-\d\d-\d\d|yesterday)[ T]?)?(?:(\d\d?):(\d\d)(?::(\d\d))?)?")
-AT_HELP = "A snapshot ID, a branch name, or a time such as 14:05, yesterday, '2027-01-31 18:00' or 3h."
-AtOption = Annotated[str, typer.Option("--at", metavar="WHEN", help=AT_HELP)]
 StateArgument = Annotated[
     str,
     typer.Argument(
         metavar="SERVICE@WHEN",
-        help=f"The service, and the state to use. {AT_HELP}",
-        autocompletion=complete_services,
+        help="The service, and the state to use: a snapshot ID, a branch name, or a time such as 14:05, "
+        "yesterday, '2027-01-31 18:00' or 3h.",
+        autocompletion=complete_restorable_services,
     ),
 ]
 
@@ -112,28 +112,9 @@ def _format_list_hint(service: str) -> str:
     return f"Run `colla snapshot ls {service}` to list its snapshots and branches."
 
 
-def split_state(reference: str, at: str = "", *, required: bool = False) -> tuple[str, str]:
-    """Split a command-line argument of the form `SERVICE[@WHEN]` into the service's name and WHEN.
-
-    WHEN selects a saved state of the service's volume by name or time, and is "" if it is not given.
-
-    Args:
-        at: The value of `--at`, which is the other way to give WHEN.
-        required: Whether WHEN must be given.
-
-    Raises:
-        CollaError: `bad_usage` if WHEN is given twice, or is required and missing.
-    """
-    name, _, state = reference.partition("@")
-    if state and at:
-        raise CollaError(
-            "bad_usage", "The state is specified twice.", "Use either SERVICE@WHEN or --at WHEN."
-        )
-    if required and not (state or at):
-        raise CollaError(
-            "bad_usage", f"Specify a snapshot or branch, as in {name}@WHEN.", _format_list_hint(name)
-        )
-    return name, state or at
+def _missing_state_error(name: str) -> CollaError:
+    text = f"Specify a snapshot, a branch or a time, as in {name}@yesterday."
+    return CollaError("bad_usage", text, _format_list_hint(name))
 
 
 def _format_branch_notice(snapshot: SnapshotInfo | None) -> str:
@@ -243,22 +224,53 @@ async def create_snapshot(context: CommandContext, name: ServiceArgument) -> Non
     )
 
 
-async def restore_snapshot(
-    context: CommandContext, reference: StateArgument, at: AtOption = "", yes: YesOption = False
+async def restore(
+    context: CommandContext,
+    reference: StateArgument,
+    archive: Annotated[
+        Path | None,
+        typer.Option("--from", metavar="FILE", help="Use this archive from `colla volume export` instead."),
+    ] = None,
+    clone: Annotated[
+        bool, typer.Option("--clone", help="Leave the service alone, and run that state as a second service.")
+    ] = False,
+    clone_name: Annotated[
+        str, typer.Option("--name", help="The name of the clone. Default: SERVICE-old.")
+    ] = "",
+    yes: YesOption = False,
 ) -> None:
-    """Restore a service's volume from a snapshot or a branch.
+    """Return a service's data to an earlier state, or bring a removed service back from the trash.
 
-    The current contents are saved first, so you can undo the restore.
+    The current data is saved first, so you can undo the restore. An archive also restores the secrets. If the
+    group has lost the service, use `colla backup restore`.
+
+    Only members can open a clone, and it cannot reach other services or the Internet. Without WHEN, the
+    current data is cloned.
 
     Examples:
-        colla snapshot restore wiki@14:05
-        colla snapshot restore wiki --at branch-2-40-9f3c
+        colla restore wiki@yesterday
+        colla restore wiki@14:05 --clone
+        colla restore wiki --from wiki.tar
+        colla restore removed-wiki
     """
-    name, at = split_state(reference, at, required=True)
-    await confirm_and_restore(context, name, at, yes=yes)
+    name, _, at = reference.partition("@")
+    if archive and (at or clone):
+        raise typer.BadParameter("it cannot be combined with @WHEN or --clone", param_hint="--from")
+    if clone_name and not clone:
+        raise typer.BadParameter("it needs --clone", param_hint="--name")
+    if clone:
+        await _clone_state(context, name, at, clone_name)
+    elif source := archive or at:
+        await _confirm_and_restore(context, name, source, yes=yes)
+    else:
+        async with context.open_client() as client:
+            if not (await client.get_service(name)).purge_at_s:
+                raise _missing_state_error(name)
+            change = await client.activate(name)
+            await report_change(context, client, change, f"Restored {change.name}", WAIT_S)
 
 
-async def confirm_and_restore(context: CommandContext, name: str, source: str | Path, *, yes: bool) -> None:
+async def _confirm_and_restore(context: CommandContext, name: str, source: str | Path, *, yes: bool) -> None:
     """Ask the user for confirmation, then replace the contents of the volume of the service `name`.
 
     This then waits for the service to restart, and prints how to undo the restore.
@@ -286,31 +298,14 @@ async def confirm_and_restore(context: CommandContext, name: str, source: str | 
     context.out.warn(*outcome.findings)
     secrets = f", including the secrets {format_list(outcome.secrets)}" if outcome.secrets else ""
     undo = (
-        f"\nTo undo this, run `colla snapshot restore {name}@{outcome.undo_snapshot}`."
+        f"\nTo undo this, run `colla restore {name}@{outcome.undo_snapshot}`."
         if outcome.undo_snapshot
         else ""
     )
     context.out.print_result(outcome, f"Restored {name} from {description}{secrets}.{undo}")
 
 
-async def clone_snapshot(
-    context: CommandContext,
-    reference: StateArgument,
-    at: AtOption = "",
-    clone_name: Annotated[
-        str, typer.Option("--name", help="The name of the clone. Default: SERVICE-old.")
-    ] = "",
-) -> None:
-    """Run a snapshot or a branch as a separate service, to look at it or copy data from it.
-
-    Only members can open the clone, and it cannot reach other services or the Internet. Without WHEN, the
-    current contents of the volume are cloned.
-
-    Examples:
-        colla snapshot clone wiki@yesterday
-        colla snapshot clone wiki@branch-2-40-9f3c
-    """
-    name, at = split_state(reference, at)
+async def _clone_state(context: CommandContext, name: str, at: str, clone_name: str) -> None:
     async with context.open_client() as client:
         state, description = (
             resolve_state(await client.get_volume(name), at) if at else ("", "the current volume")
@@ -328,7 +323,9 @@ async def remove_snapshot(context: CommandContext, reference: StateArgument, yes
     Examples:
         colla snapshot rm wiki@branch-2-40-9f3c
     """
-    name, at = split_state(reference, required=True)
+    name, _, at = reference.partition("@")
+    if not at:
+        raise _missing_state_error(name)
     async with context.open_client() as client:
         state, description = resolve_state(await client.get_volume(name), at)
         context.confirm(f"Delete {description} permanently?", yes)
@@ -372,7 +369,7 @@ async def rollback(
     volume = " Its volume is unchanged." if before.specification.volume else ""
     if with_volume:
         volume = (
-            " Its volume is restored too.\nTo see the later writes, run `colla snapshot clone "
-            f"{name}@{outcome.branch}`."
+            " Its volume is restored too.\nTo see the later writes, run `colla restore "
+            f"{name}@{outcome.branch} --clone`."
         )
     context.out.print_result(outcome, f"Rolled back {name} to version {outcome.version}.{volume}")

@@ -1,4 +1,4 @@
-"""`colla service move`, `prefer` and `drill`: commands that move a service in a planned switchover."""
+"""`colla service move` and `colla drill`: commands that move a service in a planned switchover."""
 
 from __future__ import annotations
 
@@ -73,36 +73,7 @@ async def move_service(
     if report.preferred_node not in ("", *(one.node_name for one in report.locations)):
         context.out.note(
             f"It will return to its preferred node, {report.preferred_node}. To prevent that, run "
-            f"`colla service prefer {report.name}`."
-        )
-
-
-async def prefer_node(
-    context: CommandContext,
-    name: ServiceArgument,
-    node: Annotated[
-        str, typer.Argument(help="The preferred node. Name none to remove it.", autocompletion=complete_nodes)
-    ] = "",
-) -> None:
-    """Choose the node to which a service returns, for example after a failover.
-
-    The service moves there once the node has been online and ready for five minutes. After each return that
-    does not last an hour, the next one waits four times as long. By default, a service stays where it is.
-
-    Examples:
-        colla service prefer wiki attic
-        colla service prefer wiki
-    """
-    async with context.open_client() as client:
-        report = await client.get_service((await client.set_preferred_node(name, node)).name)
-    name, node = report.name, report.preferred_node
-    context.out.print_result(
-        report, f"{name} prefers {node}." if node else f"{name} has no preferred node now."
-    )
-    if node and all(one.node_name != node for one in report.locations):
-        context.out.note(
-            f"It moves there once {node} has been ready for it for five minutes. To move it now, run "
-            f"`colla service move {name} {node}`."
+            f"`colla service set {report.name} --prefer none`."
         )
 
 

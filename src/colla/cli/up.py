@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import time
+import unicodedata
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -31,11 +32,9 @@ from colla.cli.autostart import AutostartOption, enable_autostart, offer_autosta
 from colla.cli.command import identify_node, wait_for_exit
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.contribution import (
-    ContributionOptions,
-    apply_contribution_options,
-    ask_contribution,
+    InitialOptions,
     build_default_contribution,
-    confirm_root_containers,
+    choose_contribution,
     describe_contribution,
     inspect_host,
     warn_about_sandbox,
@@ -72,7 +71,7 @@ class ElectionName(enum.StrEnum):
 
 MemberOption = Annotated[
     str | None,
-    typer.Option("--member", metavar="NAME", help="Your name in the group. Default: your login name."),
+    typer.Option("--member", metavar="NAME", help="Your name in the group. By default, you are asked."),
 ]
 NodeNameOption = Annotated[
     str | None, typer.Option("--node-name", help="The name of this node. Default: the host name.")
@@ -147,7 +146,7 @@ async def read_group_status(directory: Path) -> LocalGroupStatus:
 async def create(
     context: CommandContext,
     name: Annotated[str, typer.Argument(help="The group name: lowercase letters, digits and hyphens.")],
-    options: ContributionOptions,
+    options: InitialOptions,
     election: Annotated[
         ElectionName,
         typer.Option(
@@ -169,30 +168,26 @@ async def create(
 ) -> None:
     """Create a group and start its first node on this computer.
 
-    The command asks what the node should contribute. The default, which also applies without a terminal, is
-    all five agents, half of the CPU cores, a quarter of the memory and up to 10 GB of disk, for websites and
-    sandboxed programs.
+    The command asks for your name and what the node should contribute. With --contribute or --environments,
+    or without a terminal, it asks nothing. The defaults are your login name, half of the CPU cores, a quarter
+    of the memory and up to 10 GB of disk, for websites and sandboxed programs without Internet access.
+    `colla node contribute` has all settings.
 
     Examples:
         colla group create our-club
-        colla group create lab --election contention --member ana --node-name nas
-        colla group create our-club --cpus 2 --disk 50GB --environments static
+        colla group create our-club --member ana --node-name nas --contribute all --egress
     """
     from colla.node.storage.group_directory import create_group
 
-    confirm_root_containers(context.out, options)
-    resources = inspect_host(context.home)
-    is_interactive = context.out.can_ask and not options.is_specified
-    contribution = (
-        ask_contribution(context.out, resources)
-        if is_interactive
-        else apply_contribution_options(options, build_default_contribution(resources), resources)
-    )
+    resources, may_ask = inspect_host(context.home), context.out.can_ask and not options.is_specified
+    member = member or _choose_member_name(context, may_ask=may_ask)
+    defaults = build_default_contribution(resources)
+    contribution = choose_contribution(context.out, options, defaults, resources, may_ask=may_ask)
     directory = create_group(
         context.home,
         name,
         election.value,
-        member or _get_default_member_name(),
+        member,
         node_name or _get_default_node_name(),
         contribution,
         port,
@@ -219,7 +214,7 @@ async def create(
 
 async def join(
     context: CommandContext,
-    options: ContributionOptions,
+    options: InitialOptions,
     words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="< TOKEN")] = None,
     member: MemberOption = None,
     node_name: NodeNameOption = None,
@@ -233,13 +228,13 @@ async def join(
     """Join a group with a join token, and start this node.
 
     The token is read from stdin or from a prompt, because other users of this computer can see command-line
-    arguments. The command asks what the node should contribute. Without a terminal or options, the node
-    contributes nothing until you run `colla node contribute`.
+    arguments. The command asks for your name and what the node should contribute. With --contribute or
+    --environments, or without a terminal, it asks nothing. You then join under your login name, and the node
+    contributes only what the options say. `colla node contribute` has all settings.
 
     Examples:
         colla join
-        echo colla2… | colla join --contribute all --node-name nas
-        colla join --contribute nothing < invite.txt
+        colla join --member ben --node-name nas --contribute all --egress < invite.txt
     """
     if words:
         raise CollaError(
@@ -277,7 +272,7 @@ def read_join_token(context: CommandContext) -> str:
 async def join_with_token(
     context: CommandContext,
     text: str,
-    options: ContributionOptions,
+    options: InitialOptions,
     member: str | None,
     node_name: str | None,
     port: int,
@@ -293,20 +288,19 @@ async def join_with_token(
     Args:
         contacts_from: A join token whose addresses are used instead of those in `text`.
     """
-    from colla.node.storage.group_directory import prepare_join, use_contacts_of_invite
+    from colla.node.storage.group_directory import prepare_join, read_valid_join_token, use_contacts_of_invite
 
     text = use_contacts_of_invite(text, contacts_from) if contacts_from else text
-    confirm_root_containers(context.out, options)
+    join_token = read_valid_join_token(text)  # Nobody should answer questions for an expired invite.
+    may_ask = not (options.is_specified or context.out.json) and _attach_terminal()
+    member = member or _choose_member_name(context, may_ask=may_ask and not join_token.own_node)
     resources = inspect_host(context.home)
-    if options.is_specified or context.out.json or not _attach_terminal():
-        contribution = apply_contribution_options(options, NO_CONTRIBUTION, resources)
-    else:
-        contribution = ask_contribution(context.out, resources)
+    contribution = choose_contribution(context.out, options, NO_CONTRIBUTION, resources, may_ask=may_ask)
     before = list_group_directories(context.home)
     directory = prepare_join(
         context.home,
         text,
-        member or _get_default_member_name(),
+        member,
         node_name or _get_default_node_name(),
         contribution,
         port,
@@ -497,7 +491,7 @@ def _print_node_ready(
             "node contribute`."
         )
     out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
-    out.note("Next, run `colla invite` or `colla deploy PATH`.")
+    out.note("Next, run `colla app install wiki`, `colla invite` or `colla deploy PATH`.")
 
 
 async def up(
@@ -679,11 +673,16 @@ def _read_start_error(errors: Path, code: int) -> CollaError:
     return CollaError(error.code, error.message[:ERROR_CHARACTERS_MAX], error.hint)
 
 
-def _get_default_member_name() -> str:
+def _choose_member_name(context: CommandContext, *, may_ask: bool) -> str:
     try:
-        return make_valid_name(getpass.getuser(), "member")
+        name = make_valid_name(getpass.getuser(), "member")
     except (OSError, KeyError):
-        return "member"
+        name = "member"
+    while may_ask:
+        if answer := make_valid_name(context.out.ask_text("What is your name in the group?", name), ""):
+            return answer
+        context.out.note("A name consists of the letters a to z, digits and hyphens.")
+    return name
 
 
 def _get_default_node_name() -> str:
@@ -692,7 +691,8 @@ def _get_default_node_name() -> str:
 
 def make_valid_name(text: str, fallback: str) -> str:
     """Convert `text` to a valid name (a DNS label), or return `fallback` if no character is usable."""
-    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or fallback
+    plain = "".join(one for one in unicodedata.normalize("NFKD", text) if not unicodedata.combining(one))
+    return re.sub(r"[^a-z0-9]+", "-", plain.lower()).strip("-")[:63].strip("-") or fallback
 
 
 async def autostart(

@@ -1,4 +1,4 @@
-"""`colla volume`: commands that inspect, scale, export, restore and fail over replicated volumes."""
+"""`colla volume` and `colla failover`: inspect, change, export and fail over replicated volumes."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ import typer
 
 from colla.api.volumes import VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, ServiceArgument, YesOption
-from colla.cli.completion import complete_nodes
+from colla.cli.completion import complete_nodes, complete_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_duration, format_list, format_size, format_time, parse_size
 from colla.cli.snapshots import (
-    AtOption,
-    confirm_and_restore,
+    StateArgument,
     print_branches,
     resolve_state,
-    split_state,
     wait_until_serving,
 )
+from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import VOLUME_REPLICAS_MAX
 from colla.model.text import ELSEWHERE
@@ -37,14 +36,7 @@ CAPTURE_METHODS = {
 VOTING_ROLES = {"voter": "voter", "non_voter": "non-voter", "witness": "witness", "former": "former"}
 
 
-async def list_volumes(context: CommandContext) -> None:
-    """List the volumes of all stateful services.
-
-    REPLICAS shows how many of the nodes that store the volume are online.
-
-    Examples:
-        colla volume ls
-    """
+async def _list_volumes(context: CommandContext) -> None:
     async with context.open_client() as client:
         stateful = [service for service in await client.list_services() if service.specification.volume]
         reports = await asyncio.gather(*(client.get_volume(service.name) for service in stateful))
@@ -65,12 +57,26 @@ def _format_volume_row(report: VolumeStatusResponse) -> tuple[str, ...]:
     )
 
 
-async def inspect_volume(context: CommandContext, name: ServiceArgument) -> None:
+async def inspect_volume(
+    context: CommandContext,
+    name: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="SERVICE", help="The service. Default: list all.", autocompletion=complete_services
+        ),
+    ] = None,
+) -> None:
     """Show a volume's primary, its volume replicas and their replication lag, and its branches.
 
+    In the list of all volumes, REPLICAS shows how many of the nodes that store each one are online.
+
     Examples:
+        colla volume inspect
         colla volume inspect wiki
     """
+    if name is None:
+        await _list_volumes(context)
+        return
     async with context.open_client() as client:
         report = await client.get_volume(name)
     out = context.out
@@ -123,18 +129,32 @@ def _format_replica_status(report: VolumeStatusResponse, volume_replica: VolumeR
     return behind if volume_replica.lag_writes else "standby, in sync"
 
 
-async def scale_volume(
+async def configure_volume(
     context: CommandContext,
     name: ServiceArgument,
+    size: Annotated[str, typer.Option("--size", help="The size limit, such as 200G.")] = "",
     replicas: Annotated[
-        int, typer.Argument(min=1, max=VOLUME_REPLICAS_MAX, help="The number of volume replicas.")
-    ],
+        int | None,
+        typer.Option(
+            "--replicas", metavar="COUNT", min=1, max=VOLUME_REPLICAS_MAX, help="How many nodes store it."
+        ),
+    ] = None,
 ) -> None:
-    """Set the number of nodes that store a service's volume.
+    """Set the size limit of a service's volume, or the number of nodes that store it, without a restart.
+
+    Later deploys keep this size, even if colla.toml has another one. A volume cannot shrink below the size of
+    its data.
 
     Examples:
-        colla volume scale wiki 2
+        colla volume set photos --size 200G
+        colla volume set wiki --replicas 2
     """
+    if bool(size) == bool(replicas):
+        raise typer.BadParameter("pass either --size or --replicas")
+    await (_scale_volume(context, name, replicas) if replicas else _resize_volume(context, name, size))
+
+
+async def _scale_volume(context: CommandContext, name: str, replicas: int) -> None:
     async with context.open_client() as client:
         if not (volume := (await client.get_service(name)).specification.volume):
             hint = f"To change the number of replicas, run `colla scale {name} {replicas}`."
@@ -149,19 +169,7 @@ async def scale_volume(
     )
 
 
-async def resize_volume(
-    context: CommandContext,
-    name: ServiceArgument,
-    size: Annotated[str, typer.Argument(help="The new size limit, such as 200G.")],
-) -> None:
-    """Set the size limit of a service's volume, without a restart.
-
-    Later deploys keep this size, even if colla.toml has another one. A volume cannot shrink below the size of
-    its data.
-
-    Examples:
-        colla volume resize photos 200G
-    """
+async def _resize_volume(context: CommandContext, name: str, size: str) -> None:
     try:
         size_bytes = parse_size(size)
     except ValueError:
@@ -174,43 +182,22 @@ async def resize_volume(
     )
 
 
-async def restore_volume(
-    context: CommandContext,
-    name: ServiceArgument,
-    archive: Annotated[
-        Path,
-        typer.Option("--from", metavar="FILE", help="A tar archive from `colla volume export`. Required."),
-    ],
-    yes: YesOption = False,
-) -> None:
-    """Restore a service's volume and secrets from a tar archive.
-
-    The current contents are saved first, so you can undo the restore. To restore a snapshot instead, use
-    `colla snapshot restore`.
-
-    Examples:
-        colla volume restore wiki --from wiki.tar
-    """
-    await confirm_and_restore(context, name, archive, yes=yes)
-
-
 async def export_volume(
     context: CommandContext,
-    name: ServiceArgument,
+    reference: StateArgument,
     target: Annotated[
         Path | None, typer.Argument(metavar="FILE", help="The archive to write. Default: ./SERVICE-DATE.tar.")
     ] = None,
-    at: AtOption = "",
 ) -> None:
     """Export a service's volume to a tar archive while the service keeps running.
 
-    The archive contains the service's secrets unencrypted.
+    The archive contains the service's secrets unencrypted. Without @WHEN, it has the current data.
 
     Examples:
         colla volume export wiki
-        colla volume export wiki monday.tar --at 2027-02-01
+        colla volume export wiki@2027-02-01 monday.tar
     """
-    name, at = split_state(name, at)
+    name, _, at = reference.partition("@")
     target = target or Path()
     if target.is_dir():
         target /= f"{name}-{time.strftime('%Y-%m-%d-%H%M%S')}.tar"
@@ -254,22 +241,28 @@ async def force_failover(
     ] = False,
     yes: YesOption = False,
 ) -> None:
-    """Continue on one node when a volume has lost its quorum or its second disk.
+    """Continue a service whose volume or jobs wait for nodes that are permanently lost.
 
     Use this only if the missing nodes are really down. If they are merely unreachable, they may still be
     running the service. Writes that only they have are missing afterwards. New writes are on one disk until a
     second node has caught up. Without --force, the command only shows what is at risk.
 
+    If the service has no volume, or its volume works, the command resumes its scheduled jobs instead.
+
     Examples:
-        colla volume failover wiki --force
+        colla failover wiki --force
     """
     async with context.open_client() as client:
-        report = await client.get_volume(name)
+        specification = (await client.get_service(name)).specification
+        report = await client.get_volume(name) if specification.volume or not specification.jobs else None
+        if report is None or (specification.jobs and report.primary and not (report.error or node_name)):
+            await _force_job_failover(context, client, name, force=force)
+            return
         node_name = node_name or next((item.node for item in report.replicas if item.newest), "")
         if not node_name:
             hint = (
                 "Start a node that has it. Or pass --node NODE to start with an empty volume, and then run "
-                f"`colla snapshot restore {name}@WHEN`."
+                f"`colla restore {name}@WHEN`."
             )
             raise CollaError("not_found", f"No online node has the volume of {name}.", hint)
         if report.error or not report.primary:
@@ -288,6 +281,17 @@ async def force_failover(
             await poll_until(lambda: client.get_volume(name), lambda now: not now.error, WAIT_S, 0.2)
             await wait_until_serving(context, client, await client.get_service(name), require_new=False)
     context.out.print_result(change, f"{name} now continues from the data on {node_name}.")
+
+
+async def _force_job_failover(context: CommandContext, client: Client, name: str, *, force: bool) -> None:
+    if not force:
+        raise CollaError(
+            "not_confirmed",
+            "If the missing nodes still run the service, its jobs will run twice.",
+            f"If they are permanently lost, run `colla failover {name} --force`.",
+        )
+    change = await client.force_job_failover(name)
+    context.out.print_result(change, f"The nodes that are online now vote on the jobs of {change.name}.")
 
 
 def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:

@@ -1490,7 +1490,7 @@ class Client:
         return await self._call("GET", "doctor", tuple[Finding, ...])
 
     def follow_node_events(self) -> AsyncIterator[NodeEventInfo]:
-        """Yield recent notifications about the local node, then each new one (`colla node events`).
+        """Yield recent notifications about the local node, then each new one (`colla node logs --events`).
 
         Unlike the group events of `follow_events`, these are not replicated to other nodes.
         """

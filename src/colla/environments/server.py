@@ -982,7 +982,7 @@ class EnvironmentServer:
             raise make_error(
                 "not_running",
                 "The replica is not running.",
-                "Check its status with `colla ps`, and try again when it runs.",
+                "Check its status with `colla status`, and try again when it runs.",
             )
         if not requested.command or requested.timeout_s <= 0:
             raise make_error(
@@ -1032,7 +1032,7 @@ class EnvironmentServer:
             raise make_error(
                 "not_running",
                 "The replica is not running.",
-                "Check its status with `colla ps`, and try again when it runs.",
+                "Check its status with `colla status`, and try again when it runs.",
             )
         return await _stream(request, _with_keepalives(running.freeze(requested)), may_fail=True)
 

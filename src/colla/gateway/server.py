@@ -373,7 +373,7 @@ def inactive_service_page(located: ResolvedService, show_details: bool) -> Gatew
 
     With `show_details`, which is for group members only, the error names the command that starts the service.
     """
-    hint = f"Its owner can start it with: colla activate {located.name}" if show_details else ""
+    hint = f"Its owner can start it with: colla start {located.name}" if show_details else ""
     return GatewayErrorPage(
         503,
         "service_inactive",

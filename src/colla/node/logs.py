@@ -1,6 +1,6 @@
 """The node's log (a rotating file in the group directory, plus stderr) and its node events.
 
-A node event is written to the log and sent to API subscribers such as `colla node events`.
+A node event is written to the log and sent to API subscribers such as `colla node logs --events`.
 """
 
 from __future__ import annotations

@@ -325,7 +325,7 @@ def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
     hint = (
         f"Did you mean {' or '.join(similar)}?"
         if similar
-        else "Run `colla app ls` to list the apps, or `colla app catalog add coolify` to add more."
+        else "Run `colla app ls` to list the apps, or `colla app catalog coolify` to add more."
     )
     raise CollaError("not_found", f"There is no app called {name} in the app catalogs.", hint)
 
@@ -375,7 +375,7 @@ class AppCatalogStore:
             raise CollaError(
                 "bad_catalog",
                 f"The limit of {CATALOGS_MAX} app catalogs has been reached.",
-                "Remove one with `colla app catalog rm CATALOG`.",
+                "Remove one with `colla app catalog CATALOG --remove`.",
             )
         catalog, taken = read_catalog_with_limits(source), {app.name for one in others for app in one.apps}
         taken |= read_recipes().keys()

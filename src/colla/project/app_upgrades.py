@@ -72,7 +72,7 @@ def require_upgradable(service: ServiceInfo, member: str) -> AppOrigin:
         raise CollaError("name_taken", text, "Give it another name first.")
     if not service.active:
         text = f"{name} is not active, so the health of a new version could not be checked."
-        raise CollaError("inactive", text, f"Run `colla activate {name}` first.")
+        raise CollaError("inactive", text, f"Run `colla start {name}` first.")
     if service.secrets_missing or service.dispatcher_missing:
         text = f"{name} cannot start at the moment, so the health of a new version could not be checked."
         raise CollaError("inactive", text, "Run `colla status` to see why.")
@@ -119,7 +119,7 @@ class AppUpgradeFinder:
         raise CollaError(
             "not_found",
             f"The catalog from which {origin.name} was installed is not added on this computer.",
-            "Add it under the same URL or path with `colla app catalog add CATALOG`.",
+            "Add it under the same URL or path with `colla app catalog CATALOG`.",
         )
 
 

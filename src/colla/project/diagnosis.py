@@ -594,7 +594,7 @@ def _suggest_node_change(specification: Specification, refusal: NodePlacementInf
         "no_egress": f"Run `colla node contribute --egress`{where}.",
         "port_25": f"Run `colla node contribute --egress --port-25`{where}.",
         "paused": f"Run `colla node resume`{where}.",
-        "draining": f"Run `colla node drain --undo`{where}.",
+        "draining": f"Run `colla node resume`{where}.",
         "no_cpu": f"Run `colla node contribute --cpus 1`{where}.",
         "node_not_allowed": (
             f"Run `colla service allow {specification.name} --add {shlex.quote(f'node:{refusal.node}')}`, "

@@ -39,24 +39,25 @@ def catalog(tmp_path: Path) -> Path:
 @pytest.mark.extended
 def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -> None:
     starters = colla("app", "ls")
-    assert "colla app catalog add coolify" in starters.stderr and starters.stdout.count("\n") == 4
+    assert "colla app catalog coolify" in starters.stderr and starters.stdout.count("\n") == 4
     assert colla("app", "ls", "--category", "Storage").stdout.startswith("files\tstorage\t")
-    assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", "add", catalog).stdout
+    assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", catalog).stdout
     assert colla("app", "ls", "pad").stdout == "pad\tother\t512 MiB, 1 setting\t1 volume\tNice.\n"
     assert (
         "volumes\tpads\ngenerated secrets\tSERVICE_PASSWORD_PAD\nrequired setting\tTAG"
-        in colla("app", "inspect", "pad").stdout
+        in colla("app", "ls", "pad", "--verbose").stdout
     )
-    assert colla("app", "inspect", "thief").stdout.count("unsupported\t") == 2
-    assert "Did you mean greedy?" in colla("app", "inspect", "gredy").stderr
+    assert colla("app", "ls", "thief", "--verbose").stdout.count("unsupported\t") == 2
+    assert "Did you mean greedy?" in colla("app", "ls", "gredy", "--verbose").stderr
     rival = write_catalog(catalog.with_name("a.json"), {"pad": "image: rival"})
-    assert "0 apps" in colla("app", "catalog", "add", rival).stdout
+    assert "0 apps" in colla("app", "catalog", rival).stdout
     write_catalog(catalog, APPS | {"new": "image: new"})
-    assert "4 apps" in colla("app", "catalog", "update").stdout
+    assert "4 apps" in colla("app", "catalog").stdout
     assert (
-        colla("app", "catalog", "rm", catalog).exit_code == 0 and colla("app", "ls").stdout == starters.stdout
+        colla("app", "catalog", catalog, "--remove").exit_code == 0
+        and colla("app", "ls").stdout == starters.stdout
     )
-    assert "is not a valid" in colla("app", "catalog", "add", __file__).stderr
+    assert "is not a valid" in colla("app", "catalog", __file__).stderr
 
 
 def test_unsupported_keys_are_reported_in_one_list(colla: Any, node: Any, catalog: Path) -> None:

@@ -24,7 +24,7 @@ from colla.api.secrets import SecretValuesResponse
 from colla.api.services import ServiceChangeResponse, ServiceInfo
 from colla.api.volumes import SnapshotInfo, VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli import FIRST_HELP, main
-from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
+from colla.cli.app import COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
 from colla.cli.wrapping import wrap_words
 from colla.model.findings import Finding
 from colla.model.service import Specification, VolumeSpec
@@ -86,7 +86,7 @@ def test_every_command_has_examples_that_parse() -> None:
         ("colla node rm ", ["nas", "vps", "old"]),
         ("colla exec shop --node v", ["vps"]),
         ("colla logs --group nowhere ", []),
-        ("colla invite ", ["create", "ls", "revoke"]),
+        ("colla invite ", ["create", "ls", "revoke", "confirm"]),
     ],
 )
 def test_the_shell_completes_names(
@@ -112,7 +112,7 @@ def assert_wrapped(narrow: str, wide: str, width: int) -> None:
 @pytest.mark.parametrize("width", [30, 50, 80])
 def test_all_help_wraps_at_word_boundaries(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     root: Any = typer.main.get_command(build_cli())
-    for path in ("", *COMMAND_GROUPS, *COMMANDS, *ALIASES):
+    for path in ("", *COMMAND_GROUPS, *COMMANDS):
         command = root
         for name in path.split():
             command = command.commands[name]
@@ -148,12 +148,12 @@ def test_tables_warnings_and_errors_wrap(
 
 
 def test_text_to_copy_is_not_wrapped(colla: RunColla, node: Any) -> None:
-    token, secret = "colla2" + "a" * 60, "correct horse battery staple and more"
+    token, secret = "colla3" + "a" * 60, "correct horse battery staple and more"
     node.respond("POST invites", InviteResponse(token, "club", 2e9, 1))
     node.respond("POST services/shop/secret-values", SecretValuesResponse({"KEY": secret}))
     node.respond("GET services/shop/secrets", ())
     assert f"echo {token} | colla join\n" in colla("invite", terminal=True, columns=30).stdout
-    assert colla("secret", "show", "shop", "KEY", terminal=True, columns=30).stdout == f"{secret}\n"
+    assert colla("secret", "ls", "shop", "KEY", "--show", terminal=True, columns=30).stdout == f"{secret}\n"
     assert wrap_words("Now run `colla why blog` again.", 20) == ["Now run", "`colla why blog`", "again."]
 
 
@@ -188,29 +188,26 @@ def test_scale_and_volume_scale_refer_to_each_other(colla: RunColla, node: Any, 
         "GET services/blog", samples.service()
     )
     node.respond("POST services/wiki/scale", WRITTEN)
-    assert "colla volume scale wiki 2" in colla("scale", "wiki", 2).stderr
-    assert "colla scale blog 2" in colla("volume", "scale", "blog", 2).stderr
-    assert colla("volume", "scale", "wiki", 2).exit_code == 0
+    assert "colla volume set wiki --replicas 2" in colla("scale", "wiki", 2).stderr
+    assert "colla scale blog 2" in colla("volume", "set", "blog", "--replicas", 2).stderr
+    assert colla("volume", "set", "wiki", "--replicas", 2).exit_code == 0
     assert [body for method, _, body in node.requests if method == "POST"] == [{"replicas": 2}]
 
 
 def test_listings(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services", (samples.service("blog", "aa"), stateful_service(samples, "bb")))
     node.respond("GET services/wiki/volume", VOLUME)
-    assert colla("volume", "ls").stdout == "wiki\tnas\t1/2\tconsistent\t2 KiB\t1\t/data\n"
+    assert colla("volume", "inspect").stdout == "wiki\tnas\t1/2\tconsistent\t2 KiB\t1\t/data\n"
     assert colla("snapshot", "ls", "wiki").stdout.split("\t")[:5:2] == ["cut-abc123", "manual", "2 KiB"]
-    assert [line.split("\t")[:2] for line in colla("ps").stdout.splitlines()] == [
-        ["aa", "blog"],
-        ["bb", "wiki"],
-    ]
-    assert "status\toffline" in colla("node", "inspect", "old").stdout
-    assert json.loads(colla("node", "inspect", "--json").stdout)["name"] == "nas"
-    assert colla("node", "inspect", "nowhere").exit_code == 4
+    assert "status\toffline" in colla("node", "ls", "old").stdout
+    assert json.loads(colla("node", "ls", "nas", "--json").stdout)["name"] == "nas"
+    assert colla("node", "ls", "nowhere").exit_code == 4
 
 
 def test_a_failover_needs_force(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services/wiki/volume", msgspec.structs.replace(VOLUME, primary="", error="No quorum."))
-    result = colla("volume", "failover", "wiki", "--yes")
+    node.respond("GET services/wiki", stateful_service(samples))
+    result = colla("failover", "wiki", "--yes")
     assert result.exit_code == 2 and "may be missing, if only old stored them" in result.stderr
     assert not [path for method, path, _ in node.requests if method == "POST"]
 
@@ -220,6 +217,37 @@ def test_trash_restore_refuses_a_service_that_was_not_removed(
 ) -> None:
     node.respond("GET services/wiki", stateful_service(samples, active=False))
     node.respond("POST services/wiki/activate", WRITTEN)
-    assert colla("trash", "restore", "wiki").exit_code == 4 and not node.bodies("POST services/wiki/activate")
-    node.respond("GET services/wiki", stateful_service(samples, purge_at_s=2e9))
-    assert colla("trash", "restore", "wiki", "--no-wait").stdout == "Restored wiki.\n"
+    assert colla("restore", "wiki").exit_code == 2 and not node.bodies("POST services/wiki/activate")
+    node.respond(
+        "GET services/wiki", stateful_service(samples, purge_at_s=2e9), stateful_service(samples, "aa")
+    )
+    assert colla("restore", "wiki").stdout == "Restored wiki. It runs on aa.\n"
+
+
+@pytest.mark.parametrize(
+    ("guess", "command"),
+    [
+        ("delete wiki", "rm"),
+        ("remove", "rm"),
+        ("top", "stats"),
+        ("ps", "ls"),
+        ("nodes", "node ls"),
+        ("delete node attic", "node rm"),
+        ("token delete", "token revoke"),
+        ("app remove wiki", "rm"),
+        ("service logs wiki", "logs"),
+        ("snapshot restore", "restore"),
+        ("node rename", "rename"),
+        ("install wiki", "app install"),
+    ],
+)
+def test_a_guess_leads_to_the_command(colla: RunColla, guess: str, command: str) -> None:
+    result = colla(*guess.split(), columns=200)
+    assert result.exit_code == 2 and f"Did you mean `colla {command}`?" in result.stderr
+
+
+def test_help_lists_the_common_options_first(colla: RunColla) -> None:
+    common, _, more = (
+        colla("join", "--help").stdout.partition("Common options:")[2].partition("More options:")
+    )
+    assert "--member" in common and "--port" not in common and "--port" in more

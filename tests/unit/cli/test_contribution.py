@@ -53,7 +53,7 @@ def test_presets_keep_the_labels() -> None:
 
 
 def test_new_agents_get_default_resources() -> None:
-    contribution = apply_contribution_options(ContributionOptions(preset="executor"), NO_CONTRIBUTION, BIG)
+    contribution = apply_contribution_options(ContributionOptions(agents="executor"), NO_CONTRIBUTION, BIG)
     assert contribution.agents == (AgentKind.USER, AgentKind.EXECUTOR)
     assert (contribution.cpus, contribution.environments) == (
         4,

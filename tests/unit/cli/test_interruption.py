@@ -44,9 +44,9 @@ def test_every_described_change_is_a_route() -> None:
     ("request_line", "body", "advice"),
     [
         ("POST services", DEPLOY, "`colla rollback blog`"),
-        ("DELETE services/wiki", None, "`colla trash restore wiki`"),
+        ("DELETE services/wiki", None, "`colla restore wiki`"),
         ("POST services/wiki/rollback", RollbackRequest(True), "`colla snapshot ls wiki`"),
-        ("POST contribute", None, "`colla node drain --undo`"),
+        ("POST contribute", None, "`colla node resume`"),
         ("POST members/ben/role", None, "`colla status`"),
     ],
 )

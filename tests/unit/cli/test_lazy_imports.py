@@ -12,7 +12,7 @@ from pathlib import Path
 
 import typer
 
-from colla.cli.app import ALIASES, COMMANDS, build_cli
+from colla.cli.app import COMMANDS, build_cli
 
 
 def command_paths(app: typer.Typer) -> list[str]:
@@ -23,8 +23,8 @@ def command_paths(app: typer.Typer) -> list[str]:
 
 
 def test_each_command_is_loaded_without_the_others() -> None:
-    assert sorted(command_paths(build_cli("mistyped"))) == sorted([*COMMANDS, *ALIASES])
-    for path in (*COMMANDS, *ALIASES):
+    assert sorted(command_paths(build_cli("mistyped"))) == sorted(COMMANDS)
+    for path in COMMANDS:
         assert command_paths(build_cli(*path.split(), "argument")) == [path]
 
 

@@ -100,7 +100,7 @@ def test_get_accepts_a_version_id_prefix(colla: RunColla, node: Any) -> None:
     assert node.bodies("POST objects/get")[0]["object"] == "cd" * 32
     result = colla("object", "get", "plan", "--version", "ff")
     assert result.exit_code == 4
-    assert "colla object inspect plan" in result.stderr
+    assert "colla object ls plan --versions" in result.stderr
 
 
 def test_ls_in_all_output_modes(colla: RunColla, node: Any) -> None:
@@ -139,7 +139,7 @@ def test_inspect_shows_removals_and_conflicts(colla: RunColla, node: Any) -> Non
             ObjectVersionInfo("conflict", ID, "ben", "vps", 1.0, 2048, 1, False, True, True, 3),
         ),
     )
-    result = colla("object", "inspect", "plan")
+    result = colla("object", "ls", "plan", "--versions")
     lines = [line.split("\t") for line in result.stdout.splitlines()]
     assert lines[0][:2] == ["removed", "current"]
     assert lines[1][:6] == [ID[:10], "conflict", "ben", "vps", "2 KiB encrypted", "3"]

@@ -147,24 +147,13 @@ def test_a_terminal_shows_internal_details_only_with_verbose(
     assert inner in colla(*line.split()).stdout
 
 
-def test_inspect_ps_and_logs(colla: RunColla, node: Any, samples: Any) -> None:
+def test_inspect_and_logs(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services/blog", samples.service("blog", "vps", "dd", conflicts=("spec",)))
     node.respond("GET services/blog/logs", [samples.line("vps", "one"), samples.line("vps", "two\x1b[1m")])
     result = colla("inspect", "blog")
     assert "master\tvps" in result.stdout and "replicas\t2/3" in result.stdout and "spec" in result.stderr
-    located = json.loads(colla("ps", "blog", "--json").stdout)
-    assert located["replicas"][1] == {
-        "replica": "dd-1", "node": "dd" * 16, "node_name": "dd", "path": "", "rtt_ms": 0.0,
-    }  # fmt: skip
     printed = [line.split("\t")[1:] for line in colla("logs", "blog").stdout.splitlines()]
     assert printed == [["vps", "one"], ["vps", "two\\x1b[1m"]]
-
-
-def test_ps_fails_when_no_replica_runs(colla: RunColla, node: Any, samples: Any) -> None:
-    node.respond("GET services/blog", samples.service("blog"), samples.service("blog", active=False))
-    result = colla("ps", "blog")
-    assert result.exit_code == 1 and "colla why blog" in result.stderr
-    assert "colla start blog" in colla("ps", "blog").stderr
 
 
 def test_open_prints_the_address(
@@ -186,12 +175,12 @@ def test_node_events_are_followed_until_the_node_stops(colla: RunColla, node: An
         NodeEventInfo(2.0, "replica_ready", "of another", "33" * 16),
     ]
     node.respond("GET node/events", events).respond("GET services/blog", samples.service("blog"))
-    result = colla("node", "events", "--service", "blog")
+    result = colla("node", "logs", "--events", "--service", "blog")
     assert result.exit_code == 3 and "master_elected\tvps is master\\x1b[2J" in result.stdout
     assert "another" not in result.stdout and "node stopped" in result.stderr
-    lines = colla("node", "events", "--json", "--kind", "replica_ready").stdout.splitlines()
+    lines = colla("node", "logs", "--events", "--json", "--kind", "replica_ready").stdout.splitlines()
     assert [json.loads(line)["kind"] for line in lines] == ["replica_ready"]
-    assert colla("node", "events", "--new").stdout == ""
+    assert colla("node", "logs", "--events", "--new").stdout == ""
 
 
 def test_the_log_is_read_without_a_node(colla: RunColla, home: Path) -> None:
@@ -327,7 +316,7 @@ def test_inspect_shows_the_volume_and_internet_access(colla: RunColla, node: Any
 
 @pytest.mark.parametrize(
     ("line", "has_hint"),
-    [("job add blog x @daily ls -l", True), ("run blog -l ls", True), ("ps blog -l", False)],
+    [("job add blog x @daily ls -l", True), ("run blog -l ls", True), ("inspect blog -l", False)],
 )
 def test_unknown_option_after_a_remote_command_suggests_the_separator(
     colla: RunColla, line: str, has_hint: bool

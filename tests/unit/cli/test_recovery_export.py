@@ -13,7 +13,7 @@ from colla.api.members import GroupChangeResponse
 
 
 def prepare_invite(node: Any, durable_nodes: int) -> None:
-    node.respond("POST invites", InviteResponse("colla2qq", "club", 0.0, durable_nodes, id="abcdef"))
+    node.respond("POST invites", InviteResponse("colla3qq", "club", 0.0, durable_nodes, id="abcdef"))
     node.respond("DELETE invites/abcdef", GroupChangeResponse(1))
 
 
@@ -39,7 +39,7 @@ def test_token_is_recorded_only_after_its_file_is_written(
     monkeypatch.setattr("os.fsync", lambda _: requests_at_sync.append(len(node.bodies("POST invites"))))
     assert colla("group", "recovery", "export", tmp_path / "file").exit_code == 0
     assert set(requests_at_sync) == {1}
-    assert [one.get("saved_token", "") for one in node.bodies("POST invites")] == ["", "colla2qq"]
+    assert [one.get("saved_token", "") for one in node.bodies("POST invites")] == ["", "colla3qq"]
 
 
 def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) ->
         ('{"format_version": 99}', "newer colla"),
         ('{"format_version": 1}', "development version"),
         (
-            '{"format_version": 2, "group": "a", "member": "b", "id": "c", "join_token": "colla2qq"}',
+            '{"format_version": 2, "group": "a", "member": "b", "id": "c", "join_token": "colla3qq"}',
             "is damaged",
         ),
     ],

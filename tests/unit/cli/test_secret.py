@@ -67,9 +67,9 @@ def test_set_sends_the_value_without_printing_it(
 def test_show_prints_one_value_or_all(colla: RunColla, node: Any) -> None:
     node.respond("POST services/shop/secret-values", SecretValuesResponse({"KEY": "hush"}))
     node.respond("GET services/shop/secrets", (SecretInfo("FAR", is_set=True, required=True),))
-    assert colla("secret", "show", "shop", "KEY").stdout == "hush\n"
-    assert colla("secret", "show", "shop", "FAR").exit_code == 4
-    result = colla("secret", "show", "shop")
+    assert colla("secret", "ls", "shop", "KEY", "--show").stdout == "hush\n"
+    assert colla("secret", "ls", "shop", "FAR", "--show").exit_code == 4
+    result = colla("secret", "ls", "shop", "--show")
     assert result.stdout == "KEY=hush\n" and "cannot read FAR" in result.stderr
 
 

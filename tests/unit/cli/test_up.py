@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import logging
+import os
+import pty
 import subprocess
 import sys
 import time
@@ -85,8 +87,7 @@ def test_create_without_starting(colla: RunColla, home: Path) -> None:
         "--node-name",
         "nas",
         "--no-up",
-        "--cpus",
-        "1.5",
+        "--egress",
         "--environments",
         "static",
         "--no-lan",
@@ -100,8 +101,8 @@ def test_create_without_starting(colla: RunColla, home: Path) -> None:
         "nas",
         False,
     )
-    assert (contribution["cpus"], contribution["environments"], len(contribution["agents"])) == (
-        1.5,
+    assert (contribution["egress"], contribution["environments"], len(contribution["agents"])) == (
+        True,
         ["static"],
         5,
     )
@@ -163,7 +164,7 @@ async def test_a_node_that_never_responds_is_stopped(home: Path, spawned: list[P
 @pytest.mark.parametrize(
     ("text", "code"),
     [
-        ("colla2zzz", "invite_truncated"),
+        ("colla3zzz", "invite_truncated"),
         ("hello", "invite_malformed"),
         (join_token(time.time() - 1), "invite_expired"),
         (join_token(time.time() + 99)[:-3], "invite_truncated"),
@@ -190,12 +191,30 @@ def test_join_contributes_nothing_by_default(colla: RunColla, home: Path, spawne
 
 
 @pytest.mark.parametrize("spawned", [RUNS], indirect=True)
+@pytest.mark.parametrize(("answer", "egress"), [("y", True), ("", False)])
+def test_join_asks_on_the_terminal_although_the_token_is_piped_in(
+    colla: RunColla,
+    home: Path,
+    spawned: list[Path],
+    monkeypatch: pytest.MonkeyPatch,
+    answer: str,
+    egress: bool,
+) -> None:
+    keys, terminal = pty.openpty()
+    monkeypatch.setattr("colla.cli.contribution.has_engine", lambda: False)
+    with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
+        monkeypatch.setattr(up, "_attach_terminal", lambda: setattr(sys, "stdin", stdin) is None)
+        typing.write(f"漢\nJosé Luis\n\n{answer}\n".encode())
+        assert colla("join", "--no-autostart", input=join_token(time.time() + 99)).exit_code == 0
+    settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
+    assert (settings["member_name"], settings["contribution"]["egress"]) == ("jose-luis", egress)
+
+
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
 def test_joining_with_a_contribution(colla: RunColla, home: Path, spawned: list[Path]) -> None:
-    assert (
-        colla("join", "--contribute", "all", "--own-only", input=join_token(time.time() + 99)).exit_code == 0
-    )
+    assert colla("join", "--contribute", "all", "--egress", input=join_token(time.time() + 99)).exit_code == 0
     contribution = tomllib.loads((home / "choir" / "settings.toml").read_text())["contribution"]
-    assert len(contribution["agents"]) == 5 and contribution["own_only"] is True
+    assert len(contribution["agents"]) == 5 and contribution["egress"] is True
 
 
 @pytest.mark.parametrize("spawned", [RUNS], indirect=True)

@@ -198,8 +198,8 @@ def test_scale_activate_and_deactivate(colla: RunColla, node: Any, samples: Any)
     result = colla("scale", "blog", 3)
     assert result.stdout == "Scaled blog to 3 replicas. It runs on aa, bb, cc.\n"
     assert node.bodies("POST services/blog/scale") == [{"replicas": 3}]
-    assert "Activated blog" in colla("activate", "blog").stdout
-    assert json.loads(colla("deactivate", "blog", "--json").stdout)["name"] == "blog"
+    assert "Activated blog" in colla("start", "blog").stdout
+    assert json.loads(colla("stop", "blog", "--json").stdout)["name"] == "blog"
 
 
 @pytest.mark.parametrize(("words", "code"), [(("rm", "blog"), 1), (("rm", "blog", "--yes"), 0)])
@@ -213,10 +213,10 @@ def test_removal_is_confirmed(
 
 
 def test_an_invite_prints_two_lines(colla: RunColla, node: Any) -> None:
-    node.respond("POST invites", InviteResponse("colla2abc", "club", 2e9, 1))
+    node.respond("POST invites", InviteResponse("colla3abc", "club", 2e9, 1))
     result = colla("invite", "--expires", "12h", "--my-node")
     install, join = result.stdout.splitlines()
-    assert "source code" in install and join == "echo colla2abc | colla join"
+    assert "source code" in install and join == "echo colla3abc | colla join"
     (asked,) = node.bodies("POST invites")
     assert (asked["own_node"], asked["expiry_s"], asked["role"], asked["uses"]) == (
         True,
@@ -278,7 +278,7 @@ def test_drain_waits_until_the_node_is_empty(colla: RunColla, node: Any, samples
     node.respond("GET nodes", alone)
     result = colla("node", "drain")
     assert result.exit_code == 1 and "2 replicas cannot move" in result.stderr
-    assert colla("node", "drain", "--undo").exit_code == 0
+    assert colla("node", "resume").exit_code == 0
     assert node.bodies("POST contribute")[-1]["contribution"]["draining"] is False
 
 
@@ -311,14 +311,14 @@ def test_forced_pause_says_what_it_does_and_what_is_unsent(colla: RunColla, node
     node.respond("GET node", with_volume(samples, "sending")).respond(
         "GET node/absence", (Finding("warning", "node_needed", "wiki stops."),)
     )
-    result = colla("node", "pause", "--force")
+    result = colla("node", "drain", "--now", "--no-wait")
     assert result.exit_code == 0 and "wiki stops." in result.stderr
     assert "last writes of wiki may not be on other nodes yet" in result.stderr
 
 
 def test_pause_and_resume(colla: RunColla, node: Any) -> None:
     node.respond("POST contribute", ContributeResponse(NO_CONTRIBUTION, 0))
-    assert colla("node", "pause").exit_code == 0 and colla("node", "resume").exit_code == 0
+    assert colla("node", "drain", "--now").exit_code == 0 and colla("node", "resume").exit_code == 0
     paused = [body["contribution"]["paused"] for body in node.bodies("POST contribute")]
     assert paused == [True, False]
 

@@ -1,4 +1,4 @@
-"""`colla environment check` rejects an invalid sample service before it starts anything."""
+"""`colla node environment add --check` rejects an invalid sample service before it starts anything."""
 
 from __future__ import annotations
 

@@ -113,5 +113,6 @@ def test_node_starts_if_its_container_was_killed_just_after_joining(tmp_path: Pa
     (colla := tmp_path / "colla").write_text('#!/bin/sh\necho "$1"\n[ "$1" != join ]\n')
     colla.chmod(0o755)
     variables = {"HOME": str(tmp_path), "PATH": f"{tmp_path}:/usr/bin:/bin", "COLLA_INVITE": "used"}
+    variables["COLLA_CONTRIBUTE"] = "--disk=8GB"
     done = subprocess.run(["sh", PACKAGING / "entrypoint.sh"], env=variables, capture_output=True, text=True)
-    assert (done.returncode, done.stdout.split()) == (0, ["join", "up"])
+    assert (done.returncode, done.stdout.split()) == (0, ["join", "up", "node", "down", "up"])

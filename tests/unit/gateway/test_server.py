@@ -304,9 +304,7 @@ async def test_inactive_service_returns_503(access, group):
     async with access.ask(headers={"Accept": "application/json"}) as answer:
         said = json.loads(await answer.read())
         assert (
-            answer.status == 503
-            and said["code"] == "service_inactive"
-            and "colla activate blog" in said["hint"]
+            answer.status == 503 and said["code"] == "service_inactive" and "colla start blog" in said["hint"]
         )
 
 

@@ -27,7 +27,7 @@ def test_header_round_trips() -> None:
         "# colla-version: ../../x\n# colla-platform: linux-x86_64\n",
         "# colla-version: 0.2.0\n# colla-platform: $(reboot)-x\n",
         "# colla-version: 0.2.0\n# colla-platform: linux-x8",
-        f"colla_join_token=colla2a\n{format_bundle_header(HEADER)}\n",
+        f"colla_join_token=colla3a\n{format_bundle_header(HEADER)}\n",
         "\n" * 512 + f"{format_bundle_header(HEADER)}\n",
     ],
 )

@@ -211,7 +211,7 @@ async def users_are_told_why_jobs_are_or_would_be_skipped(host: FakeJobHost) -> 
             host.ledger = record_run(host.ledger, "tick", JobRun(at_s, at_s, OTHER, 0, state))
     assert "clock" in describe()
     host.has_quorum, host.missing_voters = False, [OTHER]
-    assert "(missing: shed)" in describe() and "`colla job failover it --force`" in describe()
+    assert "(missing: shed)" in describe() and "`colla failover it --force`" in describe()
 
 
 async def unreplicated_writes_are_a_failure(host: FakeJobHost) -> None:

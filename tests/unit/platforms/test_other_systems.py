@@ -90,8 +90,8 @@ def test_windows_refuses_names_that_are_not_files(path: str, monkeypatch: pytest
 
 def test_windows_invite_yields_its_bundle_and_token_but_is_no_bundle() -> None:
     bundle = b"MZ" + bytes(62) + b"\n# colla-version: 0.2.0\n# colla-platform: windows-x86_64\nprogram\n"
-    invite = build_windows_invite(bundle, "colla2secret")
-    assert split_windows_invite(invite) == (bundle, "colla2secret")
+    invite = build_windows_invite(bundle, "colla3secret")
+    assert split_windows_invite(invite) == (bundle, "colla3secret")
     assert split_windows_invite(bundle) == (bundle, "")
     assert parse_bundle_header(bundle).platform == "windows-x86_64"
     with pytest.raises(ValueError, match="invite file"):

@@ -183,7 +183,7 @@ def _mark_queued(entry: NotificationEntry, now: Instant) -> NotificationEntry:
 def _suggest_details(entry: NotificationEntry) -> str:
     """Return where to find the cause of an alert that is sent without its explanation."""
     return {
-        "down": f"Run `colla service incidents {entry.label}` to see the cause.",
+        "down": f"Run `colla stats {entry.label} --incidents` to see the cause.",
         "tolerance": f"Run `colla why {entry.label}` to see its current state.",
     }.get(entry.cause, "")
 

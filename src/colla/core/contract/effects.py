@@ -386,7 +386,7 @@ class SurveyServices(Effect, frozen=True):
 
 
 class LocalEvent(msgspec.Struct, frozen=True):
-    """A notification about something that happened on this node, for its log and for `colla node events`.
+    """A notification about something that happened on this node, for its log and `colla node logs --events`.
 
     Attributes:
         kind: A stable identifier, such as `replica_ready` or `master_elected`.

@@ -520,8 +520,8 @@ def _explain_invalid_admission(
     if claim.author in roster.nodes and claim.node in map(_admitted_node, status.unconfirmed):
         text = (
             "Its member must confirm this node: run "
-            f"`colla node confirm {claim.node.hex()[:CONFIRMATION_ID_HEX]}` on another node of that member. "
-            "If all of those are lost, ask an administrator to remove them."
+            f"`colla invite confirm {claim.node.hex()[:CONFIRMATION_ID_HEX]}` on another node of that "
+            "member. If all of those are lost, ask an administrator to remove them."
         )
         return Departure(NODE_UNCONFIRMED, claim.node_name, text)
     return Departure(JOIN_TOKEN_VOID, claim.node_name, VOID_JOIN_TOKEN_TEXT)

@@ -416,7 +416,7 @@ class ObjectNames:
                 raise CollaError(
                     "changed_meanwhile",
                     f"{path!r} has changed in the meantime.",
-                    "Check it again with `colla object inspect NAME`.",
+                    "Check it again with `colla object ls NAME --versions`.",
                 )
         elif not replace and current is not None and current.binding is not None and current.member != author:
             owner = self._membership.member(current.member)

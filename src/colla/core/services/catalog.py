@@ -226,7 +226,7 @@ class ServiceCatalog:
                     f"The domain {domain} belongs to the service {holder.name}"
                     + (f" of {owner.name}." if owner else "."),
                     "Choose another domain, or ask its owner or an administrator to run "
-                    f"`colla service release {holder.name} {domain}`.",
+                    f"`colla domain unbind {domain} {holder.name}`.",
                 )
 
     def has_effect(self, service: ServiceId, items: Sequence[tuple[RecordKey, bytes]]) -> bool:

@@ -365,7 +365,9 @@ class CatalogEditor:
         existing = self._require_changeable_entry(service, author).service
         if self._membership.member(existing.owner) is None:
             message = f"{existing.name} cannot start, because its owner is no longer a member."
-            raise CollaError("not_allowed", message, f"Run `colla service transfer {existing.name}` first.")
+            raise CollaError(
+                "not_allowed", message, f"Run `colla service set {existing.name} --owner me` first."
+            )
         epoch = min(existing.epoch + 1, EPOCH_MAX)
         return [(RecordKey(KIND_WANTED, service), encode_body(ActivationBody(True, epoch)))]
 
@@ -467,7 +469,7 @@ class CatalogEditor:
             raise CollaError(
                 "not_owner",
                 "You cannot create a service for another member.",
-                "Deploy it yourself, then run `colla service transfer SERVICE --to MEMBER`.",
+                "Deploy it yourself, then run `colla service set SERVICE --owner MEMBER`.",
             )
         check_deployable(specification)
         self.catalog.check_names(specification, service)
@@ -478,7 +480,7 @@ def _check_replicas(replicas: int) -> None:
         raise CollaError(
             "bad_replicas",
             "A service needs at least one replica.",
-            "To stop the service, run `colla deactivate SERVICE`.",
+            "To stop the service, run `colla stop SERVICE`.",
         )
     if replicas > REPLICAS_MAX:
         message = f"{replicas} replicas exceed the limit."

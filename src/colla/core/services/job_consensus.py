@@ -562,7 +562,7 @@ class JobLedgers:
         """Queue a request. Raises `CollaError`: `no_quorum` if the service has no ledger, or `busy`."""
         if (replica := self.replicas.get(request.service)) is None:
             text = "No node votes on the jobs of this service."
-            raise CollaError("no_quorum", text, "Run `colla job failover SERVICE --force`.")
+            raise CollaError("no_quorum", text, "Run `colla failover SERVICE --force`.")
         replica.add_request(request_id, request, now)
         self._advance(now)
 

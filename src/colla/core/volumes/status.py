@@ -69,7 +69,7 @@ def has_links_to_quorum(context: Context, configuration: VolumeConfiguration, no
 
 
 def _manual_failover_hint(service: Service) -> str:
-    return f"run `colla volume failover {service.name} --force`"
+    return f"run `colla failover {service.name} --force`"
 
 
 def no_quorum_message(context: Context, service: Service, missing: Iterable[NodeId]) -> str:

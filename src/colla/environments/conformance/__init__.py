@@ -1,7 +1,7 @@
 """The conformance suite for execution environments, which authors can run against their own server.
 
     python -m colla.environments.conformance PROGRAM [ARGUMENT ...]
-    colla environment check PROGRAM [ARGUMENT ...]
+    colla node environment add --check PROGRAM [ARGUMENT ...]
 
 The suite starts the program as a node would, uses only the environment protocol, and kills and restarts the
 program. Each check states the rule that it verifies. Checks for capabilities that the environment does not

@@ -340,7 +340,7 @@ class ContainerEngine:
             raise make_error(
                 "exec_failed",
                 f"The container does not accept commands. {error.message}",
-                "Check that the replica is running with `colla ps`, and try again.",
+                "Check that the replica is running with `colla status`, and try again.",
                 retryable=True,
             ) from error
 
@@ -767,7 +767,7 @@ def _make_exec_error(why: str) -> Exception:
     return make_error(
         "exec_failed",
         f"The command could not be run in the container: {why.rstrip('.')}.",
-        "Check that the replica is running with `colla ps`, and try again.",
+        "Check that the replica is running with `colla status`, and try again.",
     )
 
 

@@ -76,10 +76,10 @@ async def _make_target(
         node = call.resolve_node(name) if address.startswith(NODE_PREFIX) else None
         member = (node and core.membership.owner_of(node)) or call.resolve_member(name)
         if create and member == core.context.require_member():
-            text = "Your own nodes have the recovery key, so they cannot protect the backups from each other."
+            text = "Your own nodes have the backup key, so they cannot protect the backups from each other."
             raise CollaError("bad_option", text, "Choose another member, a directory, SFTP or S3.")
         address = make_hosted_address(node or await call.node.backups.find_host(member, create=create))
-    return BackupTarget(address, repository.recovery_key, repository.credentials)
+    return BackupTarget(address, repository.backup_key, repository.credentials)
 
 
 async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
@@ -146,7 +146,7 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
             hint = f"To keep them on your own nodes, run `colla service allow {info.service} mine`."
             warning = warn_about_service(info.service, "backup_host_allowed", text, hint=hint)
             info = replace(info, findings=(*info.findings, warning))
-    return BackupEnableResponse(info, plan.target.recovery_key)
+    return BackupEnableResponse(info, plan.target.backup_key)
 
 
 @routes.delete("services/{name}/backup-schedule", "not_found", "no_backup", *WRITE_ERRORS, dashboard="write")

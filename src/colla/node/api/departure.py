@@ -105,7 +105,7 @@ def _make_refusal(
     if branches:
         service, _, name = branches[0].rpartition("@")
         hints.append(
-            f"A branch stays on its node. Save it with `colla volume export {service} --at {name}` if you "
+            f"A branch stays on its node. Save it with `colla volume export {service}@{name}` if you "
             f"need it, and delete it with `colla snapshot rm {branches[0]}`."
         )
     if hosted:

@@ -162,7 +162,7 @@ async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
     if others == domain.settings.hosts:
         hint = "Run `colla domain ls` to list the host names."
         if (holder := call.core.domains.find_service(host)) is not None:
-            hint = f"A deploy set it. Run `colla service release {call.core.display_name(holder)} {host}`."
+            hint = f"A deploy set it. Run `colla domain unbind {host} {call.core.display_name(holder)}`."
         raise CollaError("not_found", f"{host} is not bound to a service.", hint)
     return await change_domain(call, replace(domain, settings=replace(domain.settings, hosts=others)))
 
@@ -183,7 +183,7 @@ async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeRespon
             holder = call.core.catalog.service(one.service)
             if one.label == port.label and holder and (other.name, holder.id) != (domain.name, service.id):
                 message = f"Port {port.label} of {other.name} already leads to {holder.name}."
-                hint = f"Choose another port, or run `colla domain unpublish {other.name} {port.label}`."
+                hint = f"Choose another port, or run `colla domain unbind {other.name}:{port.label}`."
                 raise CollaError("port_in_use", message, hint)
     ports = (*(one for one in domain.settings.ports if one.label != port.label), port)
     return await change_domain(call, replace(domain, settings=replace(domain.settings, ports=ports)))

@@ -50,7 +50,7 @@ def _refuse_while_running(call: ApiContext, service: Service) -> None:
     phase = service.release
     if phase.state == "pending" and service.active and call.core.presence.is_present(phase.node):
         has_earlier = call.core.catalog.previous_specification(service.id) is not None
-        command = f"`colla rollback {service.name}`" if has_earlier else f"`colla deactivate {service.name}`"
+        command = f"`colla rollback {service.name}`" if has_earlier else f"`colla stop {service.name}`"
         raise CollaError(
             "busy",
             f"The release of version {phase.version} of {service.name} is still running on "

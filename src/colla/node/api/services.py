@@ -243,7 +243,7 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         raise CollaError(
             "inactive",
             "The service is not active, so it has no replicas.",
-            f"Run `colla activate {call.core.display_name(service)}` to start it.",
+            f"Run `colla start {call.core.display_name(service)}` to start it.",
         )
     core = call.core
     status: VolumeStatus | None = (
@@ -578,7 +578,7 @@ async def _update_service(
     core, name, kept = call.core, existing.name, tuple(map(format_setting, kept_paths))
     if existing.trashed_ms:
         hint = (
-            f"Restore it first with `colla trash restore {name}`, or delete it permanently with `colla rm "
+            f"Restore it first with `colla restore {name}`, or delete it permanently with `colla rm "
             f"{name} --purge`."
         )
         raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)

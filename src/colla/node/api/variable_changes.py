@@ -1,4 +1,4 @@
-"""Works out what `colla env set` and `colla env unset` write, from the service alone and without its files.
+"""Works out what `colla env set` writes, from the service alone and without its files.
 
 `model.service_variables` describes how the change survives later deploys. Nothing here does I/O.
 """

@@ -436,7 +436,7 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
                 f"The archive holds {archive.size_bytes} bytes, but the volume of {service.name} is limited "
                 f"to {volume.max_size_bytes} bytes."
             )
-            raise CollaError("too_large", text, f"Run `colla volume resize {service.name} SIZE` first.")
+            raise CollaError("too_large", text, f"Run `colla volume set {service.name} --size SIZE` first.")
         return await _restore_from(call, service, archive.read_tree(), archive.secrets)
 
 
@@ -501,7 +501,7 @@ async def _restore_from(
     if undo and not call.operation.is_connected():
         text = (
             f"{name} was restored, because the request was interrupted too late to cancel it. "
-            f"To undo this, run `colla snapshot restore {name}@{undo}`."
+            f"To undo this, run `colla restore {name}@{undo}`."
         )
         call.node.node_events.publish(LocalEvent("restore_continued", text, service.id))
     return VolumeRestoreResponse(name, undo, tuple(sorted(changed)), findings)
@@ -590,7 +590,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     try:
         undo_branch = await _replace_contents(call, service, await _locate_snapshot(call, service, snapshot))
     except CollaError as error:
-        hint = f"To retry, run `colla snapshot restore {name} --at {snapshot.name}`."
+        hint = f"To retry, run `colla restore {name}@{snapshot.name}`."
         raise CollaError(
             error.code, f"The version was rolled back, but the restore did not complete. {error}", hint
         ) from None

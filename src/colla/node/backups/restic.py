@@ -1,6 +1,6 @@
 """Runs restic, version 0.14 or newer, on one repository.
 
-Invariants: the recovery key and the credentials reach restic only through its environment, and never appear
+Invariants: the backup key and the credentials reach restic only through its environment, and never appear
 in an error. restic does not outlive the call that started it, unless the node is killed.
 
 Source: https://restic.readthedocs.io/en/stable/075_scripting.html
@@ -97,7 +97,7 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
         )
 
 
-def generate_recovery_key() -> str:
+def generate_backup_key() -> str:
     """Return a new repository password of 160 random bits, in groups that are easy to copy by hand."""
     return "-".join("".join(secrets.choice(KEY_ALPHABET) for _ in range(4)) for _ in range(8))
 
@@ -107,12 +107,12 @@ def check_target(target: BackupTarget) -> BackupTarget:
     if not (ADDRESS_PATTERN.fullmatch(target.repository) or HOSTED_ADDRESS.fullmatch(target.repository)):
         hint = "Use member:NAME, a directory, sftp:USER@HOST:/PATH or s3:https://HOST/BUCKET."
         raise CollaError("bad_option", f"{target.repository!r} is not the address of a repository.", hint)
-    texts = (target.recovery_key, *target.credentials.values())
+    texts = (target.backup_key, *target.credentials.values())
     if any(name not in BACKUP_CREDENTIALS for name in target.credentials) or "\0" in "".join(texts):
         hint = f"Pass only {', '.join(BACKUP_CREDENTIALS)}, without NUL characters."
-        raise CollaError("bad_option", "The credentials or the recovery key are invalid.", hint)
-    if not target.recovery_key:
-        raise CollaError("bad_option", "The recovery key is empty.", "Pass it with `--key-file`.")
+        raise CollaError("bad_option", "The credentials or the backup key are invalid.", hint)
+    if not target.backup_key:
+        raise CollaError("bad_option", "The backup key is empty.", "Pass it with `--key-file`.")
     return target
 
 
@@ -290,8 +290,8 @@ class ResticRepository:
         address = self._address
         if "wrong password" in errors:
             hint = "Pass the key that was printed when its backups were enabled, with `--key-file`."
-            raise CollaError("wrong_key", f"The recovery key does not open the repository {address}.", hint)
-        for secret in filter(None, (self._target.recovery_key, *self._target.credentials.values())):
+            raise CollaError("wrong_key", f"The backup key does not open the repository {address}.", hint)
+        for secret in filter(None, (self._target.backup_key, *self._target.credentials.values())):
             errors = errors.replace(secret, "…") if len(secret) >= 8 else errors
         lines = [line.strip() for line in errors.splitlines() if line.strip()]
         fatal = [line.removeprefix("Fatal: ") for line in lines if line.startswith("Fatal: ")]
@@ -345,7 +345,7 @@ class ResticRepository:
         environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ} | {
             **self._target.credentials,
             "RESTIC_REPOSITORY": url,
-            "RESTIC_PASSWORD": self._target.recovery_key,
+            "RESTIC_PASSWORD": self._target.backup_key,
             "RESTIC_CACHE_DIR": str(cache),
         }
         try:

@@ -18,7 +18,7 @@ from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId, digest
 from colla.node.volumes.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
 
-PLAN_VERSION: Final = 2
+PLAN_VERSION: Final = 3
 RETRY_S: Final = 900.0
 """The longest pause after a failed run."""
 TAKEOVER_S: Final = 3600.0
@@ -39,12 +39,12 @@ class BackupTarget(msgspec.Struct, frozen=True):
     Attributes:
         repository: An absolute path, an address that starts with `s3:` or `sftp:`, or `node:` and a node's
             hexadecimal id.
-        recovery_key: The repository's password.
+        backup_key: The repository's password.
         credentials: The environment variables with which restic logs in to the storage.
     """
 
     repository: str
-    recovery_key: str
+    backup_key: str
     credentials: dict[str, str] = {}
 
     def __repr__(self) -> str:
@@ -57,7 +57,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
     Attributes:
         interval_s: The time between backups, or 0 if they are disabled.
         changed_ms: When the plan was set, as Unix time in milliseconds. With 0, the plan only keeps the
-            recovery key of a repository that is being created, and is not published.
+            backup key of a repository that is being created, and is not published.
         node: The node on which it was set, which makes the first backup.
         status_key: The random key that encrypts the statuses of runs. It changes with the repository.
     """

@@ -49,7 +49,7 @@ from colla.node.backups.restic import (
     ResticSnapshot,
     ResticSummary,
     check_target,
-    generate_recovery_key,
+    generate_backup_key,
 )
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget, RunStatuses
 from colla.node.backups.verification import RepositoryHealth, select_subset, verify_repository
@@ -161,7 +161,7 @@ class BackupService:
         """Open or create the repository, and schedule backups to it.
 
         Args:
-            target: If its recovery key is empty, the key that another plan has for the repository is used, or
+            target: If its backup key is empty, the key that another plan has for the repository is used, or
                 else the service's previous key or a new one. If it has no credentials and the repository is
                 unchanged, the previous ones are used.
         """
@@ -170,8 +170,8 @@ class BackupService:
         before = self._store.plans.get(service.id)
         same = [one for one in self._store.plans.values() if one.target.repository == target.repository]
         known = max(same, key=lambda one: one.changed_ms, default=before)
-        key = target.recovery_key or (known.target.recovery_key if known else generate_recovery_key())
-        target = replace(target, recovery_key=key)
+        key = target.backup_key or (known.target.backup_key if known else generate_backup_key())
+        target = replace(target, backup_key=key)
         if before and before.target.repository == target.repository and not target.credentials:
             target = replace(target, credentials=before.target.credentials)
         repository = self.open_repository(target)

@@ -194,7 +194,7 @@ class AppInstaller:
                     raise CollaError(
                         "bad_request",
                         f"The catalog source is not a URL: {source!r}.",
-                        "It must start with https://. To add a local file, use `colla app catalog add FILE`.",
+                        "It must start with https://. To add a local file, use `colla app catalog FILE`.",
                     )
                 async with self._adding_catalog:
                     await asyncio.to_thread(self._app_catalog.add, source)

@@ -95,8 +95,8 @@ class CustomEnvironments:
         programs = tuple(program for program in attached if program.kind != kind)
         if len(programs) == len(attached):
             hint = (
-                "`colla environment ls` lists the environments. To disable a built-in one, use `colla node "
-                "contribute --environments -KIND`."
+                "`colla node environment ls` lists the environments. To disable a built-in one, use "
+                "`colla node contribute --environments -KIND`."
             )
             raise CollaError("not_found", f"This node has no custom environment {kind!r}.", hint)
         environments = tuple(each for each in current.environments if each != kind)
@@ -173,7 +173,7 @@ class CustomEnvironments:
         )
         for kind in contribution.environments:
             if kind not in known:
-                hint = "Register it first with `colla environment add PROGRAM`."
+                hint = "Register it first with `colla node environment add PROGRAM`."
                 raise CollaError("bad_contribution", f"This node has no environment {kind!r}.", hint)
 
     def _check_kind(self, kind: str) -> None:
@@ -186,13 +186,13 @@ class CustomEnvironments:
             )
         programs = self._settings.current.custom_environments
         if any(program.kind == kind for program in programs):
-            hint = f"Remove it first with `colla environment rm {kind}`."
+            hint = f"Remove it first with `colla node environment rm {kind}`."
             raise CollaError("kind_taken", f"An environment of kind {kind} is already registered.", hint)
         if len(programs) >= CUSTOM_ENVIRONMENTS_MAX:
             raise CollaError(
                 "too_many_environments",
                 f"The limit of {CUSTOM_ENVIRONMENTS_MAX} custom environments is reached.",
-                "Remove one with `colla environment rm KIND`.",
+                "Remove one with `colla node environment rm KIND`.",
             )
 
     async def _probe_kind(self, command: tuple[str, ...]) -> str:
@@ -203,7 +203,7 @@ class CustomEnvironments:
                     "(probe)", self._replicas.directory / name, program=command, attempts=2
                 )
             except CollaError as error:
-                hint = "Test it with `colla environment check PROGRAM`."
+                hint = "Test it with `colla node environment add --check PROGRAM`."
                 raise CollaError(
                     "bad_program",
                     f"{command[0]} is not a working execution environment: {error.message}",

@@ -807,7 +807,7 @@ class ReplicaManager:
             raise CollaError(
                 "environment_gone",
                 f"The sandbox of the environment {before.kind} has just changed.",
-                "Try again. `colla environment ls` shows its isolation.",
+                "Try again. `colla node environment ls` shows its isolation.",
             )
 
     async def _supervise_environment(self, kind: str) -> None:

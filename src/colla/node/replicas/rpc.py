@@ -125,7 +125,7 @@ START_JOB: Final = RpcMethod(
     JobStartRequest,
     int,
     concurrent_max=8,
-    hint="The job may have started. Run `colla job history SERVICE` to find out.",
+    hint="The job may have started. Run `colla job ls SERVICE --history` to find out.",
 )
 
 _LogQueue: TypeAlias = asyncio.Queue[tuple[NodeId, ServiceLogLine | Literal["live", "ended"]]]
@@ -373,7 +373,7 @@ class ReplicaRpc:
         raise CollaError(
             "not_running",
             f"No replica of the service is running {what}.",
-            "Run `colla ps` to see where its replicas run.",
+            "Run `colla status` to see where its replicas run.",
         )
 
     def _list_replica_nodes(self, service: ServiceId) -> list[NodeId]:
@@ -519,7 +519,7 @@ class ReplicaRpc:
             raise CollaError(
                 "not_running",
                 "The service no longer has a replica on this node.",
-                "Run `colla ps` to see where its replicas run.",
+                "Run `colla status` to see where its replicas run.",
             )
         if not (capable := self._list_capable(request.service, "exec")):
             raise CollaError(

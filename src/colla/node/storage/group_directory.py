@@ -138,6 +138,18 @@ def create_group(
     return data_dir / name
 
 
+def read_valid_join_token(join_token_text: str) -> JoinTokenPayload:
+    """Decode a join token. Raises `CollaError`: `invite_expired` or another `invite_*` code."""
+    join_token = decode_join_token(join_token_text)
+    if join_token.expires_s < time.time():
+        raise CollaError(
+            "invite_expired",
+            "The invite has expired.",
+            f"Ask a member to create a new one with `colla invite`{ELSEWHERE}on their node.",
+        )
+    return join_token
+
+
 def prepare_join(
     data_dir: Path,
     join_token_text: str,
@@ -167,13 +179,7 @@ def prepare_join(
         CollaError: `invite_expired` or another `invite_*` code, `bad_name`, `bad_contribution`, or
             `already_joined`. The join token is checked before anything is created.
     """
-    join_token = decode_join_token(join_token_text)
-    if join_token.expires_s < time.time():
-        raise CollaError(
-            "invite_expired",
-            "The invite has expired.",
-            f"Ask a member to create a new one with `colla invite`{ELSEWHERE}on their node.",
-        )
+    join_token = read_valid_join_token(join_token_text)
     check_name("group", join_token.group_name)
     check_name("node", node_name)
     if not join_token.own_node:
@@ -233,7 +239,7 @@ def extract_join_token(lines: Iterable[str]) -> str:
         else:
             break
     if not text:
-        raise CollaError("bad_usage", "No join token was given.", "Example: echo colla2… | colla join")
+        raise CollaError("bad_usage", "No join token was given.", "Example: echo colla3… | colla join")
     decode_join_token(text)
     return text
 

@@ -155,7 +155,9 @@ def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_li
             f"The files do not fit into the volume: it would hold {totals.size_bytes + call.added_bytes:,} "
             f"bytes or more, and its limit is {bytes_max:,} bytes."
         )
-        raise CollaError("too_large", text, "Raise the limit with `colla volume resize`, and try again.")
+        raise CollaError(
+            "too_large", text, "Raise the limit with `colla volume set SERVICE --size SIZE`, and try again."
+        )
     if totals.entries + call.added_entries > protocol.ENTRIES_MAX:
         text = f"The volume would have more than {protocol.ENTRIES_MAX:,} files and directories."
         raise CollaError("too_large", text, "Import fewer files.")

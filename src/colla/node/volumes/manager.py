@@ -733,7 +733,7 @@ def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
         live.rename(salvaged)
         text = (
             f"The volume replica on this node was corrupt. The service's last files are in {salvaged}. To "
-            "recover them, pack the directories there with tar and run `colla volume restore --from`."
+            "recover them, pack the directories there with tar and run `colla restore --from`."
         )
         volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))
 
@@ -808,7 +808,7 @@ async def _stage(
     async def flush() -> None:
         await volume_replica.run(partial(staged.write, batch, volume_replica.capacity_bytes))
         if 0 < add_reserve(bytes_max) < staged.open_version.totals.size_bytes:
-            hint = "Raise the limit with `colla volume resize`."
+            hint = "Raise the limit with `colla volume set SERVICE --size SIZE`."
             raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
 
     try:

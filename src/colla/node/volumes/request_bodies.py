@@ -263,7 +263,8 @@ def _over_limit_error(outcome: str) -> RequestRejectedError:
         507,
         "volume_full",
         f"{outcome} because the service's volume is over its size limit. Until it fits again, the service "
-        "accepts no changes except DELETE requests. Ask its owner to run `colla volume resize`.",
+        "accepts no changes except DELETE requests. Ask its owner to run "
+        "`colla volume set SERVICE --size SIZE`.",
     )
 
 
@@ -301,7 +302,7 @@ def _check_room(ingest: ChangeIngest, body_bytes: int) -> None:
             507,
             "volume_full",
             "The upload was refused because it does not fit into the service's volume. Delete something, or "
-            "ask the service's owner to run `colla volume resize`.",
+            "ask the service's owner to run `colla volume set SERVICE --size SIZE`.",
         )
 
 

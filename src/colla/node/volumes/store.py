@@ -233,7 +233,7 @@ class CorruptPageError(CollaError):
             f"A page of {page[0].decode(errors='replace')[-200:]!r} is corrupt on this disk, and no online "
             "volume replica has an intact copy.",
             "Start the other nodes that store the volume, or restore a snapshot with `colla "
-            "snapshot restore`.",
+            "restore SERVICE@WHEN`.",
         )
         self.page = page
 

@@ -305,7 +305,7 @@ async def test_a_second_backup_reads_one_photo_and_a_commit_that_keeps_size_and_
     await repository.restore(second.snapshot_id, tmp_path / "out")
     await volume.assert_restores(tmp_path / "out", tmp_path)
     with pytest.raises(CollaError, match="does not open"):
-        await ResticRepository(replace(target, recovery_key="other"), tmp_path / "cache").open(create=True)
+        await ResticRepository(replace(target, backup_key="other"), tmp_path / "cache").open(create=True)
 
 
 @needs_restic

@@ -123,9 +123,7 @@ async def test_file_that_changes_while_it_is_read_is_left_out(imports: ImportFix
     assert list_omitted(done) == {"unreadable": 1} and await imports.read_standby() == {b"data/note": b"note"}
 
 
-@pytest.mark.parametrize(
-    ("limit", "advice"), [("bytes_max", "volume resize"), ("contributed_bytes", "--disk")]
-)
+@pytest.mark.parametrize(("limit", "advice"), [("bytes_max", "volume set"), ("contributed_bytes", "--disk")])
 async def test_import_that_does_not_fit_changes_nothing(
     imports: ImportFixture, limit: str, advice: str
 ) -> None:

@@ -81,7 +81,7 @@ async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 async def test_full_volume_replicates_small_writes_and_recovers_by_a_deletion(server: FileServer) -> None:
     assert (await server.request("POST", server.write("film", SIZE_BYTES))).startswith("200")
     refusal = await server.request("PUT", server.write("photo", 100_000), 100_000)
-    assert refusal.startswith("507") and "colla volume resize" in refusal
+    assert refusal.startswith("507") and "colla volume set SERVICE --size SIZE" in refusal
     assert (await server.request("POST", server.write("session", 9000), 100)).startswith("200")
     assert await server.list_replicated() == {b"film", b"session"}
     assert (await server.request("POST", (server.data / "film").unlink, 100)).startswith("200")

@@ -26,11 +26,11 @@ const labels = {
   keyId: 'Access key ID',
   secretKey: 'Secret access key',
   existing: 'I already have backups there',
-  recoveryKey: 'Recovery key',
+  backupKey: 'Backup key',
   enable: 'Turn on backups',
   change: 'Change the schedule',
   save: 'Save schedule',
-  keyTitle: 'Save this recovery key outside the group.',
+  keyTitle: 'Save this backup key outside the group.',
   keyHint: 'Without it, nobody can read the backups after the group is lost.',
   keySaved: 'I have saved it',
   last: 'Last backup',
@@ -57,15 +57,15 @@ export function describeRepository(repository, status) {
 }
 
 export function Backups({ service, status, seesBackups, schedules, schedule, refresh }) {
-  const [recoveryKey, setRecoveryKey] = useState('')
+  const [backupKey, setBackupKey] = useState('')
   if (!seesBackups) return html`<${Card} title=${labels.title}><p>${labels.notOwner(service.owner)}</p><//>`
   const path = servicePath(service.name)
-  const form = html`<${ScheduleForm} ...${{ path, status, schedule, setRecoveryKey, refresh }} />`
+  const form = html`<${ScheduleForm} ...${{ path, status, schedule, setBackupKey, refresh }} />`
   return html`<${Card} title=${schedule.interval_s || !schedules ? labels.title : labels.offTitle}>
-    ${recoveryKey && html`<div class="notice" role="status">
-      <b>${labels.keyTitle}</b><span>${labels.keyHint}</span><${Copyable} text=${recoveryKey} />
+    ${backupKey && html`<div class="notice" role="status">
+      <b>${labels.keyTitle}</b><span>${labels.keyHint}</span><${Copyable} text=${backupKey} />
       <div class="buttons">
-        <button type="button" onClick=${() => setRecoveryKey('')}>${labels.keySaved}</button></div>
+        <button type="button" onClick=${() => setBackupKey('')}>${labels.keySaved}</button></div>
     </div>`}
     <${Loaded} value=${schedules}>${() => schedule.interval_s
       ? html`<${Schedule} ...${{ path, status, schedule, form, refresh }} />`
@@ -108,18 +108,18 @@ function listFriends(status, repository) {
 const listIntervals = ({ interval_s }) => !interval_s || labels.intervals.some(([one]) => one === interval_s)
   ? labels.intervals : [[interval_s, labels.otherInterval(interval_s)], ...labels.intervals]
 
-function ScheduleForm({ path, status, schedule, setRecoveryKey, refresh }) {
+function ScheduleForm({ path, status, schedule, setBackupKey, refresh }) {
   const friends = listFriends(status, schedule.repository)
   const external = findHost(schedule.repository, status) ? '' : schedule.repository || ''
   const [chosen, choose] = useState(external ? '' : friends[0]?.member ?? '')
   const [typed, setTyped] = useState(external)
   const friend = friends.find(({ member }) => member === chosen)
   const places = [...friends.map(({ member }) => [member, labels.friend(member)]), ['', labels.elsewhere]]
-  const save = async ({ address = friend.address, interval_s, recovery_key, ...credentials }) => {
+  const save = async ({ address = friend.address, interval_s, backup_key, ...credentials }) => {
     const given = Object.fromEntries(Object.entries(credentials).filter(([, value]) => value))
     const response = await request('POST', `${path}/backup-schedule`,
-      { repository: { address, recovery_key, credentials: given }, interval_s: Number(interval_s) })
-    setRecoveryKey(response.recovery_key)
+      { repository: { address, backup_key, credentials: given }, interval_s: Number(interval_s) })
+    setBackupKey(response.backup_key)
   }
   return html`<${Form} submit=${schedule.interval_s ? labels.save : labels.enable} action=${save} keep
     refresh=${refresh}>
@@ -135,7 +135,7 @@ function ScheduleForm({ path, status, schedule, setRecoveryKey, refresh }) {
     <${Field} label=${labels.interval} name="interval_s" options=${listIntervals(schedule)}
       initial=${schedule.interval_s || 86400} />
     <details><summary>${labels.existing}</summary>
-      <${Field} label=${labels.recoveryKey} name="recovery_key" type="password" />
+      <${Field} label=${labels.backupKey} name="backup_key" type="password" />
     </details>
   <//>`
 }

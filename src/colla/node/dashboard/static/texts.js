@@ -450,6 +450,6 @@ export const texts = {
     failed: 'failed to start.',
     restored: withData => `The previous version ${withData ? 'and its data were' : 'was'} restored.`,
     generatedSecrets: 'Generated secrets',
-    generatedSecretsHint: service => `To see them again later, run “colla secret show ${service}”.`,
+    generatedSecretsHint: service => `To see them again later, run “colla secret ls ${service} --show”.`,
   },
 }

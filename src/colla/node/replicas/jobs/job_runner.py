@@ -132,11 +132,11 @@ class JobRunner:
             hint = "Run `colla job ls SERVICE` to list its jobs."
             raise CollaError("not_found", f"The service has no job {name}, or is not active.", hint)
         if self._find_replica(service) is None:
-            hint = "Run `colla ps` to see where its replicas run."
+            hint = "Run `colla status` to see where its replicas run."
             raise CollaError("not_running", "The service has no ready replica on this node.", hint)
         run, asked_s = self._make_run(0), now().boot_s
         if not await self._record(service, name, run):
-            hint = "Wait until it has ended. `colla job history SERVICE` shows its state."
+            hint = "Wait until it has ended. `colla job ls SERVICE --history` shows its state."
             raise CollaError("job_running", f"The job {name} is already running.", hint)
         self.tasks.spawn(self._run_claimed(service, name, job, run, asked_s))
         return run.token

@@ -57,7 +57,7 @@ def list_job_problems(core: Core, service: Service, now_s: float) -> list[str]:
         return [
             f"The jobs of {name} are being skipped, because too few of the nodes that vote on their runs are "
             f"available (missing: {missing or 'all'}). If those nodes are only unreachable, they may be "
-            f"running the jobs. If they are permanently lost, run `colla job failover {name} --force`."
+            f"running the jobs. If they are permanently lost, run `colla failover {name} --force`."
         ]
     if replica is None or not service.specification.jobs:
         return []
