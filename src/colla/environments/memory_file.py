@@ -1,6 +1,6 @@
 """Anonymous files in memory, also with a Python that lacks `os.memfd_create`.
 
-conda-forge builds its Python, which the bundle for another architecture contains, against glibc 2.17. The
+conda-forge builds its Python, which the bundles contain, against glibc 2.17. The
 function is therefore missing from it, although every system that runs colla has it.
 """
 

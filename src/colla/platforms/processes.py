@@ -41,6 +41,9 @@ MACOS_OPEN_FILES_MAX: Final = 10_240
 WINDOWS_EXITS_OVER_QUOTA: Final = (1816, 0xC0000044)
 """`ERROR_NOT_ENOUGH_QUOTA` and `STATUS_QUOTA_EXCEEDED`, with which Windows ends a process of a job."""
 
+SYS_PIDFD_SEND_SIGNAL, SYS_PIDFD_OPEN = 424, 434
+"""The numbers of these system calls are the same on x86-64 and arm64."""
+
 
 def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a process that outlives this one and its terminal. An event loop can read its pipes.
@@ -116,17 +119,27 @@ def handle_signal(number: int, callback: Callable[[], object]) -> None:
 def open_pidfd(pid: int) -> int | None:
     """Return a descriptor that refers to a process, or None if the system gives none, for whatever reason."""
     if sys.platform == "linux":
-        with suppress(AttributeError, OSError, OverflowError):
-            return os.pidfd_open(pid)
+        with suppress(OSError, OverflowError):
+            return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else _call_linux(SYS_PIDFD_OPEN, pid, 0)
     return None
 
 
 def signal_process(pid: int, pidfd: int | None, number: int) -> None:
     """Send a signal through the result of `open_pidfd`, or to the pid if there was none."""
     if sys.platform == "linux" and pidfd is not None:
-        signal.pidfd_send_signal(pidfd, number)
+        _call_linux(SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
     else:
         os.kill(pid, number)
+
+
+def _call_linux(*arguments: int) -> int:
+    """Make a system call that the bundles' Python lacks, as it is built for old kernels. Raises `OSError`."""
+    import ctypes
+
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, arguments))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def get_open_file_limit() -> int | None:

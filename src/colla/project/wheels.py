@@ -32,6 +32,7 @@ from typing import Final
 import msgspec
 
 from colla.host.uv_program import UV_HINT, find_uv
+from colla.http.trusted_roots import load_trusted_roots
 from colla.model.errors import CollaError
 from colla.model.node_platform import NodePlatform
 from colla.model.wheelhouse import DIRECTORY, WHEELS_MAX, LockedWheel, WheelTarget, read_lock, write_lock
@@ -707,7 +708,10 @@ def _download(url: str, path: Path, expected: str, bytes_max: int) -> int:
     hasher, size = hashlib.sha256(), 0
     try:
         # The URL comes from the user's own package index, and may be http(s) or a local file.
-        with urllib.request.urlopen(url, timeout=DOWNLOAD_TIMEOUT_S) as response, path.open("wb") as file:
+        with (
+            urllib.request.urlopen(url, timeout=DOWNLOAD_TIMEOUT_S, context=load_trusted_roots()) as response,
+            path.open("wb") as file,
+        ):
             while block := response.read(BLOCK_BYTES):
                 size += len(block)
                 if size > bytes_max:

@@ -36,6 +36,7 @@ from colla.environments.server import ManagedReplica, ReplicaEventLog
 from colla.environments.shim.main import HealthCheckRunner
 from colla.model.service import HealthCheck
 from colla.platforms.process_identity import ProcessIdentity
+from colla.platforms.processes import open_pidfd, signal_process
 
 SPEC = make_replica_spec("/a", name="garden", replica="ab" * 16, healthcheck=HealthCheck(path=None))
 
@@ -176,3 +177,15 @@ def test_health_check_that_something_else_kills_has_failed() -> None:
     runner.on_exit(0)
     runner.on_exit(signal.SIGKILL)
     assert written == ["", "the health check command was killed, probably for lack of memory"]
+
+
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this system has no pidfd")
+def test_a_python_without_pidfd_functions_still_uses_a_pidfd(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "pidfd_open")
+    with subprocess.Popen(["sleep", "60"]) as child:
+        pidfd = open_pidfd(child.pid)
+        signal_process(child.pid, pidfd, signal.SIGKILL)
+    assert pidfd is not None and child.returncode == -signal.SIGKILL
+    with pytest.raises(ProcessLookupError):
+        signal_process(child.pid, pidfd, 0)
+    os.close(pidfd)
