@@ -489,6 +489,9 @@ WITHOUT_CASE = {
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),
+    "The problem needs a download address. `test_release_download.py` runs these commands.": (
+        "upgrade --fetch", "upgrade --no-daily-check",
+    ),
     "The problem needs a domain. `test_internet.py` runs these commands in the test Internet.": (
         "domain check", "domain ls",
         "domain add", "domain add --gateway", "domain add --remove-gateway", "domain bind",

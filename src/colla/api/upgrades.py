@@ -32,6 +32,13 @@ class ReleaseSummary(msgspec.Struct, frozen=True):
     files: tuple[str, ...] = ()
 
 
+class DailyCheckResult(msgspec.Struct, frozen=True):
+    """The latest version that the project had released when the daily check last succeeded."""
+
+    version: str
+    checked_at_s: int
+
+
 class UpgradeStatus(msgspec.Struct, frozen=True):
     """The version of the local node, and the state of its upgrade.
 
@@ -43,6 +50,7 @@ class UpgradeStatus(msgspec.Struct, frozen=True):
         offer: The ID with which the offer is accepted, or empty.
         release: The offered release, or null if the offered version is already installed on this computer.
         is_stalled: Whether downloading or unpacking has failed. The node tries again later.
+        daily_check: The result of the daily check for the project's releases, or null if it is off.
     """
 
     version: str
@@ -53,6 +61,7 @@ class UpgradeStatus(msgspec.Struct, frozen=True):
     offer: str = ""
     release: ReleaseSummary | None = None
     is_stalled: bool = False
+    daily_check: DailyCheckResult | None = None
 
 
 class AcceptUpgradeRequest(msgspec.Struct, frozen=True):
@@ -65,6 +74,12 @@ class UpgradePolicyRequest(msgspec.Struct, frozen=True):
     """A request to change what the local node does with the group's releases."""
 
     policy: UpgradePolicy
+
+
+class DailyCheckRequest(msgspec.Struct, frozen=True):
+    """A request to turn the local node's daily check for the project's releases on or off."""
+
+    enabled: bool
 
 
 class PublishReleaseRequest(msgspec.Struct, frozen=True):

@@ -14,9 +14,14 @@ from colla.cli.completion import complete_members
 from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_list, format_qr_code, format_time, parse_duration
 from colla.host.bundle import MAKE_HINT, format_requirements, is_shell_script, write_invite_file
+from colla.host.distribution import DOWNLOAD_URL
 from colla.model.bundle_header import BUNDLE_PLATFORMS, WINDOWS_X86_64
 
-INSTALL_LINE = "# Install colla from its source code first; see its README."
+INSTALL_LINE = (
+    f"# Install colla first: curl -fsSL {DOWNLOAD_URL}/install.sh | sh"
+    if DOWNLOAD_URL
+    else "# Install colla from its source code first; see its README."
+)
 EXPIRY_S_MAX = 366 * 24 * 3600.0
 PlatformOption = Annotated[
     str,
@@ -71,7 +76,7 @@ async def create_invite(
     The invite contains a join token. Keep it secret: anyone who has it can join until it expires, is used up
     or is revoked.
 
-    If colla was installed from an invite, or you have run `make bundle`, the command also installs colla.
+    The command also installs colla, unless this node has no installer to hand on.
     Someone who already has colla runs `colla join` and pastes the same line there.
 
     Examples:

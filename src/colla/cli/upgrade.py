@@ -1,8 +1,9 @@
-"""`colla upgrade`: publishes a release, accepts one for this node, and sets the node's upgrade policy."""
+"""`colla upgrade`: fetches, publishes and accepts releases, and sets the node's upgrade policy."""
 
 from __future__ import annotations
 
 import enum
+import tempfile
 from pathlib import Path
 from typing import Annotated
 
@@ -13,8 +14,10 @@ from colla.api.protocol import SOCKET_NAME
 from colla.api.upgrades import PublishReleaseResponse, UpgradeStatus
 from colla.cli.command import TimeoutOption, YesOption, read_node_identity, report_group_change
 from colla.cli.context import CommandContext, poll_until
-from colla.cli.output import format_count, format_list, format_size
+from colla.cli.output import format_count, format_list, format_size, format_time
+from colla.host.distribution import DOWNLOAD_URL
 from colla.host.installation import read_program_state
+from colla.host.release_download import download_program, fetch_latest_release
 from colla.model.errors import CollaError
 from colla.model.versions import is_newer
 from colla.platforms.process_identity import ProcessIdentity
@@ -50,6 +53,15 @@ async def upgrade(
             metavar="[FILE]...", help="Bundles to publish, and further programs named NAME-PLATFORM."
         ),
     ] = None,
+    fetch: Annotated[
+        bool, typer.Option("--fetch", help="Download the project's latest release, and publish it.")
+    ] = False,
+    daily_check: Annotated[
+        bool | None,
+        typer.Option(
+            "--daily-check/--no-daily-check", help="Let this node look for the project's releases every day."
+        ),
+    ] = None,
     accept: Annotated[
         bool, typer.Option("--accept", help="Install the offered release on this node.")
     ] = False,
@@ -70,33 +82,40 @@ async def upgrade(
 ) -> None:
     """Upgrade colla: show, accept, publish or withdraw a release.
 
-    An administrator publishes the files from `make bundle`, which also upgrades their own node. Every other
-    node waits for its owner, unless its policy is automatic. Nodes upgrade one at a time, and return to the
-    previous version if the new one does not start.
+    An administrator publishes the project's latest release or the files from `make bundle`, which also
+    upgrades their own node. Every other node waits for its owner, unless its policy is automatic. Nodes
+    upgrade one at a time, and return to the previous version if the new one does not start.
 
     Examples:
         colla upgrade
+        colla upgrade --fetch
         colla upgrade --accept
         colla upgrade --policy automatic
         colla upgrade dist/colla-linux-x86_64.sh dist/colla-linux-aarch64.sh
     """
-    if sum(map(bool, (files, accept, policy, withdraw))) > 1:
-        raise typer.BadParameter("give only one of FILE, --accept, --policy and --withdraw")
+    if sum(map(bool, (files, fetch, daily_check is not None, accept, policy, withdraw))) > 1:
+        raise typer.BadParameter(
+            "give only one of FILE, --fetch, --daily-check, --accept, --policy and --withdraw"
+        )
+    if daily_check is not None:
+        await _set_daily_check(context, daily_check)
+        return
     if withdraw:
         await _withdraw(context, withdraw, yes)
         return
     if policy is not None:
         await _set_policy(context, policy, yes)
         return
-    published = await _publish(context, files) if files else None
+    published = await _publish(context, files) if files else await _fetch_release(context) if fetch else None
+    is_change = bool(accept or files or fetch)
     status = published.status if published else await _fetch_status(context)
     if accept and status.offer:
         async with context.open_client() as client:
             status = await client.accept_upgrade(status.offer)
-    if (accept or files) and wait and status.phase in ACTIVE_PHASES:
+    if is_change and wait and status.phase in ACTIVE_PHASES:
         status = await _wait_until_upgraded(context, status, timeout)
     elif not context.out.json:
-        _show_status(context, status, is_brief=bool(accept or files))
+        _show_status(context, status, is_brief=is_change)
     if context.out.json:
         context.out.print_json({"releases": published.releases, "status": status} if published else status)
 
@@ -135,6 +154,44 @@ async def _set_policy(context: CommandContext, policy: UpgradePolicyName, yes: b
     async with context.open_client() as client:
         status = await client.set_upgrade_policy(policy.value)
     context.out.print_result(status, POLICY_TEXTS[status.policy])
+
+
+async def _set_daily_check(context: CommandContext, enabled: bool) -> None:
+    async with context.open_client() as client:
+        status = await client.set_daily_check(enabled)
+    text = "This node does not look for the project's releases."
+    if status.daily_check:
+        text = (
+            "This node looks for the project's releases every day. `colla status` and your alerts report a "
+            f"new one. The latest is colla {status.daily_check.version}."
+        )
+    context.out.print_result(status, text)
+
+
+async def _fetch_release(context: CommandContext) -> PublishReleaseResponse | None:
+    """Download the project's latest release and publish it, unless this node has already published it."""
+    status = await _fetch_status(context)
+    async with context.open_client() as client:
+        node, known = await client.get_node(), await client.list_releases()
+        if not any(one.me and one.role == "administrator" for one in await client.list_members()):
+            hint = "Ask one. `colla member ls` shows the roles."
+            raise CollaError("not_allowed", "Only an administrator can publish a release.", hint)
+    release = await fetch_latest_release()
+    for version in (status.version, *(one.version for one in known)):
+        if is_newer(version, release.version):
+            text = f"The project's latest release is colla {release.version}, which is older than {version}."
+            raise CollaError("release_too_old", text, "The group already has that newer version.")
+    own = {one.sha256 for one in known if one.node == node.name}
+    if own >= {sha256 for name, sha256 in release.programs.items() if name.startswith("colla-")}:
+        context.out.note(f"The group already has the project's latest release, colla {release.version}.")
+        return None
+    with tempfile.TemporaryDirectory(prefix="colla-release-") as directory:
+        files = []
+        for name in release.programs:
+            with context.out.show_progress(f"downloading {name}"):
+                files.append(await download_program(release, name, Path(directory)))
+        context.out.note(f"Verified the project's signature of colla {release.version}.")
+        return await _publish(context, files)
 
 
 async def _withdraw(context: CommandContext, version: str, yes: bool) -> None:
@@ -207,6 +264,8 @@ def _show_status(context: CommandContext, status: UpgradeStatus, *, is_brief: bo
         out.print_text(f"This node runs colla {status.version}. {status.text}")
         return
     pairs = [("version", status.version), ("policy", status.policy), ("status", status.text)]
+    if checked := status.daily_check:
+        pairs.append(("latest release", f"{checked.version} (checked {format_time(checked.checked_at_s)})"))
     out.print_pairs([*pairs, ("sha256", status.release.sha256)] if status.release else pairs)
     if status.phase == "offered":
         out.note(
@@ -214,3 +273,5 @@ def _show_status(context: CommandContext, status: UpgradeStatus, *, is_brief: bo
         )
     elif status.phase == "failed":
         out.note("To try it again, run `colla upgrade --accept`.")
+    elif status.phase == "current" and DOWNLOAD_URL:
+        out.note("To get the project's latest release, an administrator runs `colla upgrade --fetch`.")

@@ -148,6 +148,7 @@ from colla.api.services import (
 from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse, TokenRevokeResponse
 from colla.api.upgrades import (
     AcceptUpgradeRequest,
+    DailyCheckRequest,
     PublishReleaseRequest,
     PublishReleaseResponse,
     ReleaseSummary,
@@ -965,6 +966,11 @@ class Client:
     async def set_upgrade_policy(self, policy: UpgradePolicy) -> UpgradeStatus:
         """Set this node's policy. With `automatic`, administrators can run any code in this account."""
         return await self._call("POST", "upgrade/policy", UpgradeStatus, UpgradePolicyRequest(policy))
+
+    async def set_daily_check(self, enabled: bool) -> UpgradeStatus:
+        """Turn this node's daily check for the project's releases off, or run it once and turn it on."""
+        request = DailyCheckRequest(enabled)
+        return await self._call("POST", "upgrade/daily-check", UpgradeStatus, request)
 
     async def list_releases(self) -> tuple[ReleaseSummary, ...]:
         """Return the group's valid releases, newest first."""

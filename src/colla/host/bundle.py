@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from colla.api.invites import InstallerInfo
+from colla.host import distribution
 from colla.model.bundle_header import (
     BUNDLE_PLATFORMS,
     HEADER_BYTES_MAX,
@@ -44,7 +45,11 @@ CHECKOUT_BUNDLES = Path(__file__).parents[3] / "dist"
 SCRIPT_BYTES_MAX = 16 * 1024
 SCRIPT_HASH_CHARS = 32
 """Forging the download script takes a second preimage, for which 128 bits of its hash are enough."""
-MAKE_HINT = "Run `make bundle` in colla's checkout to create invites that also install colla."
+MAKE_HINT = "For invites that also install colla, " + (
+    "run `colla upgrade --fetch` as an administrator, or let an administrator create the invite."
+    if distribution.DOWNLOAD_URL
+    else "run `make bundle` in colla's checkout, and then the command that it prints."
+)
 SAFE_ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
 """The addresses allowed in the install command. They contain no shell metacharacters."""
 SHELL_SYSTEMS = {

@@ -489,6 +489,7 @@ class NodeDaemon:
                 self.scrubber.run,
                 self._share_keys_periodically,
                 self.upgrader.run,
+                self.releases.daily_check.run,
                 self.alerts.inspect_periodically,
             ):
                 spawn(work)

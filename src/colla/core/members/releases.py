@@ -165,7 +165,7 @@ class ReleaseRegistry:
         sponsor = membership.sponsor_of(release.node)
         member = membership.member(sponsor) if sponsor else None
         is_admin = member is not None and member.has_permission(Permission.ADMINISTER)
-        return is_admin and not self._is_withdrawn(release.version)
+        return is_admin and not self.is_withdrawn(release.version)
 
     def list_withdrawals(self) -> list[tuple[Record, MemberId, str]]:
         """Return (record, administrator, version) for each valid withdrawal."""
@@ -178,7 +178,8 @@ class ReleaseRegistry:
             and (member := self._find_administrator(record))
         ]
 
-    def _is_withdrawn(self, version: str) -> bool:
+    def is_withdrawn(self, version: str) -> bool:
+        """Return whether an administrator has withdrawn the version."""
         records = self._context.records.versions(TOPIC_RELEASES, _withdrawal_key(version))
         return any(one.body == version.encode() and self._find_administrator(one) for one in records)
 
@@ -187,10 +188,15 @@ class ReleaseRegistry:
         author = self._context.membership.author_of(record)
         return author.member if author and author.role.has_permission(Permission.ADMINISTER) else None
 
-    def _require_administrator(self, action: str, hint: str) -> None:
-        self._context.require_member()
+    def may_publish(self) -> bool:
+        """Return whether this node belongs to an administrator."""
         role = self._context.membership.role_of(self._context.me)
-        if role is None or not role.has_permission(Permission.ADMINISTER):
+        return role is not None and role.has_permission(Permission.ADMINISTER)
+
+    def require_administrator(self, action: str, hint: str) -> None:
+        """Raise `not_a_member` or `not_allowed` unless `may_publish`. `action` is a verb for a release."""
+        self._context.require_member()
+        if not self.may_publish():
             text = f"Only an administrator can {action} a release."
             raise CollaError("not_allowed", text, f"{hint} `colla member ls` shows the roles.")
 
@@ -214,9 +220,9 @@ class ReleaseRegistry:
             CollaError: `not_a_member`, `not_allowed`, `release_too_old`, or `release_exists` if the version
                 was published with other content or withdrawn.
         """
-        self._require_administrator("publish", "Send the file to one.")
+        self.require_administrator("publish", "Send the file to one.")
         hint = "Build a bundle from newer sources with `make bundle`."
-        if self._is_withdrawn(version):
+        if self.is_withdrawn(version):
             raise CollaError("release_exists", f"colla {version} was published and then withdrawn.", hint)
         for other in (release.body for release in self.list_valid()):
             if version != other.version and not is_newer(version, other.version):
@@ -244,10 +250,10 @@ class ReleaseRegistry:
     @handles(WithdrawRelease)
     def withdraw(self, request_id: int, request: WithdrawRelease, now: Instant) -> None:
         """Write the record that withdraws a version. Raises `not_allowed`, `no_change` or `not_found`."""
-        self._require_administrator("withdraw", "Ask one.")
+        self.require_administrator("withdraw", "Ask one.")
         context, version = self._context, request.version
         hint = "Run `colla group audit` to see the group's releases."
-        if self._is_withdrawn(version):
+        if self.is_withdrawn(version):
             raise CollaError("no_change", f"colla {version} is already withdrawn.", hint)
         # A node can run a release whose record its publisher has overwritten since.
         entries = filter(None, (context.presence.entry(one.id) for one in context.membership.nodes()))

@@ -195,6 +195,10 @@ class AlertService:
         if status.offered_version != build_version():
             for finding in check_upgrade(status, core.node_name(core.context.me)):
                 yield "upgrade", f"colla {status.offered_version}", str(finding)
+        daily_check = self._node.releases.daily_check
+        if version := daily_check.find_new_version():
+            for finding in daily_check.list_findings(core.node_name(core.context.me)):
+                yield "upgrade", f"colla {version}", str(finding)
 
     def _inspect_certificates(self) -> Iterator[tuple[str, str, str]]:
         manager = self._node.https.certificates

@@ -104,6 +104,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *warn_about_missing_links(core),
         *list_upgrade_warnings(core, describe_upgrade(node)),
+        *node.releases.daily_check.list_findings(),
         *check_accepted_releases(node),
         *list_alert_warnings(core),
         *await list_missing_backup_warnings(call),

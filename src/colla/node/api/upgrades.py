@@ -12,6 +12,7 @@ from pathlib import Path
 from colla.api.members import GroupChangeResponse
 from colla.api.upgrades import (
     AcceptUpgradeRequest,
+    DailyCheckRequest,
     PublishReleaseRequest,
     PublishReleaseResponse,
     ReleaseSummary,
@@ -51,6 +52,16 @@ async def _accept_upgrade(call: ApiCall[AcceptUpgradeRequest]) -> UpgradeStatus:
 async def _set_upgrade_policy(call: ApiCall[UpgradePolicyRequest]) -> UpgradeStatus:
     """Set the upgrade policy. With `automatic`, administrators can run any code in the owner's account."""
     call.node.upgrader.set_policy(call.body.policy)
+    return describe_upgrade(call.node)
+
+
+@routes.post(
+    "upgrade/daily-check",
+    *("not_allowed", "no_download_url", "fetch_failed", "bad_signature", "bad_release", "disk_full"),
+)
+async def _set_daily_check(call: ApiCall[DailyCheckRequest]) -> UpgradeStatus:
+    """Turn the daily check for the project's releases off, or run it once and turn it on."""
+    await call.node.releases.daily_check.set_enabled(call.body.enabled)
     return describe_upgrade(call.node)
 
 

@@ -52,8 +52,9 @@ CANCELED_STATUSES = (0, 499)
 PROXY_SOCKET, ADMIN_DIRECTORY, CHALLENGES_DIRECTORY = "proxy.sock", "admin", "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
 INSTALL_HINT = (
-    "An administrator can publish it to the group with a release (`colla upgrade FILE`). Or put Caddy "
-    "2.9 or newer from caddyserver.com on the node's PATH, without starting it as a service."
+    "Download Caddy 2.9 or newer for this computer from https://caddyserver.com/download, and run: sudo "
+    "install FILE /usr/local/bin/caddy. Do not start it; the node finds it by itself. For x86-64, but not "
+    "for arm64, it also comes with a release that an administrator publishes (`colla upgrade --fetch`)."
 )
 _DIE_WITH_PARENT = """
 import ctypes, os, sys

@@ -160,6 +160,7 @@ const BUTTONS = {
     delegate(CLOCK_COMMANDS[node.platform.split('-')[0]] || CLOCK_COMMANDS.linux),
   upgrade_node: ({ node, status }) => html`<${AskToUpgrade} ...${{ node, status }} />`,
   accept_upgrade: ({ delegate }) => delegate('colla upgrade --accept'),
+  fetch_release: ({ delegate }) => delegate('colla upgrade --fetch'),
   build_bundle: ({ delegate }) => delegate('make bundle'),
   allow_https: allow('https', 'colla node contribute --https'),
   allow_forwarding: allow('forwarding', 'colla node contribute --forwarding'),

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from colla.api.upgrades import UpgradePolicy
+from colla.api.upgrades import DailyCheckResult, UpgradePolicy
 from colla.core.members.releases import VERSIONS_KEPT, ReleaseBody
 from colla.model.errors import DECODE_ERRORS
 from colla.node.storage.durable_files import replace_file
@@ -29,10 +29,12 @@ class UpgradeConsent(msgspec.Struct, frozen=True):
     Attributes:
         policy: Whether releases wait for the owner, are installed at once, or are ignored.
         accepted: The latest releases for this node's platform that the owner accepted, newest first.
+        daily_check: The last result of the daily check for the project's releases, or None if it is off.
     """
 
     policy: UpgradePolicy = "ask"
     accepted: tuple[ReleaseBody, ...] = ()
+    daily_check: DailyCheckResult | None = None
 
 
 class ConsentStore:

@@ -27,6 +27,7 @@ from colla.host.bundle import check_bundle_checksum, get_local_platform, read_bu
 from colla.model.errors import CollaError
 from colla.model.versions import is_newer, is_version
 from colla.node.install.upgrades.consent import ConsentStore
+from colla.node.install.upgrades.daily_check import DailyReleaseCheck
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService, PutOptions
 from colla.node.runner import CoreClient
@@ -50,6 +51,7 @@ class ReleaseStore:
         requests: CoreClient,
     ) -> None:
         self.consent = ConsentStore(directory)
+        self.daily_check = DailyReleaseCheck(core, self.consent)
         self._cache = directory / RELEASES_DIRECTORY
         self._core, self._objects, self._files, self._submit = core, objects, files, requests.submit
         self._export_lock = asyncio.Lock()

@@ -49,13 +49,13 @@ def describe_release(core: Core, release: PublishedRelease) -> ReleaseSummary:
 def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
     """Return the state of this node's upgrade, with a description for its owner."""
     core, upgrader, policy = node.core, node.upgrader, node.releases.consent.current.policy
-    phase, offer = upgrader.get_phase()
+    (phase, offer), checked = upgrader.get_phase(), node.releases.daily_check.get_result()
     if offer is None:
         newest = next((one.body.version for one in core.releases.list_valid()), "")
         text = "No newer release has been published in this group."
         if is_newer(newest, build_version()):
             text = f"The release {newest} has no bundle for {get_local_platform()}. Ask an administrator."
-        return UpgradeStatus(build_version(), policy, phase, text)
+        return UpgradeStatus(build_version(), policy, phase, text, daily_check=checked)
     published = core.releases.find(get_local_platform(), offer.version) if offer.release else None
     release = describe_release(core, published) if published else None
     offered = f"colla {offer.version} is already installed on this computer."
@@ -85,7 +85,7 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
         texts["draining"] += f" It is sending the last writes of its programs: {sent_mib:.1f} MiB so far."
     is_stalled = phase == "downloading" and bool(upgrader.error)
     return UpgradeStatus(
-        build_version(), policy, phase, texts[phase], offer.version, offer.id, release, is_stalled
+        build_version(), policy, phase, texts[phase], offer.version, offer.id, release, is_stalled, checked
     )
 
 

@@ -1,0 +1,142 @@
+"""Downloads the project's latest release from the address in `distribution.py`. See decision 0145.
+
+`SHA256SUMS` lists the hashes of a release's files, after a comment with its version. `SHA256SUMS.sig` is its
+signature, as `ssh-keygen -Y sign` writes it.
+
+Invariants:
+- The server is not trusted. Only versions and files that the project's key has signed are returned.
+- Every download has a limit on its size and on its duration.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import io
+import re
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from colla.host import distribution
+from colla.http.trusted_roots import load_trusted_roots
+from colla.model.errors import CollaError
+from colla.model.versions import is_version
+
+CHECKSUMS_NAME, SIGNATURE_NAME = "SHA256SUMS", "SHA256SUMS.sig"
+SIGNATURE_NAMESPACE = "colla-release"
+"""A signature that the same key made for another purpose does not count."""
+VERSION_PREFIX = "# colla-version: "
+TEXT_BYTES_MAX, PROGRAM_BYTES_MAX = 64 * 1024, 1024**3
+SILENCE_S, TEXT_TIMEOUT_S, PROGRAM_TIMEOUT_S = 30.0, 25.0, 3600.0
+PROGRAM_LINE = re.compile(r"([0-9a-f]{64})  ([a-z0-9]{1,32}-[a-z0-9]{1,20}-[a-z0-9_]{1,20}(?:\.sh|\.exe)?)")
+"""The checksum of a bundle or a further program, both of which are named `NAME-PLATFORM`."""
+RETRY_HINT = "Try again later. If that does not help, tell the project's maintainers."
+
+
+class SignedRelease(NamedTuple):
+    """What the project's key vouches for: a version, and file name -> SHA-256 for each of its programs."""
+
+    version: str
+    programs: dict[str, str]
+
+
+async def fetch_latest_release() -> SignedRelease:
+    """Download and verify the list of the latest release's files.
+
+    Raises:
+        CollaError: `no_download_url`, `fetch_failed`, or as `verify_checksums`.
+    """
+    if not (distribution.DOWNLOAD_URL and distribution.PUBLIC_KEY):
+        raise CollaError(
+            "no_download_url",
+            "This build of colla has no address from which to download releases.",
+            "Run `make bundle` in colla's checkout, and publish its files with `colla upgrade FILE`.",
+        )
+    checksums, signature = io.BytesIO(), io.BytesIO()
+    await _download(CHECKSUMS_NAME, checksums, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
+    await _download(SIGNATURE_NAME, signature, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
+    return verify_checksums(checksums.getvalue(), signature.getvalue())
+
+
+def verify_checksums(checksums: bytes, signature: bytes) -> SignedRelease:
+    """Return the release that the content of `SHA256SUMS` describes.
+
+    Raises:
+        CollaError: `bad_signature`, or `bad_release` if the signed file names no version.
+    """
+    if not _is_signed(checksums, signature):
+        raise CollaError("bad_signature", "The release is not signed with the project's key.", RETRY_HINT)
+    first, *lines = checksums.decode(errors="replace").split("\n")
+    if not is_version(version := first.removeprefix(VERSION_PREFIX)):
+        raise CollaError("bad_release", f"The release's {CHECKSUMS_NAME} names no version.", RETRY_HINT)
+    return SignedRelease(version, {one[2]: one[1] for one in map(PROGRAM_LINE.fullmatch, lines) if one})
+
+
+async def download_program(release: SignedRelease, name: str, directory: Path) -> Path:
+    """Download one of a release's programs into a directory, and return its path.
+
+    Raises:
+        CollaError: `fetch_failed`, or `bad_release` if the content is not what was signed.
+    """
+    path = directory / name
+    try:
+        with path.open("wb") as file:
+            sha256 = await _download(name, file, PROGRAM_BYTES_MAX, PROGRAM_TIMEOUT_S)
+    except OSError as error:
+        hint = "Free some space, or set TMPDIR to another directory."
+        raise CollaError("fetch_failed", f"{path} could not be written: {error.strerror}.", hint) from None
+    if sha256 != release.programs[name]:
+        text = f"The download of {name} is incomplete or was modified: it does not have the signed checksum."
+        raise CollaError("bad_release", text, RETRY_HINT)
+    return path
+
+
+async def _download(name: str, target: BinaryIO, bytes_max: int, timeout_s: float) -> str:
+    """Write a file of the release to `target`, and return its SHA-256."""
+    import aiohttp
+
+    url, digest = f"{distribution.DOWNLOAD_URL}/{name}", hashlib.sha256()
+    timeout = aiohttp.ClientTimeout(total=timeout_s, connect=SILENCE_S, sock_read=SILENCE_S)
+    roots = await asyncio.to_thread(load_trusted_roots)
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=timeout, trust_env=True, auto_decompress=False) as session,
+            session.get(url, headers={"Accept-Encoding": "identity"}, ssl=roots) as response,
+        ):
+            if response.status != 200:
+                raise ValueError(f"the server responded with status {response.status}")
+            async for chunk in response.content.iter_any():
+                if target.tell() + len(chunk) > bytes_max:
+                    raise ValueError(f"it has more than {bytes_max} bytes")
+                target.write(chunk)
+                digest.update(chunk)
+    except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+        is_cut_off = isinstance(error, aiohttp.ClientPayloadError)
+        why = "it was cut off" if is_cut_off else str(error) or "the server took too long"
+        raise CollaError("fetch_failed", f"{url} could not be downloaded: {why}.", RETRY_HINT) from None
+    return digest.hexdigest()
+
+
+def _is_signed(message: bytes, armored: bytes) -> bool:
+    """Return whether an SSH signature of the message was made with the project's key.
+
+    Only the last 64 bytes of a valid signature are not known in advance, so nothing needs to be parsed.
+
+    Source: OpenSSH's PROTOCOL.sshsig, with its default hash, SHA-512.
+    """
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+    def encode(*fields: bytes) -> bytes:
+        return b"".join(len(field).to_bytes(4, "big") + field for field in fields)
+
+    key = base64.b64decode(distribution.PUBLIC_KEY.split()[1])
+    context = encode(SIGNATURE_NAMESPACE.encode(), b"", b"sha512")
+    try:
+        blob = base64.b64decode(b"".join(armored.strip().splitlines()[1:-1]), validate=True)
+        signed = b"SSHSIG" + context + encode(hashlib.sha512(message).digest())
+        Ed25519PublicKey.from_public_bytes(key[-32:]).verify(blob[-64:], signed)
+    except (ValueError, InvalidSignature):
+        return False
+    return blob == b"SSHSIG\0\0\0\1" + encode(key) + context + encode(encode(b"ssh-ed25519", blob[-64:]))
