@@ -9,14 +9,18 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-extended test-nightly test-compose bundle bundle-test image check format lock clean
-.PHONY: golden docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
+.PHONY: install release golden docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
 .PHONY: chaos chaos-volumes chaos-membership chaos-byzantine
 
 help: $(INSTALLED) ## install everything into .venv and list the targets
-	@echo "colla is installed. Targets:"
+	@echo "The development environment is ready. Targets:"
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1@\2/p' Makefile | while IFS=@ read -r what why; do \
 	  printf '%-24s %s\n' "$$what" "$$why"; done
 	@echo 'To put colla on the PATH of this shell: export PATH="$(CURDIR)/$(BIN):$$PATH"'
+
+install: $(INSTALLED) ## install colla for the current user, as ~/.local/bin/colla
+	@$(BIN)/python tools/bundle.py dist/install/colla.sh
+	@sh dist/install/colla.sh
 
 demo: $(INSTALLED) ## run six nodes, fail them one by one, and watch the services survive (VERBOSE=1, KEEP=1, SITE=directory)
 	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) \
@@ -33,6 +37,9 @@ test-nightly: $(INSTALLED) ## run the nightly tests, for about an hour; .ci/nigh
 
 bundle: $(INSTALLED) ## build the installers that invites deliver, one per platform, in dist/ (ARGS="--platform linux-aarch64")
 	@$(BIN)/python tools/bundle.py $(ARGS)
+
+release: $(INSTALLED) ## build all files of a release in dist/release; see RELEASING.md (KEY=private-key-file)
+	@$(BIN)/python tools/release.py $(if $(KEY),--key "$(KEY)") $(if $(TAG),--tag "$(TAG)")
 
 bundle-test: $(INSTALLED) ## test the installer on a minimal system without Python (needs root and debootstrap)
 	@$(BIN)/python tools/bundle_test.py $(ARGS)

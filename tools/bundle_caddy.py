@@ -11,6 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from bundle_linux import check_glibc
 from bundle_parts import BuildUnavailableError, fetch_conda_packages
 
 from colla.host.bundle import get_local_platform
@@ -26,14 +27,16 @@ PACKAGES = {
 
 
 def write_caddy(platform: str, target: Path) -> None:
-    """Write the Caddy program of a platform to `target`. Raises `BuildUnavailableError`."""
+    """Write a platform's Caddy to `target`, and its licenses beside it. Raises `BuildUnavailableError`."""
     if platform not in PACKAGES:
         raise BuildUnavailableError(f"conda-forge has none. Download it from caddyserver.com as {target}")
     with (
         tempfile.TemporaryDirectory(prefix="colla-licenses-") as licenses,
         fetch_conda_packages([PACKAGES[platform]], Path(licenses), "it") as prefix,
     ):
+        check_glibc([prefix / "bin" / "caddy"])
         target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.make_archive(str(target.with_name("licenses-of-caddy")), "gztar", licenses)
         Path(shutil.copy(prefix / "bin" / "caddy", target.with_name(".caddy"))).replace(target)
 
 

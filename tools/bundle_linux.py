@@ -1,9 +1,11 @@
 """Builds the bundles for Linux.
 
 `installer.sh` unpacks a bundle as a virtual environment that contains its own Python (`python/`). Libraries
-are found through relative RPATHs, so no environment variable has to reach a sandbox. The bundle for this
-machine's own platform contains the Python that runs this script, so it needs no other tool. Any other
-contains conda-forge's Python.
+are found through relative RPATHs, so no environment variable has to reach a sandbox.
+
+A bundle contains conda-forge's Python, and the build fails if any binary needs a glibc newer than 2.28. Only
+without micromamba does this machine's own bundle contain the Python that runs this script, so that `make
+install` needs no other tool. That bundle states the glibc that it needs, and cannot be part of a release.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from bundle_parts import (
     CONDA_PYTHON,
     EXCLUDED,
     ROOT,
+    BuildUnavailableError,
     fetch_conda_python,
     install_packages,
     pack_shell_bundle,
@@ -28,7 +31,7 @@ from bundle_parts import (
 )
 
 from colla.environments.sandbox import interpreter
-from colla.host.bundle import get_local_platform
+from colla.host.bundle import GLIBC_MINOR_MIN, get_local_platform
 from colla.model.bundle_header import BundleHeader
 
 SYSTEM_LIBRARIES = re.compile(r"ld-linux|lib(c|m|dl|rt|util|pthread|resolv|gcc_s)\.so")
@@ -41,7 +44,8 @@ exec "$(dirname "$(readlink -f "$0")")/python" -P -m colla "$@"
 def build_linux_bundle(platform: str, version: str, directory: Path) -> bytes:
     """Return the bundle for `linux-x86_64` or `linux-aarch64`, using an empty directory as work space."""
     machine, native = platform.removeprefix("linux-"), platform == get_local_platform()
-    if native and libc_ver()[0] == "glibc":
+    has_local_python = native and libc_ver()[0] == "glibc" and not shutil.which("micromamba")
+    if has_local_python:
         python_version = sysconfig.get_python_version()
         copy_local_python(directory / "python", f"python{python_version}")
     else:
@@ -63,7 +67,11 @@ def build_linux_bundle(platform: str, version: str, directory: Path) -> bytes:
     (programs / "colla").chmod(0o755)
     # Without a `home` key, Python follows the link to its own directory, so the program can be moved.
     (directory / "pyvenv.cfg").write_text("include-system-site-packages = false\n", "ascii")
-    glibc = glibc_needed(directory)
+    if has_local_python:
+        glibc = f"2.{max(map(find_glibc_minor, find_binaries(directory)))}"
+    else:
+        glibc = f"2.{GLIBC_MINOR_MIN}"
+        check_glibc(find_binaries(directory))
     script = (ROOT / "tools" / "installer.sh").read_text("ascii")
     script = script.replace("@SYSTEM@", f"Linux {machine}").replace("@GLIBC@", glibc)
     header = BundleHeader(version, platform, f"Linux {machine} with glibc {glibc} or newer")
@@ -135,7 +143,16 @@ def strip(binary: Path, platform: str) -> None:
         run(program, "--strip-unneeded", binary)
 
 
-def glibc_needed(directory: Path) -> str:
-    """Return the newest glibc version that any binary requires."""
-    asked = (re.findall(rb"\0GLIBC_2\.(\d+)", binary.read_bytes()) for binary in find_binaries(directory))
-    return f"2.{max(int(minor) for minors in asked for minor in minors)}"
+def find_glibc_minor(binary: Path) -> int:
+    """Return N for the newest symbol version `GLIBC_2.N` that an ELF file names, or 0 if it is static."""
+    content = binary.read_bytes()
+    minors = [int(minor) for minor in re.findall(rb"\0GLIBC_2\.(\d+)", content)]
+    return max([*minors, 36 if b"\0GLIBC_ABI_DT_RELR\0" in content else 0])
+
+
+def check_glibc(binaries: list[Path]) -> None:
+    """Raise `BuildUnavailableError` if an ELF file needs a newer glibc than colla itself."""
+    if found := [one.name for one in binaries if find_glibc_minor(one) > GLIBC_MINOR_MIN]:
+        raise BuildUnavailableError(
+            f"these files need a glibc newer than 2.{GLIBC_MINOR_MIN}: {', '.join(found)}. Pin older builds."
+        )

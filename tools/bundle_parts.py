@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,6 +27,7 @@ from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.version import write_version_stamp
 
 ROOT = Path(__file__).resolve().parent.parent
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 CONDA_PYTHON = "3.11"
 """The Python version that the files in `tools/pythons` pin."""
 # Tests, GUI modules, build tools, and modules that link to libraries under the GPL or a similar license.
@@ -56,15 +58,19 @@ def fetch_conda_python(platform: str, licenses: Path) -> Iterator[Path]:
     """Unpack the pinned conda-forge packages of a platform, and yield their temporary prefix.
 
     Args:
-        platform: The name of a file in `tools/pythons`. Each line is `SUBDIR/FILE#SHA256`.
+        platform: The name of a file in `tools/pythons`.
         licenses: The directory into which the packages' licenses are copied.
     Raises:
         BuildUnavailableError: micromamba is not installed, or it could not fetch the packages.
     """
-    lines = (ROOT / "tools" / "pythons" / f"{platform}.lock").read_text("ascii").splitlines()
-    packages = [line for line in lines if line and not line.startswith("#")]
-    with fetch_conda_packages(packages, licenses, "its Python") as prefix:
+    with fetch_conda_packages(list_conda_packages(platform), licenses, "its Python") as prefix:
         yield prefix
+
+
+def list_conda_packages(platform: str) -> list[str]:
+    """Return the pinned packages of a platform's Python, as `SUBDIR/FILE#SHA256`."""
+    lines = (ROOT / "tools" / "pythons" / f"{platform}.lock").read_text("ascii").splitlines()
+    return [line for line in lines if line and not line.startswith("#")]
 
 
 @contextmanager
@@ -137,7 +143,7 @@ def select_dependencies(lock: str) -> str:
         (name, text, {line.strip(" #").removeprefix("via ") for line in comments.splitlines()})
         for text, name, comments in LOCK_ENTRY.findall(lock)
     ]
-    needed = {"colla (pyproject.toml)"}
+    needed = {f"{PROJECT['name']} (pyproject.toml)"}
     while more := {name for name, _, dependents in entries if dependents & needed} - needed:
         needed |= more
     return "".join(text for name, text, _ in entries if name in needed)

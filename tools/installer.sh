@@ -23,7 +23,7 @@ else
   [ "$(getconf LONG_BIT)" = 64 ] ||
     fail "colla needs a 64-bit system, and this one is 32-bit. On a Raspberry Pi, install the 64-bit Raspberry Pi OS."
   printf '%s\n' "glibc @GLIBC@" "$glibc" | sort -CV ||
-    fail "This file needs glibc @GLIBC@; this computer has $glibc. With glibc 2.28 or newer, install colla from source" \
+    fail "This file needs glibc @GLIBC@; this computer has $glibc. With glibc 2.28 or newer, install colla" \
       "as its README describes, then run 'colla join' and paste the invite."
 fi
 # Both offsets count from the end of the file, because an invite may precede this script.
@@ -74,9 +74,17 @@ elif [ $# -gt 0 ]; then
   "$command" "$@" || status=$?
 fi
 
+typed=colla
 if [ ! "$link" -ef "$command" ]; then
+  typed=$command
   echo "$link belongs to another installation and was not changed. The new one is $command" >&2
 elif [ ! "$(command -v colla)" -ef "$link" ]; then
-  echo 'colla is installed. To put it on your PATH, run this and add it to ~/.profile: export PATH="$HOME/.local/bin:$PATH"' >&2
+  typed='~/.local/bin/colla'
+  echo 'To put colla on your PATH, run this and add it to ~/.profile: export PATH="$HOME/.local/bin:$PATH"' >&2
+fi
+if [ -z "${colla_join_token:-}" ] && [ $# = 0 ]; then
+  next="To create a group, run: $typed group create NAME"
+  [ ! -d "$programs/nodes" ] || next="To upgrade a node that is running, run: $typed upgrade --accept"
+  echo "colla is installed. $next" >&2
 fi
 exit $status

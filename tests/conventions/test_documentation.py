@@ -17,8 +17,8 @@ ROOT = Path(__file__).resolve().parents[2]
 # The only commands allowed in a skipped block. They fetch and install the project, run all tests (including
 # these), or take minutes and are tested elsewhere.
 SKIPPABLE_COMMAND = re.compile(
-    r"(git clone .*|cd colla|export PATH=\S+/\.venv/bin:\S+|make( (bundle|demo|test|check|bench|clean)( "
-    r"\w+=\S+)*)?)\s*(#.*)?"
+    r"(git clone .*|cd colla|export PATH=\S+/\.(venv|local)/bin:\S+"
+    r"|make( (install|bundle|demo|test|check|bench|clean)( \w+=\S+)*)?)\s*(#.*)?"
 )
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
 # The README's quick start downloads an application from PyPI and runs it in a sandbox.

@@ -34,6 +34,7 @@ PARTS = {
     "upgrades": (
         "tests/cluster/test_upgrades.py",
         "tests/cluster/test_upgrades_in_machine.py",
+        "tests/unit/node/test_release_download.py",
     ),
     "platforms": (
         "tests/cluster/test_windows.py",

@@ -5,10 +5,14 @@ from __future__ import annotations
 import hashlib
 import io
 import re
+import subprocess
 import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
+
+from colla.host import distribution
 from colla.host.bundle import get_local_platform, read_bundle_header
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 
@@ -80,6 +84,24 @@ def derive_bundle(base: Path, target: Path, version: str, edits: Sequence[Source
     size = (b"%d" % (len(script) + len(derived))).ljust(len(bundle_bytes))
     target.write_bytes(script.replace(b"tail -c %s <" % bundle_bytes, b"tail -c %s <" % size) + derived)
     return target
+
+
+def create_signing_key(path: Path) -> str:
+    """Write a private key for releases, and return its public key."""
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", path], check=True)
+    return path.with_suffix(".pub").read_text().strip()
+
+
+def sign_release(directory: Path, version: str, key: Path, url: str) -> None:
+    """Add the install script, the checksums and the signature to some bundles, as `make release` does."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(Path(__file__).parents[2] / "tools")
+        patch.setattr(distribution, "DOWNLOAD_URL", url)
+        patch.setattr(distribution, "PUBLIC_KEY", key.with_suffix(".pub").read_text())
+        import release
+
+        release.write_install_script(directory, version)
+        release.write_checksums(directory, version, key)
 
 
 def write_failing_bundle(target: Path, version: str, platform: str = "") -> Path:

@@ -241,7 +241,7 @@ async def uninstall(
     if installation and IS_WINDOWS:
         text += f" Windows deletes {installation.root} after this command has ended."
     if is_complete and installation is None:
-        text += " No invite installed this program, so remove its checkout or package yourself."
+        text += " This program is from a checkout or a wheel, so remove that yourself."
     context.out.print_result({"removed": list(map(str, doomed))}, text)
 
 

@@ -1,6 +1,6 @@
 """Locates uv, which resolves Python packages on the deploying machine and installs them on executors.
 
-colla's extra `python` installs uv, but any uv on the `PATH` works too.
+uv is a dependency of colla, but any uv on the `PATH` works too.
 """
 
 from __future__ import annotations
@@ -8,9 +8,7 @@ from __future__ import annotations
 import importlib
 import shutil
 
-from colla.model.errors import install_hint
-
-UV_HINT = f"{install_hint('python')}, or see https://docs.astral.sh/uv/"
+UV_HINT = "Install colla again, or put uv on the PATH: https://docs.astral.sh/uv/"
 
 
 def find_uv() -> str | None:

@@ -63,9 +63,9 @@ class InvariantViolationError(AssertionError):
 def install_hint(extra: str) -> str:
     """Return a hint that says how to install colla's optional dependency group `extra`.
 
-    It says to install from the source checkout, because the name `colla` on PyPI belongs to another project.
+    It names a checkout or a wheel, because the name `colla` on PyPI belongs to another project.
     """
-    return f"Run this in the checkout that colla was installed from: pip install '.[{extra}]'"
+    return f"Install colla's checkout or wheel again with this extra, as in: pip install '.[{extra}]'"
 
 
 def disk_full_error(where: object = "") -> CollaError:

@@ -146,7 +146,7 @@ def test_missing_uv_error_has_a_hint(service: Path, monkeypatch: pytest.MonkeyPa
         staged(service, PackageRequirements("requirements.txt", TARGETS)),
     ):
         pass
-    assert raised.value.code == "uv_missing" and ".[python]" in raised.value.hint
+    assert raised.value.code == "uv_missing" and "put uv on the PATH" in raised.value.hint
 
 
 @pytest.mark.parametrize(
