@@ -1,10 +1,9 @@
-"""A group of two ordinary test nodes and one node in a virtual machine, which joins through an invite."""
+"""A group of two ordinary test nodes and one node in a virtual machine."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -22,7 +21,7 @@ DIRECTORY = f"/home/{USER}/.local/share/colla/circle"
 
 
 class MachineGroup(WikiCluster):
-    """The nodes in `nodes` belong to the administrator. The machine's node is `HOST_NAME`, and is Ben's."""
+    """The nodes in `nodes` belong to the administrator Anna. The machine's node, `HOST_NAME`, is Ben's."""
 
     def __init__(self, base: Path, stack: AsyncExitStack, machine: VirtualMachine, bundle: Path) -> None:
         super().__init__(base, stack, track_unsynced=False)
@@ -41,7 +40,7 @@ class MachineGroup(WikiCluster):
 
     async def colla(self, node: RealNode, *words: str | Path) -> str:
         """Run a colla command on a node outside the machine, and return its standard output."""
-        command = [*node.prefix, sys.executable, "-m", "colla", *words, "--home", node.home]
+        command = [*node.prefix, node.python, "-m", "colla", *words, "--home", node.home]
         pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
         out, errors = await process.communicate()
@@ -85,13 +84,13 @@ class MachineGroup(WikiCluster):
 
 
 @asynccontextmanager
-async def machine_group(base: Path) -> AsyncIterator[MachineGroup]:
-    """Boot a machine on which colla is not installed yet, and start the group's two other nodes."""
+async def machine_group(base: Path, count: int = 2) -> AsyncIterator[MachineGroup]:
+    """Boot a machine on which colla is not installed yet, and start a group of `count` other nodes."""
     async with AsyncExitStack() as stack:
         bundle = await asyncio.to_thread(build_bundle, base / "colla.sh")
         machine = await asyncio.to_thread(lambda: stack.enter_context(VirtualMachine(base / "machine")))
         group = MachineGroup(base, stack, machine, bundle)
-        for _ in range(2):
+        for _ in range(count):
             await (await group.add()).up()
         await group.wait_until_connected()
         yield group

@@ -64,6 +64,7 @@ class WikiCluster:
         )
         self.network = stack.enter_context(Network())
         self.nodes: list[RealNode] = []
+        self.notes_service = "wiki"
         self.confirmed: dict[str, float] = {}
         self._numbers = itertools.count(1)
         self._browsers: dict[str, aiohttp.ClientSession] = {}
@@ -83,9 +84,7 @@ class WikiCluster:
 
     async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION, member: str = "anna") -> RealNode:
         """Add another node of the founding member, or the node of a new one, without starting it."""
-        name, join_token = f"home{len(self.nodes) + 1}", ""
-        node = RealNode(self.base, name, self.connect(name))
-        self.stack.callback(node.cut_power)
+        node, join_token = await self.connect_computer(), ""
         if self.nodes:
             invited = await self.running_nodes[0].ask(
                 lambda client: client.create_invite(InviteRequest(own_node=member == "anna"))
@@ -96,6 +95,13 @@ class WikiCluster:
         else:
             node.create_group("circle", "hashing", contribution)
         self.nodes.append(node)
+        return node
+
+    async def connect_computer(self) -> RealNode:
+        """Connect the computer of the next node, which has no data yet and is not among `nodes`."""
+        name = f"home{len(self.nodes) + 1}"
+        node = RealNode(self.base, name, self.connect(name))
+        self.stack.callback(node.cut_power)
         self._browsers[name] = await self.stack.enter_async_context(self._browser(node))
         return node
 
@@ -193,7 +199,7 @@ class WikiCluster:
     async def write(self, at: RealNode) -> str | None:
         """Try to add a note. Return the note if it was confirmed, or None."""
         note = f"Note {next(self._numbers)}, written at {at.name}."
-        if (await self.ask(at, "POST", "/", data=note)).status != 200:
+        if (await self.ask(at, "POST", "/", self.notes_service, data=note)).status != 200:
             return None
         self.confirmed[note] = time.monotonic()
         return note
@@ -216,7 +222,7 @@ class WikiCluster:
     async def find_lost_notes(self, at: RealNode) -> list[str]:
         """Return the confirmed notes that the wiki lacks, and assert that it has no duplicates."""
         confirmed = list(self.confirmed)
-        notes = (await self.get_until_ok(at, "/sentences")).text.splitlines()
+        notes = (await self.get_until_ok(at, "/sentences", self.notes_service)).text.splitlines()
         there = set(notes)
         assert len(there) == len(notes), "a request was repeated"
         return [note for note in confirmed if note not in there]
