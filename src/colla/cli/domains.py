@@ -22,11 +22,11 @@ from colla.model.findings import Finding
 WAIT_S = 90.0
 CHECK_INTERVAL_S = 2.0
 
-DomainArgument = Annotated[str, typer.Argument(metavar="DOMAIN", help="The domain, such as our-club.org.")]
+DomainArgument = Annotated[str, typer.Argument(metavar="DOMAIN", help="The domain, such as club.example.")]
 HostArgument = Annotated[
     str,
     typer.Argument(
-        metavar="HOST", help="A host name such as wiki.our-club.org, or a domain's port: our-club.org:2222."
+        metavar="HOST", help="A host name such as wiki.club.example, or a domain's port: club.example:2222."
     ),
 ]
 DnsOption = Annotated[
@@ -104,11 +104,11 @@ async def add_domain(
     by listing the steps that are still missing, such as DNS records.
 
     Examples:
-        colla domain add our-club.org
-        colla domain add our-club.org --gateway vps --gateway attic
-        colla domain add our-club.org --remove-gateway attic
+        colla domain add club.example
+        colla domain add club.example --gateway vps --gateway attic
+        colla domain add club.example --remove-gateway attic
         colla domain add club.dedyn.io --dns dyndns2 --dns-server https://update.dedyn.io --dns-user club
-        colla domain add apps.our-club.org --dns zone
+        colla domain add apps.club.example --dns zone
     """
     (name,) = check_domains([name])
     dns_options = (dns, dns_server, dns_user, dns_name, _read_dns_secret() if dns in PROVIDER_KINDS else "")
@@ -207,7 +207,7 @@ async def check_domain(context: CommandContext, name: DomainArgument) -> None:
     certificates, and the first page of each service.
 
     Examples:
-        colla domain check our-club.org
+        colla domain check club.example
     """
     async with context.open_client() as client:
         checks = await _run_checks(context, client, name)
@@ -243,7 +243,7 @@ async def remove_domain(context: CommandContext, name: DomainArgument) -> None:
     be added again without reaching the authority's limits. To revoke them, remove the gateways first.
 
     Examples:
-        colla domain rm our-club.org
+        colla domain rm club.example
     """
     async with context.open_client() as client:
         response = await client.remove_domain(name)
@@ -275,9 +275,9 @@ async def bind_host(
     owner must contribute --public-ports.
 
     Examples:
-        colla domain bind wiki.our-club.org wiki
-        colla domain bind our-club.org:2222 git
-        colla domain bind our-club.org:27015/udp game --to 27016
+        colla domain bind wiki.club.example wiki
+        colla domain bind club.example:2222 git
+        colla domain bind club.example:27015/udp game --to 27016
     """
     name, has_port, port = host.partition(":")
     if target and not has_port:
@@ -310,8 +310,8 @@ async def unbind_host(
     If a project's files list the name, remove it there too.
 
     Examples:
-        colla domain unbind wiki.our-club.org
-        colla domain unbind our-club.org:2222
+        colla domain unbind wiki.club.example
+        colla domain unbind club.example:2222
         colla domain unbind blog.example.org blog
     """
     name, has_port, port = host.partition(":")

@@ -425,7 +425,7 @@ class DomainRegistry:
     def _check_domain(self, domain: GroupDomain, before: GroupDomain | None) -> None:
         settings, owner = domain.settings, self._membership.member(domain.owner)
         if canonicalize_domain(domain.login_host) != domain.login_host or "_" in domain.name:
-            hint = "Use only letters, digits and hyphens, as in our-club.org."
+            hint = "Use only letters, digits and hyphens, as in club.example."
             raise CollaError("bad_domain", f"No certificate can be issued for {domain.name!r}.", hint)
         is_new_owner = before is None or before.owner != domain.owner
         if is_new_owner and (owner is None or not owner.has_permission(Permission.OFFER)):

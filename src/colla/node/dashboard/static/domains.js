@@ -184,7 +184,7 @@ function NewDomain({ status, refresh }) {
   }
   return html`<${Card} title=${labels.addTitle} id="new-domain">
     <${Form} submit=${labels.add} action=${add} refresh=${refresh}>
-      <${Field} label=${labels.name} name="name" required placeholder="our-club.org" hint=${labels.addHint} />
+      <${Field} label=${labels.name} name="name" required placeholder="club.example" hint=${labels.addHint} />
       <${Field} label=${labels.gateway} name="gateway" options=${toOptions(status.nodes)}
         initial=${status.node.name} hint=${labels.gatewayHint} />
       <${Field} label=${labels.dns} name="dns" options=${labels.dnsChoices}
