@@ -72,6 +72,7 @@ async def take_screenshots(club: DashboardGroup) -> None:
         if name == "members":
             await club.tab.get_by_role("button", name="Create invite").click()
             await club.tab.get_by_text("Open invites").wait_for()
+            await club.tab.evaluate("scrollTo(0, 0)")
         elif name == "deploy":
             await club.set_screen("light", 1040, 1400)  # Icons are loaded when they come into view.
             await club.tab.locator(".app-icon img").nth(3).wait_for()

@@ -957,10 +957,11 @@ async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
         offer(Fix("upgrade_node", node="cellar")): "Ask ben",
         offer(Fix("show_disk_usage", node="cellar")): "Ask ben",
         offer(Fix("upgrade_node")): "Show the command for attic",
+        offer(Fix("export_recovery")): "Save a recovery file",
         offer(Fix("discard_writes", "books")): "Discard unsaved writes",
         offer(Fix("run_doctor", node="kitchen-pi")): "Ask cleo",
         offer(Fix("allow_https", node="attic")): "Allow HTTPS",
-        Finding("warning", "sample", "books has a problem without a fix.", service="books"): "Open books",
+        Finding("warning", "sample", "books has a problem without a fix.", service="books"): "Show details",
         Finding("warning", "sample", "So has the group."): "Show nodes",
     }
     before = await get_replica_locations(attic, "books")

@@ -270,6 +270,8 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     often_offline_nodes: tuple[str, ...] = ()
     """The nodes that are often offline, if the service would stop without all of them."""
     standbys: tuple[StandbyInfo, ...] = ()
+    volume_nodes: tuple[str, ...] = ()
+    """The nodes that are configured to store its volume, whether or not they could run it."""
     standby_summary: str = ""
     """A sentence that says when each standby last ran this version, or "" if there is no standby."""
     site_forecasts: dict[str, FailureForecastInfo] = {}

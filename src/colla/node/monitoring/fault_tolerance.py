@@ -40,7 +40,7 @@ from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus
 from colla.node.monitoring.causes import find_risk, group_by_cause
-from colla.node.monitoring.standbys import describe_standbys, list_standbys
+from colla.node.monitoring.standbys import describe_standbys, list_standbys, list_volume_nodes
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
@@ -314,6 +314,7 @@ async def _describe_tolerance(
         unsupported_nodes=tuple(sorted(unsupported)),
         often_offline_nodes=tuple(unstable),
         standbys=standbys,
+        volume_nodes=tuple(sorted(map(node_name, list_volume_nodes(observed, service)))),
         standby_summary=describe_standbys(name, standbys),
         cause=group_by_cause(local.core.context, [risk])[0] if risk else None,
     )

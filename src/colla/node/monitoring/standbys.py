@@ -7,15 +7,21 @@ from datetime import datetime
 from colla.api.services import StandbyInfo
 from colla.core.node import Core
 from colla.core.services.fault_tolerance import GroupObservation
+from colla.model.ids import NodeId
 from colla.model.service import Service
 
 STANDBYS_NAMED_MAX = 3
 
 
+def list_volume_nodes(observed: GroupObservation, service: Service) -> list[NodeId]:
+    """Return the nodes that are configured to store the service's volume. Witnesses are not among them."""
+    volume = observed.volumes.get(service.id)
+    return [one.node for one in volume.replicas if one.role in ("voter", "non_voter")] if volume else []
+
+
 def list_standbys(core: Core, observed: GroupObservation, service: Service) -> tuple[StandbyInfo, ...]:
     """Return the nodes that store the service's volume or else its files, and that offer to run it."""
-    volume, found = observed.volumes.get(service.id), []
-    stored = [one.node for one in volume.replicas if one.role in ("voter", "non_voter")] if volume else []
+    stored, found = list_volume_nodes(observed, service), []
     for node, report in observed.reports.items() if service.replicas == 1 else ():
         for one in report.services:
             if one.service != service.id or one.has_replica or not (one.accepts or one.is_doubtful):

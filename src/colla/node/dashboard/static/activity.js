@@ -45,7 +45,7 @@ export class ActivityFeed {
 /** Turn events (oldest first) into feed entries (newest first), merging or dropping the repetitive ones. */
 function summarize(events) {
   const labels = texts.activity
-  const entries = [], isDown = {}, createdAtS = {}
+  const entries = [], isDown = {}, isDegraded = {}
   for (const event of events) {
     const { at_s, kind, service } = event
     const node = event.about_node || event.node
@@ -63,10 +63,11 @@ function summarize(events) {
       if (isDown[node]) add(labels.backOnline(node))
       isDown[node] = false
     } else if (kind === 'repaired') {
-      // A new service also reports `repaired` when it first reaches its replica count.
-      if (at_s - (createdAtS[service] || 0) > MERGE_WINDOW_S) add(labels.repaired(service))
+      // A service also reports `repaired` after its first start and after a restore.
+      if (isDegraded[service]) add(labels.repaired(service))
+      isDegraded[service] = false
     } else if (VERBATIM_KINDS.includes(kind)) {
-      if (kind === 'created') createdAtS[service] = at_s
+      if (kind === 'service_degraded') isDegraded[service] = true
       add(toSentence(event.text))
     }
   }

@@ -14,6 +14,8 @@ const labels = {
   place: 'Where',
   friend: member => `On a node of ${member}`,
   friendHint: 'The backups are encrypted, so this member cannot read them.',
+  sameSite: member =>
+    `But ${member} has a node at the same site as the data, so one fire could destroy both.`,
   friendNode: (node, member) => `${member}’s node ${node}`,
   elsewhere: 'On another disk, SFTP or S3',
   noFriend: 'Once another member contributes storage, you can also keep backups on their node.',
@@ -56,11 +58,11 @@ export function describeRepository(repository, status) {
   return host ? labels.friendNode(host.name, host.member) : repository
 }
 
-export function Backups({ service, status, seesBackups, schedules, schedule, refresh }) {
+export function Backups({ service, status, volume, seesBackups, schedules, schedule, refresh }) {
   const [backupKey, setBackupKey] = useState('')
   if (!seesBackups) return html`<${Card} title=${labels.title}><p>${labels.notOwner(service.owner)}</p><//>`
   const path = servicePath(service.name)
-  const form = html`<${ScheduleForm} ...${{ path, status, schedule, setBackupKey, refresh }} />`
+  const form = html`<${ScheduleForm} ...${{ path, status, volume, schedule, setBackupKey, refresh }} />`
   return html`<${Card} title=${schedule.interval_s || !schedules ? labels.title : labels.offTitle}>
     ${backupKey && html`<div class="notice" role="status">
       <b>${labels.keyTitle}</b><span>${labels.keyHint}</span><${Copyable} text=${backupKey} />
@@ -104,16 +106,24 @@ function listFriends(status, repository) {
     ...[...new Set(members)].map(member => ({ member, address: `member:${member}` }))]
 }
 
+/** Return whether all of the `volume` is at one site, at which `member` has a node. */
+function sharesSite(member, volume, { nodes }) {
+  const sites = nodes.filter(node => volume?.replicas?.some(one => one.has_data && one.node === node.name))
+    .map(node => node.site)
+  return new Set(sites).size === 1 && nodes.some(node => node.member === member && node.site === sites[0])
+}
+
 /** Return the intervals to offer, including one that `colla backup enable` has set. */
 const listIntervals = ({ interval_s }) => !interval_s || labels.intervals.some(([one]) => one === interval_s)
   ? labels.intervals : [[interval_s, labels.otherInterval(interval_s)], ...labels.intervals]
 
-function ScheduleForm({ path, status, schedule, setBackupKey, refresh }) {
+function ScheduleForm({ path, status, volume, schedule, setBackupKey, refresh }) {
   const friends = listFriends(status, schedule.repository)
   const external = findHost(schedule.repository, status) ? '' : schedule.repository || ''
   const [chosen, choose] = useState(external ? '' : friends[0]?.member ?? '')
   const [typed, setTyped] = useState(external)
   const friend = friends.find(({ member }) => member === chosen)
+  const caveat = friend && sharesSite(chosen, volume, status) ? ` ${labels.sameSite(chosen)}` : ''
   const places = [...friends.map(({ member }) => [member, labels.friend(member)]), ['', labels.elsewhere]]
   const save = async ({ address = friend.address, interval_s, backup_key, ...credentials }) => {
     const given = Object.fromEntries(Object.entries(credentials).filter(([, value]) => value))
@@ -124,7 +134,7 @@ function ScheduleForm({ path, status, schedule, setBackupKey, refresh }) {
   return html`<${Form} submit=${schedule.interval_s ? labels.save : labels.enable} action=${save} keep
     refresh=${refresh}>
     ${friends.length > 0 && html`<${Field} label=${labels.place} options=${places}
-      value=${friend ? chosen : ''} hint=${friend && labels.friendHint}
+      value=${friend ? chosen : ''} hint=${friend && labels.friendHint + caveat}
       onChange=${event => choose(event.target.value)} />`}
     ${!friend && html`<${Field} label=${labels.repository} name="address" required value=${typed}
       hint=${`${labels.repositoryHint} ${friends.length ? '' : labels.noFriend}`}

@@ -3,15 +3,15 @@
 import { encode, request } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
 import { formatTime, texts } from './texts.js'
-import { html, useState } from './vendor/preact-htm.js'
+import { html, useEffect, useState } from './vendor/preact-htm.js'
 import { Findings } from './warnings.js'
 
 const labels = texts.invites
 
-export function Invites({ invites, status, refresh }) {
+export function Invites({ invites, isLinked, status, refresh }) {
   const open = invites.filter(invite => invite.status === 'open')
   return html`<div class="row">
-    <${InviteForm} ...${{ status, refresh }} />
+    <${InviteForm} ...${{ isLinked, status, refresh }} />
     <div>
       ${open.length > 0 && html`<${InviteList} invites=${open} refresh=${refresh} />`}
       <${ConnectBackForm} refresh=${refresh} />
@@ -19,7 +19,7 @@ export function Invites({ invites, status, refresh }) {
   </div>`
 }
 
-function InviteForm({ status, refresh }) {
+function InviteForm({ isLinked, status, refresh }) {
   const [invitee, setInvitee] = useState('member')
   const [copied, setCopied] = useState(false)
   const [create, busy, error, invite] = useAction(async () => {
@@ -31,6 +31,8 @@ function InviteForm({ status, refresh }) {
     const command = response.install?.command || `echo ${response.join_token} | colla join`
     return { ...response, qr, command }
   }, refresh)
+  // The members above the form can fill the window.
+  useEffect(() => { if (isLinked || invite) document.getElementById('invite').scrollIntoView() }, [invite])
   const copy = async () => { await navigator.clipboard.writeText(invite.command); setCopied(true) }
   return html`<${Card} title=${labels.formTitle} id="invite">
     <form onSubmit=${handleSubmit(create)}>
@@ -41,8 +43,6 @@ function InviteForm({ status, refresh }) {
       <button class="primary" disabled=${busy}>${labels.create}</button>
     </form>
     <${ErrorNotice} error=${error} />
-    ${invite && html`<${Findings} findings=${[...invite.findings, ...invite.install?.findings || []]}
-      ...${{ status, refresh }} />`}
     ${invite && html`<div class="credential" role="status">
       <${QrCode} qr=${invite.qr} label=${labels.qrCode} />
       <div>
@@ -53,6 +53,8 @@ function InviteForm({ status, refresh }) {
         <p class="muted">${labels.expiry(formatTime(invite.expires_at_s))}</p>
       </div>
     </div>`}
+    ${invite && html`<${Findings} findings=${[...invite.findings, ...invite.install?.findings || []]}
+      ...${{ status, refresh }} />`}
   <//>`
 }
 

@@ -10,7 +10,7 @@ import { html, useState } from './vendor/preact-htm.js'
 
 const labels = texts.members
 
-export function MembersView({ status, members: response, invites, tokens, refresh }) {
+export function MembersView({ name, status, members: response, invites, tokens, refresh }) {
   const members = listOrEmpty(response)
   const nodeCount = status.nodes.filter(node => node.status !== 'left' || node.me).length
   const me = members.find(member => member.me)
@@ -23,7 +23,7 @@ export function MembersView({ status, members: response, invites, tokens, refres
         <ul class="list divided">${members.map(member => html`
           <${MemberActions} key=${member.id + member.role} ...${{ member, refresh }} />`)}</ul>
       <//>`}
-      <${Invites} invites=${listOrEmpty(invites)} ...${{ status, refresh }} />
+      <${Invites} invites=${listOrEmpty(invites)} isLinked=${name === 'invite'} ...${{ status, refresh }} />
       <${AccessTokens} tokens=${listOrEmpty(tokens)} ...${{ status, me, refresh }} />`}`
 }
 

@@ -37,8 +37,9 @@ const labels = {
   clone: 'Open a copy',
   cloned: 'The copy runs as a separate service. Remove it when you are done.',
   restore: 'Restore',
-  confirmRestore: time => `Go back to ${time}? The current data is kept, so you can undo this.`,
-  restored: time => `The data was restored to ${time}.`,
+  confirmRestore: time =>
+    `Go back to ${time}? The app restarts. The current data is kept, so you can undo this.`,
+  restored: time => `The data was restored to ${time}. The app may need a moment to start again.`,
   undo: 'Undo',
   undone: 'The restore was undone.',
   restoreCopy: 'Restore as a copy',
@@ -47,11 +48,11 @@ const labels = {
   copySubmit: 'Restore backup',
   copied: 'The backup now runs as',
   branches: 'Replaced data',
-  branchesHint: 'A restore or a failover has set this data aside as a branch.',
+  branchesHint: 'A restore or a failover replaced this data. It is kept in case you need it.',
   branch: ({ reason, nodes, expires_at_s }) =>
     `${capitalize(reason)} · on ${list(nodes)}${expires_at_s ? ` until ${formatTime(expires_at_s)}` : ''}`,
   delete: 'Delete',
-  confirmDelete: 'Delete this branch permanently?',
+  confirmDelete: 'Delete this data permanently?',
 }
 
 export default function Restore({ selected, ...props }) {

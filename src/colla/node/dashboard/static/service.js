@@ -19,10 +19,11 @@ function describeState(service) {
     : ['bad', labels.down]
 }
 
-function describeBackup({ interval_s, last_backup_s, error, findings } = {}) {
+function describeBackup({ interval_s, last_backup_s, running_on, error, findings } = {}) {
   return !interval_s ? ['', labels.noBackup]
     : error || findings.length ? ['warn', labels.backupProblem]
-    : last_backup_s ? ['good', labels.lastBackup(formatTime(last_backup_s))] : ['', labels.firstBackup]
+    : last_backup_s ? ['good', labels.lastBackup(formatTime(last_backup_s))]
+    : ['', running_on ? labels.firstBackupRunning : labels.firstBackup]
 }
 
 export function ServiceView({ name, tab, status, events, refresh }) {

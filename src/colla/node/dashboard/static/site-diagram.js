@@ -70,6 +70,8 @@ export function SiteDiagram({ nodes, apps, tolerance, clicked, select }) {
       .map(one => ({ ...app, isCertain: one.candidate_nodes.length === 1 && !one.capacity_contended })))
     return html`<${NodeTile} key=${node.node} ...${{ node, isSelected, incoming, select }}
       running=${shown.filter(app => runningNodes(app.service).includes(node.name))}
+      stored=${shown.filter(({ service, report }) => report?.volume_nodes.includes(node.name)
+        && ![...runningNodes(service), ...report.standbys.map(one => one.node)].includes(node.name))}
       standbys=${shown.filter(({ service, report }) => report?.standbys.some(one => one.node === node.name)
         && !incoming.some(app => app.service === service))} />`
   }
@@ -92,7 +94,7 @@ export function SiteDiagram({ nodes, apps, tolerance, clicked, select }) {
     onKeyDown=${event => event.key === 'Escape' && select('')}>
     <div class="section-title">
       <h2 id="nodes-title">${labels.title}</h2>
-      ${!session.readOnly && html`<a class="button" href="#/members">${labels.invite}</a>`}
+      ${!session.readOnly && html`<a class="button" href="#/members/invite">${labels.invite}</a>`}
     </div>
     <div class="sites">${sites.map(renderSite)}</div>
     <div role="status">${forecasts && html`<${Forecast} nodeName=${selected} forecasts=${forecasts} />`}</div>
@@ -132,8 +134,8 @@ const Chips = ({ label, kind = '', apps, place }) => apps.length > 0 && html`<di
 </div>`
 
 /** One node of the diagram. `incoming` holds the apps whose forecasts name it as a candidate. */
-function NodeTile({ node, running, standbys, incoming, isSelected, select }) {
-  const isEmpty = !running.length && !standbys.length && !incoming.length
+function NodeTile({ node, running, standbys, stored, incoming, isSelected, select }) {
+  const isEmpty = !running.length && !standbys.length && !stored.length && !incoming.length
   const emptyLabel = acceptsReplicas(node) ? labels.idle : labels.notContributing
   const caption = isSelected ? texts.forecast.assumedDown : describeNodeStatus(node) || isEmpty && emptyLabel
   const isImpaired = node.status === 'suspected' || node.paused || node.draining
@@ -151,6 +153,7 @@ function NodeTile({ node, running, standbys, incoming, isSelected, select }) {
       kind="incoming" apps=${incoming.filter(app => app.isCertain === isCertain)} place=${node.name} />`)}
     <${Chips} label=${labels.runs} apps=${running} place=${node.name} />
     <${Chips} label=${labels.standby} kind="standby" apps=${standbys} />
+    <${Chips} label=${labels.stores} kind="standby" apps=${stored} />
     ${caption && html`<span class="caption">${capitalize(caption)}</span>`}
   </article>`
 }

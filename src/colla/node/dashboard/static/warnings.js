@@ -17,6 +17,9 @@ const labels = {
   asked: member => `The message was sent to ${member}.`,
   showCommand: node => `Show the command for ${node}`,
   commandRequest: (command, node) => `Please run “${command}” on ${node}.`,
+  saveRecovery: 'Save a recovery file',
+  recoveryHint: node => `Run this in a terminal on ${node}, with a path on a USB stick as FILE. `
+    + 'Anyone who has the file can act as you, so treat it like a password.',
   dismiss: 'Dismiss',
   upgradeRequest: node => `${node} runs an old version of colla. Please run “colla upgrade” there.`,
   why: 'Find out why',
@@ -63,7 +66,7 @@ const labels = {
   diskUsage: 'Show disk usage',
   archive: 'Archive this node',
   confirmArchive: 'Stop this node and archive its directory? With a new invite, it can join again.',
-  open: service => `Open ${service}`,
+  details: 'Show details',
   more: hidden => `Show ${count(hidden, 'more warning')}`,
 }
 /** The options of `colla node contribute` that fixes turn on, as `[label, question]` by their field. */
@@ -91,6 +94,7 @@ const REFUSAL_FIXES = {
   paused: 'resume_node', no_egress: 'allow_egress', port_25: 'allow_port_25',
   environment_not_given: 'allow_environment',
 }
+const RECOVERY_COMMAND = 'colla group recovery export FILE'
 const SHOWN_MAX = 3
 
 const link = (href, label) => html`<a class="button" href=${href}>${label}</a>`
@@ -141,7 +145,9 @@ const BUTTONS = {
   add_administrator: ({ node, isOwn, status, delegate }) => isOwn
     ? status.nodes.some(one => one.member !== node.member) && link('#/members', labels.roles)
     : delegate('colla member role NAME administrator'),
-  export_recovery: ({ delegate }) => delegate('colla group recovery export FILE'),
+  export_recovery: ({ node, isOwn, delegate }) => !isOwn ? delegate(RECOVERY_COMMAND) : html`
+    <${ActionButton} label=${labels.saveRecovery} action=${() => RECOVERY_COMMAND} done=${command => html`
+      <span>${labels.recoveryHint(node.name)}</span><${Copyable} text=${command} />`} />`,
   show_nodes: showNodes,
   confirm_node: ({ fix: { value: id }, ask }) => ask(labels.confirmNode, labels.confirmNodeQuestion(id),
     () => request('POST', `nodes/${encode(id)}/confirmation`)),
@@ -201,7 +207,7 @@ const showSecrets = ({ name, ifAllowed }) =>
  */
 const SERVICE_BUTTONS = {
   explain_service: ({ name }) => link(serviceHref(name), labels.why),
-  inspect_branch: ({ name }) => link(serviceHref(name), labels.open(name)),
+  inspect_branch: ({ name }) => link(serviceHref(name), labels.details),
   show_versions: ({ name }) => link(serviceHref(name, 'versions'), labels.versions),
   set_secrets: showSecrets,
   make_secret: showSecrets,
@@ -274,7 +280,7 @@ export function Fixes({ finding, status, refresh, buttons, fallback, dismiss }) 
   if (fixes.length) return PAST_EVENTS.includes(finding.code) ? [...fixes, dismissButton] : fixes
   const service = findService(finding.service)
   return fallback ?? html`
-    ${service ? linkUnlessOpen(serviceHref(service.name), labels.open(service.name)) : showNodes()}
+    ${service ? linkUnlessOpen(serviceHref(service.name), labels.details) : showNodes()}
     ${dismissButton}`
 }
 
