@@ -1,5 +1,5 @@
 # `make docs-site` builds this site. There is no `nav` key: MkDocs derives the navigation from the
-# directories in docs/, and tools/mkdocs_hooks.py puts the sections in reading order.
+# directories in docs/, and tools/mkdocs_hooks.py puts the reading paths of docs/index.md before them.
 site_name: colla
 site_description: A decentralized service platform for the computers that a group already owns.
 site_dir: dist/site

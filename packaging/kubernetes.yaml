@@ -1,5 +1,5 @@
 # Contributes one namespace of a Kubernetes cluster to a colla group.
-# See docs/how-to/contribute-a-kubernetes-cluster.md.
+# See docs/how-to/use-other-platforms.md#kubernetes.
 apiVersion: v1
 kind: Namespace
 metadata:

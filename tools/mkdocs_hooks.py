@@ -14,11 +14,12 @@ from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
-from mkdocs.structure.nav import Navigation
+from mkdocs.structure.nav import Link, Navigation, Section
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 RELATIVE_LINK = re.compile(r"(?<=\]\()(?![a-z]+:|#|/)[^)#\s]+")
+READING_STEP = re.compile(r"^\d+\. \[([^\]]+)\]\(([^)]+)\)", re.MULTILINE)
 SECTION_ORDER = ("Tutorial", "How to", "Reference", "Explanation", "Decisions", "Repository")
 IMAGE_SUFFIXES = (".gif", ".png", ".svg", ".webp")
 
@@ -50,9 +51,21 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_nav(nav: Navigation, config: MkDocsConfig, files: Files) -> Navigation:
-    """Sort the top-level sections into reading order, after the pages that are in no section."""
+    """List the start page, then its reading paths, and then the directories in reading order."""
     nav.items.sort(key=lambda item: SECTION_ORDER.index(item.title) if item.title in SECTION_ORDER else -1)
+    nav.items[1:1] = list_reading_paths(files)
     return nav
+
+
+def list_reading_paths(files: Files) -> list[Section]:
+    """Return a section for each heading of the start page, with the links of its numbered list."""
+    pages = files.src_uris
+    return [
+        Section(
+            part.splitlines()[0], [Link(title, pages[uri].url) for title, uri in READING_STEP.findall(part)]
+        )
+        for part in pages["index.md"].content_string.split("\n## ")[1:]
+    ]
 
 
 def site_path(target: Path) -> str:

@@ -200,7 +200,8 @@ PROJECT = {
     ),
     "expose": 'Further ports of the program that members can forward to, such as `5432` or `"27015/udp"`.',
     "public_ports": (
-        "Further ports that anyone may use once a domain [publishes](../how-to/publish-a-port.md) them."
+        "Further ports that anyone may use once a domain "
+        "[publishes](../how-to/put-a-gateway-behind-a-domain.md#publish-a-tcp-or-udp-port) them."
     ),
     "oidc_email_verified": "Whether OpenID Connect presents the generated e-mail addresses as verified.",
     "oidc_redirects": "The app's OpenID Connect callbacks, as paths or URIs. Any entry enables it.",
@@ -220,7 +221,8 @@ PROJECT = {
     ),
     "release": (
         "A command that must succeed before a new version serves, such as a database migration. Default: the "
-        "Procfile's `release` line. See [Run migrations](../how-to/run-a-release-command.md)."
+        "Procfile's `release` line. "
+        "See [Run migrations](../how-to/update-a-service.md#run-a-migration-before-a-new-version-serves)."
     ),
     "release_timeout_s": "The seconds that the release command may run, at most 3,600. Default: 900.",
     "drain_timeout_s": "The seconds, at most 60, for which an update waits for requests in progress.",

@@ -45,7 +45,7 @@ async def http_request(
 
 async def all_answer(node: RealNode) -> bool:
     """Return whether all three examples respond, and assert that their responses are correct."""
-    page = await http_request(node, "docs", "/docs/how-to/deploy-a-web-site.html")
+    page = await http_request(node, "docs", "/docs/how-to/deploy-a-program.html")
     picture = await http_request(node, "mandelbrot", "/?x=-0.7436&y=0.1318&zoom=300")
     counts = await http_request(node, "words", "/", "POST", data="Grüß dich,\nÖ".encode())
     if page is None or picture is None or counts is None:

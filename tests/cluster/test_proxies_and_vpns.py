@@ -21,7 +21,9 @@ pytestmark = [
     pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}"),
 ]
 
-GUIDES = Path(__file__).parents[2] / "docs/how-to"
+GUIDE = Path(__file__).parents[2] / "docs/how-to/use-a-reverse-proxy.md"
+PROXY_SECTION = "Put nginx or Caddy in front of a gateway"
+VPN_SECTION = "Reach services through a VPN"
 WIKI = f"https://wiki.{DOMAIN}"
 MIRROR = """
 import http.server, json, os
@@ -39,9 +41,10 @@ uwsgi_temp_path uwsgi; scgi_temp_path scgi; %s }
 """
 
 
-def read_blocks(guide: str, language: str) -> list[str]:
-    """Return a guide's code blocks in one language, for the test Internet's domain."""
-    text = (GUIDES / guide).read_text().replace("example.org", DOMAIN)
+def read_blocks(heading: str, language: str) -> list[str]:
+    """Return the code blocks in one language of a section of the guide, for the test Internet's domain."""
+    (section,) = [part for part in GUIDE.read_text().split("\n## ") if part.startswith(heading)]
+    text = section.replace("example.org", DOMAIN)
     return re.findall(f"```{language}\n([^`]*)```", text)
 
 
@@ -67,7 +70,7 @@ async def colla(internet: SmallInternet, command: str) -> str:
 def start_proxy(internet: SmallInternet, proxy: str) -> None:
     """Start a proxy with the guide's configuration, for the wiki and the sign-in page."""
     directory, names = internet.directory, f"wiki.{DOMAIN} login.{DOMAIN}"
-    block = read_blocks("use-a-reverse-proxy.md", proxy)[0].replace(f"wiki.{DOMAIN}", names)
+    block = read_blocks(PROXY_SECTION, proxy)[0].replace(f"wiki.{DOMAIN}", names)
     if proxy == "caddyfile":
         options = f"admin off\nacme_ca {internet.acme_url}\nstorage file_system {directory}/caddy"
         (directory / "Caddyfile").write_text(f"{{\n{options}\n}}\n{block}")
@@ -89,7 +92,7 @@ async def responds(internet: SmallInternet, url: str) -> bool:
 async def test_a_token_works_behind_the_proxy_and_the_program_sees_the_visitor(
     internet: SmallInternet, proxy: str
 ) -> None:
-    contribute, deploy, create_token, add_domain = read_blocks("use-a-reverse-proxy.md", "sh")
+    contribute, deploy, create_token, add_domain = read_blocks(PROXY_SECTION, "sh")
     await colla(internet, contribute.replace("--behind-proxy", ""))
     await colla(internet, deploy)
     start_proxy(internet, proxy)
@@ -146,7 +149,7 @@ async def connect_wireguard(internet: SmallInternet, addresses: dict[str, str]) 
 
 
 async def test_a_token_works_in_a_vpn_only_at_the_named_address(internet: SmallInternet) -> None:
-    contribute, create_token = read_blocks("use-a-vpn.md", "sh")
+    contribute, create_token = read_blocks(VPN_SECTION, "sh")
     address = contribute.split()[-1]
     await colla(internet, "colla deploy ./wiki")
     await colla(internet, "colla node contribute --gateway 0.0.0.0:8642")

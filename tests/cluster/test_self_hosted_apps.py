@@ -1,6 +1,6 @@
 """DokuWiki and Gitea, set up as their own pages say, deploy with one command and survive losing their node.
 
-docs/how-to/deploy-dokuwiki-and-gitea.md gives the same commands.
+docs/how-to/install-apps.md gives the same commands.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOL = ROOT / "tools" / "reference.py"
-EXAMPLE = ROOT / "docs" / "how-to" / "use-the-python-client.md"
+EXAMPLE = ROOT / "docs" / "how-to" / "write-a-program.md"
 
 
 @pytest.fixture
@@ -61,7 +61,8 @@ def test_every_command_has_a_section(tool: ModuleType) -> None:
 # It starts a node, so it must not run in parallel with other cluster tests.
 @pytest.mark.cluster
 def test_the_python_example_runs(tmp_path: Path) -> None:
-    (example,) = re.findall(r"^```python\n(.*?)^```$", EXAMPLE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+    section = EXAMPLE.read_text("utf-8").partition("\n## Use the Python client\n")[2]
+    (example,) = re.findall(r"^```python\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
     script = tmp_path / "example.py"
     script.write_text(example, "utf-8")
     with documents.ShellSession() as session:
