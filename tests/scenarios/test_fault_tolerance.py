@@ -341,6 +341,16 @@ async def test_offline_nodes_are_one_cause() -> None:
     assert cause.startswith("n1 and n2 are offline, so 5 apps are down. Switch them on, or check this node")
 
 
+async def test_fix_is_for_the_used_service_that_lacks_the_spare() -> None:
+    volume = replace(CONSISTENT, replicas=1)
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, names="z", volume=volume)
+    wanted = replace(group.make_specification("a", group[0]), uses=("z",))
+    group[0].put_object(wanted.object, wanted.object_bytes)
+    group.call(group[0], CreateService(wanted, 3, True))
+    (cause,) = await list_causes(group)
+    assert "so a and z have no spare" in cause and "set z --replicas" in cause
+
+
 async def test_offline_site_is_one_cause() -> None:
     shed = replace(DEFAULT_CONTRIBUTION, labels=(("site", "shed"),))
     group = make_group(shed, shed, names="ab")

@@ -50,7 +50,7 @@ class HealthResponse(msgspec.Struct, frozen=True):
     Attributes:
         causes: One finding for each cause, most urgent first. They replace the findings of the group's status
             and of `fault_tolerance`. Each lists the affected `services`. A fix that applies to a service is
-            for the first of them, and one that changes a node's setting names that node.
+            for the first of them or for a service that it uses, and one for a node names that node.
         services: The safety of each service, sorted by name.
         fault_tolerance: The details for each running service, with the forecasts for each node and site.
         dependencies: What else the failure of a node or a site would stop.

@@ -82,11 +82,15 @@ class RiskCause(msgspec.Struct, frozen=True):
 
 
 class ServiceAtRisk(msgspec.Struct, frozen=True):
-    """A service that is down or would not certainly survive a failure, by its display name."""
+    """A service that is down or would not certainly survive a failure, by its display name.
+
+    `dependency` is the service that it uses, if the cause lies there.
+    """
 
     name: str
     effect: RiskEffect
     cause: RiskCause
+    dependency: str = ""
 
 
 def format_names(names: Sequence[str], plural: str) -> str:
@@ -129,7 +133,7 @@ def find_risk(
     used = context.catalog.by_name(worst.dependency) if worst.dependency else None
     found = _find_obstacle(context, observed, used or service, worst)
     cause = found or RiskCause("no_spare", fixes=explain, reason=worst.reason)
-    return ServiceAtRisk(name, "stops" if worst.outcome == "stops" else "unknown", cause)
+    return ServiceAtRisk(name, "stops" if worst.outcome == "stops" else "unknown", cause, worst.dependency)
 
 
 def _find_obstacle(
@@ -231,6 +235,7 @@ def _describe(cause: RiskCause, affected: Sequence[ServiceAtRisk]) -> Finding:
     text = f"{cause.clause}, so {effects}." if cause.clause else f"{effects}{because}."
     status = "waiting" if cause.code == "spare_unconfirmed" else EFFECTS[affected[0].effect][0]
     names = [one.name for one in affected]
-    fixes = tuple(one if one.node else replace(one, service=names[0]) for one in cause.fixes)
+    subject = (cause.clause and affected[0].dependency) or names[0]
+    fixes = tuple(one if one.node else replace(one, service=subject) for one in cause.fixes)
     only = names[0] if len(names) == 1 else ""
     return Finding(status, cause.code, text, cause.hint, fixes, only, cause.node, tuple(names))
