@@ -12,8 +12,9 @@ from colla.model.contribution import Contribution
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.node.api.fault_tolerance import list_dependencies
-from colla.node.api.health import merge_findings
+from colla.node.api.health import is_redundant, merge_findings
 from colla.node.dashboard.read_only import _redact
+from colla.node.monitoring.causes import RiskCause, ServiceAtRisk
 
 
 def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
@@ -33,6 +34,12 @@ def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
         ("About a.", ("a",), "a"),
         ("About b.", ("b",), "b"),
     ]
+
+
+def test_unconfirmed_spare_does_not_hide_that_writes_are_on_one_disk() -> None:
+    finding, cause = warn_about_service("a", "single_disk", ""), RiskCause("spare_unconfirmed")
+    assert not is_redundant(finding, ServiceAtRisk("a", "unknown", cause))
+    assert is_redundant(finding, ServiceAtRisk("a", "stops", cause))
 
 
 def test_backups_and_phones_depend_on_nodes() -> None:

@@ -19,7 +19,7 @@ from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.services import list_services
-from colla.node.monitoring.causes import format_names, group_by_cause, list_risks
+from colla.node.monitoring.causes import ServiceAtRisk, format_names, group_by_cause, list_risks
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
 
 URGENCY: Final = ("problem", "warning", "waiting", "ok")
@@ -86,11 +86,7 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     unexplained = [
         one for name, one in risks.items() if name not in explained and states.get(name) != "starting"
     ]
-    shown = [
-        one
-        for one in findings
-        if one.code not in DETAIL_CODES and not (one.code in SYMPTOM_CODES and one.service in risks)
-    ]
+    shown = [one for one in findings if not is_redundant(one, risks.get(one.service))]
     causes = [*group_by_cause(core.context, unexplained), *merge_findings(shown)]
     here = core.node_name(core.identity.node)
     return HealthResponse(
@@ -99,6 +95,14 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
         reports,
         list_dependencies(call.node),
     )
+
+
+def is_redundant(finding: Finding, risk: ServiceAtRisk | None) -> bool:
+    """Return whether a finding adds nothing to what is shown about the `risk` of its service."""
+    # A mere doubt about the spare is shown calmly, so it must not replace a known danger to the data.
+    if risk is None or (risk.effect == "unknown" and finding.code == "single_disk"):
+        return finding.code in DETAIL_CODES
+    return finding.code in (*DETAIL_CODES, *SYMPTOM_CODES)
 
 
 def _classify(report: FaultToleranceInfo) -> str:
