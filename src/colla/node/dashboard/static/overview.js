@@ -98,7 +98,8 @@ export function Overview({ status, activity, trash, refresh }) {
           <a class="name" href="#/deploy">${apps.length ? labels.add : labels.more}</a></li>`}
     </ul>
     <${UpgradeNotice} ...${{ status, refresh }} />
-    <${SiteDiagram} tolerance=${health?.fault_tolerance} ...${{ nodes, apps, clicked, select }} />
+    <${SiteDiagram} tolerance=${health?.fault_tolerance} dependencies=${health?.dependencies}
+      ...${{ nodes, apps, clicked, select }} />
     <${Findings} findings=${findings.slice(isUrgent ? 1 : 0)} ...${{ status, refresh }} />
     <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>
     <${Trash} ...${{ trash, refresh }} />`

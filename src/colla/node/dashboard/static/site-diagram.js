@@ -49,7 +49,7 @@ function useChipAnimation(diagram, placement) {
  * `apps` holds each service with its `state` and fault-tolerance `report`. `clicked` names the node or site
  * whose failure is forecast, and `select` changes it.
  */
-export function SiteDiagram({ nodes, apps, tolerance, clicked, select }) {
+export function SiteDiagram({ nodes, apps, tolerance, dependencies = [], clicked, select }) {
   const diagram = useRef(null)
   const active = apps.filter(app => app.service.active)
   const sites = groupBy(nodes, node => node.site).sort(([a], [b]) => a.localeCompare(b))
@@ -62,6 +62,7 @@ export function SiteDiagram({ nodes, apps, tolerance, clicked, select }) {
     ? ['site_forecasts', failed[0].site] : ['forecasts', selected]
   const forecasts = selected && tolerance
     ? tolerance.filter(one => Object.hasOwn(one[table], key)).map(one => one[table][key]) : null
+  const lost = dependencies.filter(one => one.nodes.every(name => failed.some(node => node.name === name)))
   useChipAnimation(diagram, JSON.stringify([forecasts, active.map(app => runningNodes(app.service))]))
   const renderNode = node => {
     const isSelected = failed.includes(node), shown = isSelected || !isUp(node) ? [] : active
@@ -97,7 +98,8 @@ export function SiteDiagram({ nodes, apps, tolerance, clicked, select }) {
       ${!session.readOnly && html`<a class="button" href="#/members/invite">${labels.invite}</a>`}
     </div>
     <div class="sites">${sites.map(renderSite)}</div>
-    <div role="status">${forecasts && html`<${Forecast} nodeName=${selected} forecasts=${forecasts} />`}</div>
+    <div role="status">
+      ${forecasts && html`<${Forecast} nodeName=${selected} ...${{ forecasts, lost }} />`}</div>
   </section>`
 }
 
@@ -107,8 +109,8 @@ function forecastSeverity({ outcome, remaining_nodes, blocked_by, capacity_conte
     ? 'good' : 'warn'
 }
 
-/** The forecasts, the worst first. Services with the same outcome share a line. */
-function Forecast({ nodeName, forecasts }) {
+/** The forecasts, the worst first. Services with the same outcome share a line. `lost` is what else stops. */
+function Forecast({ nodeName, forecasts, lost }) {
   const card = useRef(null)
   useEffect(() => { card.current.scrollIntoView({ block: 'nearest' }) }, [nodeName])
   const lines = SEVERITIES.flatMap(severity =>
@@ -120,6 +122,7 @@ function Forecast({ nodeName, forecasts }) {
   return html`<section class="card forecast" ref=${card}>
     <h2>${texts.forecast.title(nodeName)}</h2>
     ${lines.length ? html`<ul>${lines}</ul>` : texts.forecast.empty}
+    ${lost.length > 0 && html`<p>${texts.forecast.lost([...new Set(lost.map(one => one.effect))])}</p>`}
   </section>`
 }
 

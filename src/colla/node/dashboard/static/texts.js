@@ -163,6 +163,7 @@ export const texts = {
     openWholeSite: 'What if the site fails?',
     openFor: name => `What if ${name} fails?`,
     empty: 'No app would be affected.',
+    lost: effects => `${capitalize(effects.join(', and '))}.`,
     outcome: describeOutcome,
   },
   activity: {
