@@ -37,7 +37,11 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
         return
     later = f"Other nodes may still be preparing. Check again with `colla why {service}`." * may_improve
     cause = None if may_improve else report.cause
-    context.out.note(f"{describe_tolerance(report.summary, cause, report.findings)} {later}".strip())
+    # A service that would stop is not expected to have the guarantee. `colla why` still mentions it.
+    findings = [
+        one for one in report.findings if report.outcome != "stops" or one.code != "guarantee_pending"
+    ]
+    context.out.note(f"{describe_tolerance(report.summary, cause, findings)} {later}".strip())
 
 
 def describe_tolerance(summary: str, cause: Finding | None, findings: Iterable[Finding]) -> str:
