@@ -39,6 +39,7 @@ from colla.core.domains.registry import (
 )
 from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
+from colla.core.services.executor import Executor
 from colla.core.services.outages import is_starting
 from colla.core.services.requests import CreateService, TransferService
 from colla.model.domains import DomainSettings, GroupDomain
@@ -332,6 +333,20 @@ def test_dead_node_with_five_services_causes_one_message(seed: int) -> None:
     expect(group, OFFLINE.format(group[2].name), DOWN.format("pinned"))
     expect_silence(group)
     assert sum(len(host.alerts.delivered) for host in group.hosts) == 1
+
+
+@pytest.mark.extended
+def test_alert_about_an_offline_node_does_not_hide_a_later_loss_of_a_spare() -> None:
+    group = start_group(3)
+    deploy_on(group, "old", group[0], group[2])
+    deploy_on(group, "web", group[0], group[1], group[2])
+    subscribe(group, group[0])
+    group.run(20.0)
+    group[2].kill()
+    expect(group, OFFLINE.format("n2"))
+    expect_silence(group, 30.0)
+    group[1].contribute(replace(WITH_EGRESS, paused=True))
+    expect(group, AT_RISK.format("web"))
 
 
 def test_service_that_loses_its_spare_to_a_setting_is_reported() -> None:
@@ -680,7 +695,7 @@ def test_alert_that_is_sent_after_its_cause_has_ended_says_so() -> None:
     expect(group, SAFE.format("web"))
     assert 'The alert "web no longer tolerates a node failure"' in group[0].alerts.delivered[0].effect.text
     group[1].kill()
-    expect(group, AT_RISK.format("web"))
+    expect(group, OFFLINE.format("n1"))
 
 
 def run_until_next_item(group: SimGroup) -> SimHost:
@@ -796,6 +811,20 @@ def test_slow_first_start_is_neither_an_alert_nor_an_incident(step: str) -> None
     expect_silence(group, 60.0)
     assert not is_shown_as_starting(group, new)
     assert [one.state for one in group.get_master(new).core.dispatcher.list_observations(new)] == ["up"]
+
+
+@pytest.mark.extended
+def test_first_start_may_wait_for_its_volume_but_not_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    update = Executor.update_primary_wait
+    monkeypatch.setattr(
+        Executor, "update_primary_wait", lambda self, one, why, now: update(self, one, "no lease", now)
+    )
+    group = start_group(3)
+    new = start_slowly(group, "volume")
+    group.run(20.0)
+    assert is_shown_as_starting(group, new)
+    group.run(25.0)
+    assert not is_shown_as_starting(group, new)
 
 
 @pytest.mark.extended

@@ -153,6 +153,8 @@ class ConditionEvaluator:
         self._starting: dict[ServiceId, None] = {}
         """The services that were started while this node was watching, and have not been ready yet."""
         self._seen_ready: dict[ServiceId, None] = {}
+        self._tolerant_s: dict[ServiceId, float] = {}
+        """When each service was last found to tolerate a failure (boot clock)."""
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
@@ -225,6 +227,19 @@ class ConditionEvaluator:
         assert isinstance(outcome, ServicesSurveyed)
         self._is_surveying, self._surveyed_s = False, now.boot_s
         self._risks = {one.service: one for one in outcome.risks}
+        self._tolerant_s = {
+            service: now.boot_s if risk.tolerance == "tolerant" else self._tolerant_s.get(service, NEVER)
+            for service, risk in self._risks.items()
+        }
+
+    def _is_due_to_departure(self, risk: ServiceRisk) -> bool:
+        """Return whether the departure of a node took the service's spare, so that its alert says it all.
+
+        Otherwise the service lost its spare later, and an alert about that node may have been sent long ago.
+        """
+        before_s = self._tolerant_s.get(risk.service, NEVER) - self._config.survey_interval_s
+        entries = map(self._context.presence.entry, risk.missed_nodes)
+        return any((one.since_s if one else NEVER) >= before_s for one in entries)
 
     def _label(self, service: Service) -> str:
         owner = self._context.membership.member(service.owner)
@@ -263,7 +278,7 @@ class ConditionEvaluator:
             yield make("scheduler", not ledger.has_quorum, config.hold_s, text)
         is_assessed = bool(risk.tolerance) and not is_down
         hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
-        is_covered = risk.tolerance == "intolerant" and bool(risk.missed_nodes)
+        is_covered = risk.tolerance == "intolerant" and self._is_due_to_departure(risk)
         is_intolerant = risk.tolerance != "tolerant" if is_assessed and not is_covered else None
         yield make("tolerance", is_intolerant, hold_s, risk.cause or f"{risk.summary} {advice}")
         if service.volume_replicas:

@@ -42,6 +42,8 @@ HANDOVER_S = 30.0
 """How far back a new master vouches for a replica that kept serving while its predecessor was lost."""
 BLOCKED_AFTER_S = 5.0
 """How long a service must be unable to start before that is a cause. Brief refusals are routine."""
+FIRST_WAIT_MS = 30_000
+"""For this long after an activation, it is routine that a replica waits for its volume or its keys."""
 NODES_NAMED_MAX = 2
 FAILURE_CODES = ("failed", "backing_off")
 
@@ -221,8 +223,8 @@ class OutageObserver:
                 return
             outage.first_cause = self._explain_loss(mastership, state, outage)
         service = self.context.catalog.service(mastership.service)
-        if not outage.first_cause and service is not None and is_release_running(self.context, service):
-            outage.checked_s = inf  # The wait for a node begins when the command has ended.
+        if not outage.first_cause and service is not None and self._is_on_its_way(mastership, service, now):
+            outage.checked_s = inf  # The time until it counts as blocked begins after that.
         else:
             outage.checked_s = min(outage.checked_s, now.boot_s)
         if not outage.failures and now.boot_s - outage.checked_s >= BLOCKED_AFTER_S:
@@ -231,6 +233,11 @@ class OutageObserver:
             outage.latest_cause = blocker if outage.first_cause and blocker else outage.latest_cause
             outage.first_cause = outage.first_cause or blocker
         self._record_outage(state, outage, now)
+
+    def _is_on_its_way(self, mastership: Mastership, service: Service, now: Instant) -> bool:
+        """Return whether the service's release command runs, or its first replica may still have to wait."""
+        is_new = abs(now.wall_ms - service.activated_ms) < FIRST_WAIT_MS
+        return is_release_running(self.context, service) or (is_new and bool(mastership.replicas))
 
     def _open_outage(self, state: AvailabilityState, now: Instant) -> OpenOutage:
         """Return a new outage, or the previous one if the service is in a crash loop."""
