@@ -140,10 +140,10 @@ async def configure_volume(
         ),
     ] = None,
 ) -> None:
-    """Set the size limit of a service's volume, or the number of nodes that store it, without a restart.
+    """Set the size limit of a service's volume, or the number of nodes that store it.
 
-    Later deploys keep this size, even if colla.toml has another one. A volume cannot shrink below the size of
-    its data.
+    A new size needs no restart, and later deploys keep it, even if colla.toml has another one. A volume
+    cannot shrink below the size of its data. A new number of nodes restarts the program.
 
     Examples:
         colla volume set photos --size 200G
