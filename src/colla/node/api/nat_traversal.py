@@ -116,14 +116,11 @@ def check_invite_connectivity(node: NodeComponents) -> tuple[Finding, ...]:
         return (Finding("warning", "external_relay", text),)
     if node.links.is_reachable() or _list_reachable_peers(node):
         return ()
-    text = f"{_explain_unreachable(node)} This does not matter within your LAN."
-    hint = "An invitee in another network is shown a connect-back code to send to you. Paste it on this node."
+    text = _explain_unreachable(node)
+    hint = "Invitees outside your LAN must send you a connect-back code."
+    # If the code cannot work, `explain_no_response` tells the invitee what to do instead.
     if 4 not in (versions := _public_ip_versions(node.links.my_addresses())):
-        ipv6_note = " or they have IPv6" if 6 in versions else ""
-        hint += (
-            f" That works only if their router opens a port{ipv6_note}. Otherwise you need an external "
-            f"relay: {EXTERNAL_RELAY_COMMAND}. That relay sees {EXTERNAL_RELAY_METADATA}."
-        )
+        hint += f" That works only if their router opens a port{' or they have IPv6' * (6 in versions)}."
     return (Finding("warning", "unreachable", text, hint, (Fix("enter_connect_back_code"),)),)
 
 
