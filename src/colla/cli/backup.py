@@ -36,7 +36,10 @@ from colla.cli.snapshots import parse_time, wait_until_serving
 from colla.model.errors import CollaError
 
 ID_CHARS = 8
-REPOSITORY_HELP = "member:NAME, node:NAME, a directory, sftp:USER@HOST:/PATH, or s3:https://HOST/BUCKET."
+REPOSITORY_HELP = (
+    "Where the backups are stored: member:NAME, node:NAME, a directory, sftp:USER@HOST:/PATH, "
+    "or s3:https://HOST/BUCKET."
+)
 FromOption = Annotated[
     str, typer.Option("--from", metavar="REPOSITORY", help=f"{REPOSITORY_HELP} Default: that of SERVICE.")
 ]
@@ -117,9 +120,9 @@ async def enable_backups(
         return
     first = "" if enabled.schedule.last_backup_s else " The first backup starts now."
     context.out.note(
-        f"{name} is backed up to {enabled.schedule.repository} every {format_duration(interval_s)}.{first} "
-        "Keep this backup key outside the group. If your nodes are lost, nobody can read the backups "
-        "without it:"
+        f"{name} will be backed up to {enabled.schedule.repository} every {format_duration(interval_s)}."
+        f"{first} Keep this backup key outside the group. If your nodes are lost, nobody can read the "
+        "backups without it:"
     )
     context.out.print_verbatim(enabled.backup_key)
 

@@ -105,13 +105,20 @@ class WrappedHelpCommand(TyperCommand):
     """A command whose help wraps at word boundaries."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse `args`. If they include another program's command, an unknown option gets a hint."""
+        """Parse `args`. If they include another program's command, an unknown option gets a hint.
+
+        The error for a missing option or argument says what it is, and shows an example.
+        """
         takes_command = any(one.metavar == "COMMAND" and one.nargs == -1 for one in self.params)
         if takes_command and self.name in COMMANDS_WITH_ARGUMENTS:
             args = self._separate_command(args)
         try:
             return super().parse_args(ctx, args)
-        except Exception as error:  # Typer does not export `NoSuchOption`.
+        except Exception as error:  # Typer does not export `NoSuchOption` and `MissingParameter`.
+            if type(error).__name__ == "MissingParameter":
+                missing: Any = error
+                example = (self.epilog or "").partition("$ ")[2].partition("\n")[0]
+                missing.message = f"{missing.param.help or ''}\nExample: {example}"
             if takes_command and type(error).__name__ == "NoSuchOption":
                 ctx.fail(f"{str(error).rstrip('.')}. If it belongs to COMMAND, put `--` before COMMAND.")
             raise
@@ -237,7 +244,7 @@ def _unwrap_paragraphs(text: str) -> str:
 
 
 def _extract_first_sentence(text: str) -> str:
-    return re.split(r"(?<=[.:])\s", _unwrap_paragraphs(text), maxsplit=1)[0].removesuffix(":")
+    return re.split(r"[.:](?:\s|$)", _unwrap_paragraphs(text), maxsplit=1)[0] + "."
 
 
 def _wrap_handler(handler: CommandHandler, names: Iterable[str]) -> Callable[..., None]:

@@ -46,8 +46,8 @@ async def status(context: CommandContext) -> None:
             "Run `colla node logs` for details.",
         )
     if down:
-        hint = f"Run `colla why {down[0]}` for details."
-        raise CollaError("service_down", f"No replica of {format_list(down)} is ready.", hint)
+        hint, verb = f"Run `colla why {down[0]}` for details.", "is" if len(down) == 1 else "are"
+        raise CollaError("service_down", f"{format_list(down)} {verb} down.", hint)
 
 
 async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> list[Finding]:

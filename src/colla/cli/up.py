@@ -322,7 +322,7 @@ async def join_with_token(
         if directory not in before:
             _discard_node(directory)
         raise
-    _print_node_ready(context, directory, node, contribution)
+    _print_node_ready(context, directory, node, contribution, "`colla status` to see the group's apps")
     async with Client(directory) as client:
         await warn_about_sandbox(context.out, client, contribution)
 
@@ -458,7 +458,11 @@ def delete_archive(directory: Path) -> None:
 
 
 def _print_node_ready(
-    context: CommandContext, directory: Path, node: LocalNodeInfo | None, contribution: Contribution
+    context: CommandContext,
+    directory: Path,
+    node: LocalNodeInfo | None,
+    contribution: Contribution,
+    next_step: str = "`colla app install wiki`, `colla invite` or `colla deploy PATH`",
 ) -> None:
     out = context.out
     if out.json:
@@ -491,7 +495,7 @@ def _print_node_ready(
             "node contribute`."
         )
     out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
-    out.note("Next, run `colla app install wiki`, `colla invite` or `colla deploy PATH`.")
+    out.note(f"Next, run {next_step}.")
 
 
 async def up(

@@ -80,7 +80,7 @@ async def upgrade(
     timeout: TimeoutOption = UPGRADE_TIMEOUT_S,
     yes: YesOption = False,
 ) -> None:
-    """Upgrade colla: show, accept, publish or withdraw a release.
+    """Show, accept, publish or withdraw a new release of colla itself.
 
     An administrator publishes the project's latest release or the files from `make bundle`, which also
     upgrades their own node. Every other node waits for its owner, unless its policy is automatic. Nodes

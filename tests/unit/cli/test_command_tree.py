@@ -246,6 +246,12 @@ def test_a_guess_leads_to_the_command(colla: RunColla, guess: str, command: str)
     assert result.exit_code == 2 and f"Did you mean `colla {command}`?" in result.stderr
 
 
+def test_a_missing_option_is_explained_with_an_example(colla: RunColla) -> None:
+    result = colla("backup", "enable", "wiki", columns=200)
+    assert result.exit_code == 2 and "Missing option '--to'. Where the backups are stored" in result.stderr
+    assert "Example: colla backup enable photos --to member:ben" in result.stderr
+
+
 def test_help_lists_the_common_options_first(colla: RunColla) -> None:
     common, _, more = (
         colla("join", "--help").stdout.partition("Common options:")[2].partition("More options:")

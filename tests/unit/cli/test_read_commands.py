@@ -105,7 +105,7 @@ def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
     result = colla("status")
     assert (
         result.exit_code == 1
-        and "No replica of blog is ready" in result.stderr
+        and "colla: blog is down." in result.stderr
         and "colla why blog" in result.stderr
     )
     result = colla("status", "--json")
