@@ -444,6 +444,8 @@ def diagnose_failure(
     if fallback := FALLBACK_SIGNATURES.get(code):
         return _fill_in(fallback, specification, exit_summary, lines)
     hint = f"Fix the error and deploy again. Run `colla logs {specification.name}` for more output."
+    if not lines and code in ("node_failed", "environment_failed"):
+        return FailureDiagnosis("Its node could not start it.", "Run `colla doctor` on that node.", ())
     if not lines:
         return FailureDiagnosis(
             "The program produced no output.", "Run its command yourself, or make it log why it exits.", ()

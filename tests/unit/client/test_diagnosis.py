@@ -179,3 +179,9 @@ def test_only_the_refusal_of_the_local_node_is_a_detail() -> None:
     ]
     (detail,) = no_capacity_error(Specification("a", "process"), refusals, "loft").details
     assert (detail.name, detail.description) == ("no_egress", "process")
+
+
+def test_a_program_that_its_node_never_started_is_not_blamed() -> None:
+    reason, specification = "Its packages could not be installed.", Specification("a", "process")
+    assert "colla doctor" in diagnose_failure(reason, [], specification, "environment_failed").hint
+    assert "colla doctor" not in diagnose_failure("It exited with code 3.", [], specification).hint
