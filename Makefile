@@ -104,7 +104,7 @@ scale: $(INSTALLED) ## measure simulated groups of 10 to 1,000 nodes (ARGS="--no
 chaos-membership: $(INSTALLED) ## simulate membership changes during partitions (ARGS="--count 10000")
 	@nice -n 19 $(BIN)/python -m lab membership $(ARGS)
 
-soak: $(INSTALLED) ## run real nodes under random faults for an hour (ARGS="--minutes 5")
+soak: $(INSTALLED) ## run three sites under random faults for an hour, and check what clients saw (ARGS="--help")
 	@$(BIN)/python benchmarks/_soak.py $(ARGS)
 
 test-compose: $(INSTALLED) ## start each catalog app with stub images and check it against its Compose file (ARGS="ghost")

@@ -1,176 +1,459 @@
-"""`make soak`: run real nodes for an hour under random faults while idle connections flood the gateway.
+"""`make soak`: run three sites for an hour under random, overlapping events, and check what clients saw.
 
-Three nodes run two replicas each of a static site and of a program. A fourth node runs the gateway, through
-which both services are requested five times a second. Faults hit one node at a time, and only while each
-service has a replica on another node, so no request may fail. The gateway node and the first worker are never
-restarted, and their memory use must stay flat.
+Each site is one member's node behind its own NAT router. The nodes run a wiki on SQLite, a wiki on PostgreSQL
+and a static site. Clients at every site write and read all the time, and waves of idle connections crowd each
+gateway. tests/support/soak_history.py has the rules. The history and the nodes' logs are kept, and `--check`
+judges a history again. The seed fixes the plan of events, but a run cannot be repeated exactly.
+
+What the events are here:
+
+- A *power cut* kills all of a node's processes. That alone would lose nothing, because the kernel keeps its
+  page cache. The writes to colla's two databases (`store.db` and `group.db`) since their last sync are
+  therefore undone (tests/support/power.py). Unsynced file names, and all other files, survive as they would
+  not in a real power cut. The nightly part `machine` cuts the power of a whole kernel.
+- *Sleep* stops all of a node's processes without notice. Unlike in a real suspend, every clock keeps running.
+- A *partition* silently drops the packets between a site and both others, and a *missing link* to one.
+- The *upgrade* moves one node after another from this checkout to a bundle that is built from it, unless
+  `$COLLA_VM_BUNDLE` names one.
+
+With `--plant`, the nodes are patched to acknowledge writes before they are replicated. The only events are
+then a partition of each site in turn, which takes two minutes. The checker must report the violation `lost`.
+
+It needs user namespaces, iptables, bubblewrap, cc, PostgreSQL and restic, which `.ci/nightly chaos` installs.
+Use an otherwise idle machine: the rules for availability do not allow for other load.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import statistics
+import itertools
+import os
+import shutil
+import signal
+import sqlite3
+import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
+from typing import BinaryIO, NamedTuple, TypeVar
 
+import msgspec
 import psutil
-from _cluster_group import LATE_S, BenchmarkCluster, LoadGenerator
-from real_nodes import RealNode, deploy, get_replica_locations
+
+sys.path.insert(0, str(Path(__file__).parent.parent))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+
+import postgresql_program
+from namespaces import INTERNET
+from postgresql_cluster import CONTRIBUTION
+from real_nodes import RealNode, deploy
+from release_bundles import derive_bundle
+from restic_repositories import KEY, create_fast_repository, run_restic
+from soak_history import (
+    SITES,
+    SoakChecker,
+    SoakEvent,
+    SoakRecord,
+    SoakRequest,
+    SoakSample,
+    encode_notes,
+    read_history,
+)
+from virtual_machine import build_bundle
 from waiting import eventually
+from wiki_cluster import WikiCluster, fail_power, signal_all
 
+from colla.api.backups import BackupEnableRequest, BackupRepository
+from colla.api.volumes import VolumeStatusResponse
+from colla.model.errors import CollaError
+from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
+from colla.node.storage.settings import SettingsStore
 from colla.platforms.processes import raise_open_file_limit
+from demo import wiki
 
-SERVICES = ("site", "program")
-PROGRAM = ("sh", "-c", 'exec python3 -m http.server --bind 127.0.0.1 "$PORT"')
-REQUEST_INTERVAL_S = 0.2
-IDLE_CONNECTIONS = 1200
-IDLE_WAVE_S = 20.0
-FAULT_S, CALM_S = (2.0, 25.0), (10.0, 30.0)
-KILLS = {
-    "node killed": "colla.node",
-    "environments killed": "colla.environments",
-    "program killed": "http.server",
+T = TypeVar("T")
+OWNER = SITES[0]
+"""The owner of the services. To show leaks, her node is not restarted after the first third of the run."""
+PROGRAMS = {"sqlite": (wiki.__file__, "strict"), "postgresql": (postgresql_program.__file__, "relaxed")}
+"""The file of each stateful service, and its setting `reads`."""
+NODE_CONTRIBUTION = msgspec.structs.replace(CONTRIBUTION, environments=("static", "process"))
+VERSION = "9.1"
+PLANTED_FAULT = """
+import asyncio, sys
+if "colla.node" in sys.orig_argv:
+    from colla.node.volumes.ingest import ChangeIngest
+    ChangeIngest.wait_replicated = lambda *_, **__: asyncio.sleep(0)
+"""
+RESTARTS = ("power cut", "shutdown", "node crash")
+EVENTS = {
+    "power cut": 3,
+    "shutdown": 2,
+    "node crash": 1,
+    "program crash": 1,
+    "sleep": 2,
+    "partition": 2,
+    "missing link": 1,
+    "slow link": 2,
+    "drain": 2,
+    "update": 1,
+    "backup": 1,
 }
-"""For each fault, a word in the command line of the processes to kill."""
-NODE_SURVIVES = ("frozen", "environments killed", "program killed")
-FAULTS = (*NODE_SURVIVES, "node killed", "power failure", "goodbye")
-RECOVERY_TIMEOUT_S = 180.0
-MEMORY_SAMPLE_INTERVAL_S = 5.0
-GROWTH_MAX = 1.05
-"""The allowed memory growth from the second quarter of the run to the last. Caches fill in the first."""
+"""How often each kind of event occurs in one pass through the shuffled list."""
+ROUND_S, STORM_S = 180.0, 40.0
+"""Each round begins with events at all sites. It then has events at only one, so that service becomes due."""
+SHORT_S, LONG_S = (2.0, 25.0), (45.0, 90.0)
+"""How long an event lasts. Only a long one shows that the other sites continue before it has ended."""
+WRITE_PAUSE_S, READ_PAUSE_S, SAMPLE_PAUSE_S, CROWD_PAUSE_S = 0.3, 1.0, 5.0, 30.0
+REQUEST_TIMEOUT_S, EVENT_TIMEOUT_S = 20.0, 600.0
+UPLINK_BITS_PER_S, SLOW_BITS_PER_S = 50_000_000, (500_000, 2_000_000)
+IDLE_CONNECTIONS = """
+import socket, sys, time
+connections = [socket.create_connection(sys.argv[1].split(":")) for _ in range(1200)]
+time.sleep(10)
+"""
 
 
-async def open_idle_connections(gateway: str) -> None:
-    """Open waves of connections that never send anything."""
-    host, _, port = gateway.rpartition(":")
-    while True:
-        writers = [(await asyncio.open_connection(host, int(port)))[1] for _ in range(IDLE_CONNECTIONS)]
-        await asyncio.sleep(IDLE_WAVE_S)
-        for writer in writers:
-            writer.close()
+class PlannedEvent(NamedTuple):
+    """An event of the plan. `seed` decides its details, such as the rate of a slow link."""
+
+    at_s: float
+    kind: str
+    site: str
+    for_s: float
+    seed: int
 
 
-async def sample_memory(node: RealNode, samples_mb: list[float]) -> None:
-    """Sample the node's private memory. File-backed pages are excluded because the kernel may drop them."""
-    assert node.process is not None
-    process = psutil.Process(node.process.pid)
-    while True:
-        memory = process.memory_info()
-        samples_mb.append((memory.rss - memory.shared) / 1e6)
-        await asyncio.sleep(MEMORY_SAMPLE_INTERVAL_S)
+def plan_events(rng: Random, total_s: float, interval_s: float) -> list[PlannedEvent]:
+    """Return events that are `interval_s` apart on average, and three times as dense in a storm."""
+    plan, kinds, at_s = [], [], 0.0
+    victims = [rng.choice(SITES) for _ in range(int(total_s / ROUND_S) + 1)]
+    while (at_s := at_s + rng.expovariate((3 if at_s % ROUND_S < STORM_S else 1) / interval_s)) < total_s:
+        kinds = kinds or rng.sample(list(EVENTS), sum(EVENTS.values()), counts=EVENTS.values())
+        kind, sites = kinds.pop(), [victims[int(at_s / ROUND_S)]]
+        for_s = min(rng.uniform(*rng.choice((SHORT_S, SHORT_S, LONG_S))), ROUND_S - at_s % ROUND_S + STORM_S)
+        if at_s % ROUND_S < STORM_S:
+            for_s = rng.uniform(*SHORT_S)
+            sites = rng.sample(SITES, rng.randint(1, 3) if kind == "power cut" else 1)
+        for site in sites:
+            is_spared = site == OWNER and kind in RESTARTS and at_s > total_s / 3
+            plan.append(PlannedEvent(at_s, "sleep" if is_spared else kind, site, for_s, rng.getrandbits(32)))
+    return plan
 
 
-async def is_replicated(cluster: BenchmarkCluster) -> bool:
-    """Return whether each service runs on at least two nodes."""
-    return all([len(await get_replica_locations(cluster.gateway_node, name)) >= 2 for name in SERVICES])
+class SoakCluster(WikiCluster):
+    """Three sites, their clients, and the events that happen to them."""
+
+    def __init__(self, base: Path, stack: AsyncExitStack, history: BinaryIO) -> None:
+        super().__init__(base, stack, track_unsynced=True, prefix=INTERNET)
+        self.sites: dict[str, RealNode] = {}
+        self._history, self._began_s = history, time.monotonic()
+        self._notes = {service: itertools.count() for service in PROGRAMS}
+        self._busy: set[tuple[str, str]] = set()
+        self._cuts: Counter[frozenset[str]] = Counter()
+
+    def connect(self, name: str) -> list[str]:
+        site, account = SITES[len(self.nodes)], self.base / f"{name}-account"
+        router = self.network.add_nat_site(site)
+        router.start_port_mapper(self.network.addresses[site], "PCP")
+        variables = (f"HOME={account}", f"XDG_DATA_HOME={account}", "COLLA_PORT_MAPPING=on")
+        return [*router.add(name), *self._track_unsynced, "env", *variables, "COLLA_AUTOSTART=off"]
+
+    def now_s(self) -> float:
+        return time.monotonic() - self._began_s
+
+    def record(self, record: SoakRecord) -> None:
+        self._history.write(msgspec.json.encode(record) + b"\n")
+
+    def log(self, text: str) -> None:
+        print(f"{time.strftime('%T')} {self.now_s():7.1f} s  {text}", flush=True)
+
+    async def set_up(self) -> None:
+        """Start the nodes and the services, and wait until the guarantees are in force."""
+        for site in SITES:
+            node = self.sites[site] = await self.add(NODE_CONTRIBUTION, site)
+            self.network.limit_uplink(node.name, UPLINK_BITS_PER_S)
+            SettingsStore(node.directory).update(port_mapping=True)
+            await node.up()
+            await node.ask(lambda client: client.run_diagnostics())  # It waits for the router to open a port.
+        await self.wait_until_connected()
+        owner = self.sites[OWNER]
+        (directory := self.base / "static").mkdir()
+        (directory / "sentences").write_text("")
+        await deploy(owner, directory, "static", len(SITES))
+        for service in PROGRAMS:
+            await self._deploy(service)
+            await asyncio.to_thread(create_fast_repository, path := self.base / f"{service}-backups")
+            request = BackupEnableRequest(BackupRepository(str(path), KEY))
+            await owner.ask(lambda client: client.enable_backups(service, request))  # noqa: B023
+        for service in PROGRAMS:
+            await self.get_until_ok(owner, "/sentences", service)
+        # Unlike a relaxed read, this waits until the new database is replicated.
+        response = await self.ask(owner, "POST", "/sql", "postgresql", data="CHECKPOINT")
+        assert response.status == 200, response
+        for service in PROGRAMS:
+            await self.wait_for_primary(len(SITES), service)
+            await self.wait_for_volume(owner, is_in_force, service)
+        self._began_s = time.monotonic()
+
+    async def _deploy(self, service: str) -> None:
+        (program, reads), directory = PROGRAMS[service], Path(tempfile.mkdtemp(dir=self.base, prefix="code"))
+        shutil.copy(program, directory / "wiki.py")
+        (directory / "version").write_text(directory.name)
+        await deploy(
+            *(self.sites[OWNER], directory, service, 1),
+            environment="process",
+            command=("python3", "wiki.py"),
+            volume=VolumeSpec(consistency="consistent", reads=reads),
+            limits=ResourceLimits(memory_bytes=1 << 30),
+            healthcheck=HealthCheck(start_period_s=120),
+        )
+        shutil.rmtree(directory)
+
+    async def run(self, plan: list[PlannedEvent], upgrade_s: float, release: Path | None) -> None:
+        """Carry out the plan while the clients run. Then stop writing, and read everything once more."""
+        places = list(itertools.product([*PROGRAMS, "static"], SITES))
+        clients = [(partial(self._read, *place), READ_PAUSE_S) for place in places]
+        clients += [(partial(self._write, *place), WRITE_PAUSE_S) for place in places if place[0] in PROGRAMS]
+        clients += [(partial(self._sample, site), SAMPLE_PAUSE_S) for site in SITES]
+        clients += [(partial(self._crowd_gateway, self.sites[site]), CROWD_PAUSE_S) for site in SITES]
+        is_over = asyncio.Event()
+
+        async def repeat(step: Callable[[], Awaitable[object]], pause_s: float) -> None:
+            while not is_over.is_set():
+                await step()
+                await asyncio.sleep(pause_s)
+
+        async def upgrade_all() -> None:
+            await asyncio.sleep(upgrade_s)
+            for site in SITES:
+                await self._record_event("upgrade", site, self._upgrade(site, release))
+
+        async with asyncio.TaskGroup() as group:
+            for client in clients:
+                group.create_task(repeat(*client))
+            await asyncio.gather(*map(self._inject, plan), *([upgrade_all()] if release else []))
+            is_over.set()
+        for place in places:
+            await eventually(partial(self._read, *place), "{} answers at {} in the end".format(*place))
+
+    # -- clients
+
+    async def _send(self, service: str, site: str, kind: str, note: int = 0) -> bool:
+        sent_s, body = self.now_s(), str(note) if kind == "write" else None
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                method = "POST" if body else "GET"
+                status, text, _ = await self.ask(self.sites[site], method, "/sentences", service, data=body)
+        except TimeoutError:
+            status, text = 0, "timeout"
+        ended_s, result = self.now_s(), {} if body else encode_notes(text)
+        if status != 200:
+            result = {"error": f"{status} {' '.join(text.split())[:300]}"}
+        self.record(SoakRequest(service, site, kind, sent_s, ended_s, note=note, **result))
+        return status == 200
+
+    async def _write(self, service: str, site: str) -> bool:
+        return await self._send(service, site, "write", next(self._notes[service]))
+
+    async def _read(self, service: str, site: str) -> bool:
+        is_strict = service in PROGRAMS and PROGRAMS[service][1] == "strict"
+        return await self._send(service, site, "strict read" if is_strict else "read")
+
+    async def _crowd_gateway(self, node: RealNode) -> None:
+        """Hold connections that send nothing. That fails if an event stops the node."""
+        if gateway := self._gateways.get(node.process):
+            command = [*node.prefix, sys.executable, "-IS", "-c", IDLE_CONNECTIONS, gateway]
+            await asyncio.to_thread(subprocess.run, command, capture_output=True)
+
+    async def _sample(self, site: str) -> None:
+        usage = await asyncio.to_thread(measure_node, self.sites[site])
+        self.record(SoakSample(site, self.now_s(), *usage, os.getloadavg()[0]))
+
+    # -- events
+
+    async def _inject(self, event: PlannedEvent) -> None:
+        """Carry out an event at its time, unless one that excludes it is still going on."""
+        await asyncio.sleep(event.at_s - self.now_s())
+        kind, site = event.kind, event.site
+        claim = ("processes" if kind in (*RESTARTS, "sleep") else kind, "" if kind == "drain" else site)
+        if claim not in self._busy:
+            self._busy.add(claim)
+            await self._record_event(kind, site, self._carry_out(event, Random(event.seed)))
+            self._busy.remove(claim)
+
+    async def _record_event(self, kind: str, site: str, work: Awaitable[None]) -> None:
+        began_s, error = self.now_s(), "The run was interrupted."
+        self.log(f"{site}: {kind}")
+        try:
+            await asyncio.wait_for(work, EVENT_TIMEOUT_S)
+            error = ""
+        except (AssertionError, TimeoutError) as failure:
+            error = repr(failure)
+        finally:
+            self.record(SoakEvent(kind, site, began_s, self.now_s(), error))
+            self.log(f"{site}: end of {kind} {error}")
+
+    async def _retry(self, site: str, command: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a command until it succeeds, as an operator would whose node is down or cut off."""
+        last = ""
+        while True:
+            try:
+                return await command()
+            except CollaError as error:
+                if error.code != last:
+                    self.log(f"{site}: will retry after {error.code}: {error}")
+                last = error.code
+            await asyncio.sleep(2)
+
+    async def _carry_out(self, event: PlannedEvent, rng: Random) -> None:
+        site, node, last = event.site, self.sites[event.site], partial(asyncio.sleep, event.for_s)
+        match event.kind:
+            case "power cut" | "shutdown" | "node crash":
+                if event.kind == "power cut":
+                    await fail_power(node)
+                else:
+                    node.process.send_signal(signal.SIGTERM if event.kind == "shutdown" else signal.SIGKILL)
+                    await asyncio.to_thread(node.process.wait)
+                await last()
+                await node.up()
+            case "program crash":
+                word = rng.choice(("wiki.py", "colla.environments"))
+                for process in await asyncio.to_thread(node.find_processes):
+                    with suppress(psutil.Error):
+                        if word in process.cmdline():
+                            process.kill()
+            case "sleep":
+                signal_all(processes := await asyncio.to_thread(node.find_processes), signal.SIGSTOP)
+                await last()
+                signal_all(processes, signal.SIGCONT)
+            case "partition" | "missing link":
+                others = rng.sample([one for one in SITES if one != site], 1 + (event.kind == "partition"))
+                self._cut_links(site, others, 1)
+                await last()
+                self._cut_links(site, others, -1)
+            case "slow link":
+                self.network.limit_uplink(node.name, rng.randint(*SLOW_BITS_PER_S))
+                await last()
+                self.network.limit_uplink(node.name, UPLINK_BITS_PER_S)
+            case "drain":
+                draining = msgspec.structs.replace(NODE_CONTRIBUTION, draining=True)
+                await self._retry(site, lambda: node.ask(lambda client: client.contribute(draining)))
+                await last()
+                await self._retry(site, lambda: node.ask(lambda client: client.contribute(NODE_CONTRIBUTION)))
+            case "update":
+                await self._retry(OWNER, partial(self._deploy, rng.choice(list(PROGRAMS))))
+            case "backup":
+                for service in PROGRAMS:
+                    await self._retry(OWNER, partial(self._back_up, service))
+
+    def _cut_links(self, site: str, others: list[str], change: int) -> None:
+        """Count the partitions that cut each link, so that a link returns when the last of them ends."""
+        for other in others:
+            before = self._cuts[link := frozenset((site, other))]
+            self._cuts[link] += change
+            if not (before and self._cuts[link]):
+                self.network.drop_between(site, other, dropped=not before)
+
+    async def _back_up(self, service: str) -> None:
+        """Make a backup. One of SQLite is restored with plain restic, and is checked like a read."""
+        sent_s = self.now_s()
+        backup = await self.sites[OWNER].ask(lambda client: client.run_backup(service))
+        if service == "sqlite":
+            ended_s = self.now_s()
+            text = await asyncio.to_thread(read_backup, self.base / "sqlite-backups", backup.id)
+            self.record(SoakRequest(service, OWNER, "backup", sent_s, ended_s, **encode_notes(text)))
+
+    async def _upgrade(self, site: str, release: Path) -> None:
+        ask = self.sites[site].ask
+        if site == OWNER:
+            await self._retry(site, lambda: ask(lambda client: client.publish_release([release])))
+
+        async def finish() -> None:
+            status = await ask(lambda client: client.get_upgrade())
+            assert status.phase != "failed", status.text
+            if status.phase == "offered":
+                await ask(lambda client: client.accept_upgrade(status.offer))
+            if status.version != VERSION:
+                raise CollaError(status.phase, status.text)
+
+        await self._retry(site, finish)
 
 
-async def inject_fault(cluster: BenchmarkCluster, victim: RealNode, fault: str, for_s: float) -> None:
-    """Inject a fault into `victim` and undo it after `for_s` seconds."""
-    processes = await asyncio.to_thread(victim.find_processes)
-    if fault == "power failure":
-        await cluster.kill([victim.name])
-    elif fault == "goodbye":
-        assert await victim.stop() == 0
-    for process in processes:
-        with suppress(psutil.NoSuchProcess):
-            if fault == "frozen":
-                process.suspend()
-            elif KILLS.get(fault) in process.cmdline():
-                process.kill()
-    await asyncio.sleep(for_s)
-    for process in processes:
-        with suppress(psutil.NoSuchProcess):
-            process.resume()
-    if fault not in NODE_SURVIVES:
-        await victim.up()
-        cluster.online[victim.name] = victim
-    await cluster.wait_until_connected()
+def is_in_force(volume: VolumeStatusResponse) -> bool:
+    """Return whether the guarantees apply to a volume, and no standby lags."""
+    return volume.min_replicas == 2 and not any(one.lag_writes for one in volume.replicas)
 
 
-async def soak(cluster: BenchmarkCluster, minutes: float, rng: Random) -> bool:
-    """Run the soak test and return whether it passed."""
-    await deploy(cluster.gateway_node, cluster.create_site("site"), "site", 2)
-    await deploy(
-        cluster.gateway_node,
-        cluster.create_site("program"),
-        "program",
-        2,
-        environment="process",
-        command=PROGRAM,
+def read_backup(repository: Path, backup: str) -> str:
+    """Return the notes in a backup of the SQLite wiki, one per line."""
+    with tempfile.TemporaryDirectory() as directory:
+        restored = run_restic(repository, "restore", "--no-lock", backup, "--target", directory)
+        assert restored.returncode == 0, restored.stderr
+        with closing(sqlite3.connect(Path(directory, "volume/data/wiki.db"))) as database:
+            return "\n".join(row[0] for row in database.execute("SELECT text FROM sentences"))
+
+
+def measure_node(node: RealNode) -> tuple[int, dict[str, tuple[int, int]]]:
+    """Return `SoakSample.disk_bytes` and `processes`. Memory that is backed by files does not count."""
+    processes = {}
+    for process in node.find_processes():
+        with suppress(psutil.Error):
+            words, memory = process.cmdline(), process.memory_info()
+            if "python" in process.name() and (modules := [one for one in words if one.startswith("colla.")]):
+                # An upgrade replaces the program of a process, which keeps its ID.
+                name = f"{modules[0]} {process.pid}" + (" upgraded" if VERSION in words[0] else "")
+                processes[name] = (memory.rss - memory.shared, process.num_fds())
+    # du complains about files that vanish meanwhile, and still prints the sum.
+    listing = subprocess.run(["du", "-sxB1", "--exclude=*.unsynced", node.home], capture_output=True).stdout
+    return int(listing.split()[0]), processes
+
+
+async def run_soak(base: Path, options: argparse.Namespace) -> None:
+    """Run the soak in the directory `base`, and write its history there."""
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(32))  # Several tasks wait in threads.
+    rng, total_s = Random(options.seed), options.minutes * 60
+    plan = plan_events(rng, total_s, options.interval)
+    if options.plant:
+        plan = [PlannedEvent(10 + 40 * index, "partition", site, 25, 0) for index, site in enumerate(SITES)]
+        (base / "sitecustomize.py").write_text(PLANTED_FAULT)
+        os.environ["PYTHONPATH"], release = str(base), None
+    else:
+        release = derive_bundle(build_bundle(base / "built.sh"), base / "release.sh", VERSION)
+    async with AsyncExitStack() as stack:
+        cluster = SoakCluster(base, stack, stack.enter_context((base / "history.jsonl").open("wb", 0)))
+        await cluster.set_up()
+        await cluster.run(plan, rng.uniform(0, total_s / 5), release)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="make soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    await eventually(lambda: is_replicated(cluster))
-    memory_samples: dict[RealNode, list[float]] = {cluster.gateway_node: [], cluster.workers[0]: []}
-    faults: Counter[str] = Counter()
-    began_s = time.monotonic()
-    site, program = (LoadGenerator(cluster.gateway, name, REQUEST_INTERVAL_S) for name in SERVICES)
-    async with site, program, asyncio.TaskGroup() as beside:
-        background_tasks = [
-            beside.create_task(work)
-            for work in (
-                open_idle_connections(cluster.gateway),
-                *map(sample_memory, memory_samples, memory_samples.values()),
-            )
-        ]
-        while time.monotonic() - began_s < minutes * 60:
-            victim = rng.choice(cluster.workers)
-            fault = rng.choice(NODE_SURVIVES if victim in memory_samples else FAULTS)
-            faults[fault] += 1
-            at_s = time.monotonic() - began_s
-            await asyncio.wait_for(
-                inject_fault(cluster, victim, fault, rng.uniform(*FAULT_S)), RECOVERY_TIMEOUT_S
-            )
-            await asyncio.sleep(rng.uniform(*CALM_S))
-            await eventually(lambda: is_replicated(cluster), f"repair after: {fault}")
-            failed = sum(not one.succeeded for one in site.results + program.results)
-            memory = ", ".join(f"{found[-1]:.1f}" for found in memory_samples.values())
-            print(f"{at_s:6.0f} s  {victim.name}: {fault}; {failed} failed so far; {memory} MB", flush=True)
-        for task in background_tasks:
-            task.cancel()
-    asked = site.results + program.results
-    bad = [one for one in asked if not one.succeeded]
-    took_s = [one.ended_s - one.sent_s for one in asked]
-    print(f"{faults.total()} faults: {dict(faults)}")
-    print(
-        f"{len(bad)} of {len(asked)} requests failed; {sum(one > LATE_S for one in took_s)} took over "
-        f"{LATE_S:g} s, the longest {max(took_s):.1f} s"
-    )
-    for one in bad[:20]:
-        print(f"  at {one.sent_s - began_s:.1f} s: {one.status} {one.error}")
-    return all([is_flat(*each) for each in memory_samples.items()]) and not bad  # noqa: C419 - each is told
-
-
-def is_flat(node: RealNode, samples_mb: list[float]) -> bool:
-    """Print the median memory use in each quarter of the run, and return whether it stayed flat."""
-    count = len(samples_mb)
-    quarters = [statistics.median(samples_mb[count * one // 4 : count * (one + 1) // 4]) for one in range(4)]
-    log_bytes = (node.home / "test.log").stat().st_size
-    print(
-        f"{node.name}: {', '.join(f'{one:.1f}' for one in quarters)} MB by quarters; {log_bytes} bytes of log"
-    )
-    return quarters[3] <= quarters[1] * GROWTH_MAX
-
-
-async def main() -> int:
-    parser = argparse.ArgumentParser(prog="make soak", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=60.0)
-    parser.add_argument("--seed", type=int, default=1, help="the random seed of the faults")
+    parser.add_argument("--minutes", type=float, default=60.0, help="how long new events begin (at least 6)")
+    parser.add_argument("--seed", type=int, default=1, help="the random seed of the events")
+    parser.add_argument("--interval", type=float, default=15.0, help="the mean seconds between events")
+    parser.add_argument("--plant", action="store_true", help="patch the nodes so that they lose writes")
+    parser.add_argument("--check", type=Path, metavar="HISTORY", help="only check an earlier run's history")
     options = parser.parse_args()
-    raise_open_file_limit()
-    cluster = BenchmarkCluster(Path(tempfile.mkdtemp(prefix="colla-soak-")), "hashing", 3)
-    print(f"The nodes' data directories and logs are kept in {cluster.base}.", flush=True)
-    try:
-        await cluster.start()
-        return 0 if await soak(cluster, max(1.0, options.minutes), Random(options.seed)) else 1
-    finally:
-        await cluster.close()
+    if not (history := options.check):
+        raise_open_file_limit()
+        history = Path(tempfile.mkdtemp(prefix="colla-soak-"), "history.jsonl")
+        print(f"The history, and the nodes' data and logs, are kept in {history.parent}.", flush=True)
+        asyncio.run(run_soak(history.parent, options))
+    checker = SoakChecker(read_history(history))
+    print("", *checker.summary, *(f"VIOLATION {code}: {text}" for code, text in checker.violations), sep="\n")
+    print("The soak failed." if checker.violations else "The soak passed.")
+    return bool(checker.violations)
 
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))
+    sys.exit(main())

@@ -67,7 +67,7 @@ async def wait_until_any_home_may_fail(node: RealNode) -> None:
 async def test_group_that_began_in_one_home_spreads_and_survives_the_loss_of_each(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("wiki_cluster.Network", lambda: Network(INTERNET))
+    monkeypatch.setattr("wiki_cluster.Network", lambda _: Network(INTERNET))
     monkeypatch.setattr(WikiCluster, "connect", connect_in_home)
     async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
         for _ in range(3):

@@ -22,6 +22,7 @@ from pathlib import Path
 from real_nodes import RealNode
 
 HOLD = ("sleep", "infinity")
+LAN = "10.77.0"
 INTERNET = "192.88.99"
 """A global prefix, so that nodes treat its addresses as public. It is no longer in use (RFC 7526)."""
 INTERNET6 = "3ffe:1"
@@ -70,7 +71,7 @@ def nat_program() -> str:
 class Network:
     """An isolated network of namespaces. Use it as a context manager."""
 
-    def __init__(self, prefix: str = "10.77.0") -> None:
+    def __init__(self, prefix: str = LAN) -> None:
         """Use `prefix` as the first three octets of the addresses of nodes and routers on the bridges."""
         self._prefix = prefix
         self._holders: list[subprocess.Popen[bytes]] = []

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import power
 import psutil
-from namespaces import Network
+from namespaces import LAN, Network
 from real_nodes import RealNode, deploy, everything, sees_nodes
 from waiting import eventually
 
@@ -57,12 +57,12 @@ class WikiCluster:
     `confirmed` maps each confirmed note to its monotonic time.
     """
 
-    def __init__(self, base: Path, stack: AsyncExitStack, track_unsynced: bool) -> None:
+    def __init__(self, base: Path, stack: AsyncExitStack, track_unsynced: bool, prefix: str = LAN) -> None:
         self.base, self.stack = base, stack
         self._track_unsynced = (
             power.track_writes_prefix(base) if track_unsynced and not power.UNAVAILABLE_REASON else []
         )
-        self.network = stack.enter_context(Network())
+        self.network = stack.enter_context(Network(prefix))
         self.nodes: list[RealNode] = []
         self.notes_service = "wiki"
         self.confirmed: dict[str, float] = {}
