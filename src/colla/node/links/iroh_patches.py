@@ -16,6 +16,7 @@ import gc
 import importlib.metadata
 import logging
 import mmap
+import os
 import struct
 from collections.abc import Callable
 from functools import cache
@@ -51,6 +52,8 @@ def patch_iroh() -> None:
             f"{IROH_VERSION}, whose internals it patches.",
             f"Reinstall colla, or install iroh=={IROH_VERSION} into its Python environment.",
         )
+    # With RUST_BACKTRACE set, iroh would load debug symbols for an ordinary error, and keep their 35 MB.
+    os.environ.setdefault("RUST_LIB_BACKTRACE", "0")
     patch_slow_copy()
     install_finalizer_thread()
     disable_iroh_upnp()

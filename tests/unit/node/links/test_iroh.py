@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import importlib.metadata
 import inspect
+import os
 import socket
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -33,6 +36,24 @@ def test_iroh_still_needs_the_patch() -> None:
     """If this fails, iroh has fixed its slow buffer copy. Delete our patch and the call that installs it."""
     source = inspect.getsource(iroh.iroh_ffi._UniffiRustBufferBuilder)
     assert source.count("self.rbuf.data[self.rbuf.len + i] = byte") == 2
+
+
+def test_error_loads_no_debug_symbols_although_the_user_wants_rust_backtraces() -> None:
+    program = """if True:
+        import asyncio, iroh, psutil
+        from colla.node.links import endpoint
+        async def fail():
+            bound, _ = await endpoint.bind_endpoint(endpoint.SecretKey(bytes(32)), 0, b"a", "127.0.0.1")
+            before = psutil.Process().memory_info().rss
+            try:
+                await bound.connect(iroh.EndpointAddr(bound.id(), None, ["no address"]), b"a")
+            except iroh.IrohError:
+                print(psutil.Process().memory_info().rss - before)
+            await bound.close()
+        asyncio.run(fail())"""
+    variables = {name: value for name, value in os.environ.items() if name != "RUST_LIB_BACKTRACE"}
+    grown = subprocess.check_output([sys.executable, "-c", program], env=variables | {"RUST_BACKTRACE": "1"})
+    assert int(grown) < 5 << 20
 
 
 def test_patch_copies_same_bytes_as_original(unpatched_builder: Any) -> None:
