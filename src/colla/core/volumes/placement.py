@@ -143,9 +143,10 @@ def describe_move(context: Context, node: NodeId, size_bytes: int) -> str:
     member = context.membership.owner_of(node)
     owner = context.membership.member(member) if member else None
     reader = owner.name if owner else "its owner"
+    site = context.site_of(node)
     return (
-        f"a copy of the volume ({ceil(size_bytes / 2**20):,} MiB) is moving to {context.node_name(node)} at "
-        f"the site {context.site_of(node)}. That takes about {max(1, round(size_bytes / rate / 60))} min at "
+        f"a copy of the volume ({ceil(size_bytes / 2**20):,} MiB) is moving to {context.node_name(node)}"
+        f"{site and f' at the site {site}'}. That takes about {max(1, round(size_bytes / rate / 60))} min at "
         f"{rate / 2**20:.2g} MiB/s, and {reader} can then read the data and secrets"
     )
 
