@@ -412,7 +412,7 @@ def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCa
         if same_member
         else "no other replica on this member's nodes",
         f"{same_site} more at this site" if same_site else "",
-        "has the object" if candidate.has_object else "must fetch the object",
+        "has the service's files" if candidate.has_object else "must fetch the service's files",
         f"{100 * load:.0f}% load",
     ]
     reason = ", ".join(part for part in parts if part)

@@ -57,7 +57,8 @@ STOP_REASONS: Final = {
     "secrets": "no other online node has the keys to its secrets",
     "master": "no other node that is allowed to run it is a dispatcher",
     "data": "no other online node has its volume",
-    "quorum": "its volume would have no quorum until a node returns or its owner forces a failover",
+    "quorum": "its volume would have no quorum (too few of its nodes online) until a node returns or its "
+    "owner forces a failover",
     "disks": "its volume needs two disks for each write, and no second node would store them",
     "links": "some of the remaining nodes could not reach it",
     "gateway": "no other node serves it to the public",
