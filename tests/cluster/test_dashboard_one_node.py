@@ -331,6 +331,8 @@ async def test_an_unreachable_node_stores_a_plain_file_and_connects_back(tmp_pat
                 await club.fill({"Code from the invited node": (await eventually(find_code)).code})
                 await club.button("Connect").click()
                 await club.wait_for_text("shed has joined.")
+                await club.wait_for_text("shed joined with this invite.")
+                assert not await tab.locator("#invite code").count()
             finally:
                 shed.cut_power()
             members = await club.nodes["attic"].ask(Client.list_members)

@@ -11,7 +11,7 @@ const labels = texts.invites
 export function Invites({ invites, isLinked, status, refresh }) {
   const open = invites.filter(invite => invite.status === 'open')
   return html`<div class="row">
-    <${InviteForm} ...${{ isLinked, status, refresh }} />
+    <${InviteForm} ...${{ invites, isLinked, status, refresh }} />
     <div>
       ${open.length > 0 && html`<${InviteList} invites=${open} refresh=${refresh} />`}
       <${ConnectBackForm} refresh=${refresh} />
@@ -19,7 +19,7 @@ export function Invites({ invites, isLinked, status, refresh }) {
   </div>`
 }
 
-function InviteForm({ isLinked, status, refresh }) {
+function InviteForm({ invites, isLinked, status, refresh }) {
   const [invitee, setInvitee] = useState('member')
   const [copied, setCopied] = useState(false)
   const [create, busy, error, invite] = useAction(async () => {
@@ -31,6 +31,7 @@ function InviteForm({ isLinked, status, refresh }) {
     const command = response.install?.command || `echo ${response.join_token} | colla join`
     return { ...response, qr, command }
   }, refresh)
+  const used = invites.find(({ id, status }) => id === invite?.id && status === 'used')
   // The members above the form can fill the window.
   useEffect(() => { if (isLinked || invite) document.getElementById('invite').scrollIntoView() }, [invite])
   const copy = async () => { await navigator.clipboard.writeText(invite.command); setCopied(true) }
@@ -43,7 +44,8 @@ function InviteForm({ isLinked, status, refresh }) {
       <button class="primary" disabled=${busy}>${labels.create}</button>
     </form>
     <${ErrorNotice} error=${error} />
-    ${invite && html`<div class="credential" role="status">
+    ${used && html`<div class="notice good" role="status">${labels.used(used.used_by)}</div>`}
+    ${invite && !used && html`<div class="credential" role="status">
       <${QrCode} qr=${invite.qr} label=${labels.qrCode} />
       <div>
         <b>${labels.created}</b>
@@ -53,7 +55,7 @@ function InviteForm({ isLinked, status, refresh }) {
         <p class="muted">${labels.expiry(formatTime(invite.expires_at_s))}</p>
       </div>
     </div>`}
-    ${invite && html`<${Findings} findings=${[...invite.findings, ...invite.install?.findings || []]}
+    ${invite && !used && html`<${Findings} findings=${[...invite.findings, ...invite.install?.findings || []]}
       ...${{ status, refresh }} />`}
   <//>`
 }

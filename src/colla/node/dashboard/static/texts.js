@@ -248,7 +248,8 @@ export const texts = {
       offline: 'offline',
     },
     consistency: {
-      consistent: 'A write is acknowledged only after a quorum of these nodes has stored it.',
+      consistent: 'A change counts as saved once enough of these nodes have it, normally more than half. '
+        + 'With fewer online, the app stops, even if a standby is up to date.',
       available: 'It stays writable during a network partition, but a failover can lose the latest writes.',
     },
     desired: replicas => `Desired volume replicas: ${replicas}`,
@@ -300,6 +301,7 @@ export const texts = {
     },
     create: 'Create invite',
     created: 'Send this command. It lets one node join.',
+    used: nodes => `${list(nodes)} joined with this invite. Create a new one for the next computer.`,
     qrCode: 'QR code of the join token',
     copy: 'Copy',
     copied: 'Copied',
