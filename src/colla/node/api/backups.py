@@ -85,7 +85,8 @@ async def _make_target(
 async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
     """Return a warning for each of the member's volumes that is at one site and has no backup.
 
-    There is none once the owner has enabled or disabled its backups. Nodes without a site count as one site.
+    There is none once the owner has enabled or disabled its backups. A node whose site is unknown, such as
+    one that has been offline since this node started, does not count as another site.
     """
     core, warnings = call.core, []
     me = core.membership.owner_of(core.identity.node)
@@ -105,7 +106,7 @@ async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
     ]
     for service, status in zip(services, statuses, strict=True):
         holders = [one.node for one in status.replicas if one.role in ("voter", "non_voter")]
-        if len(set(map(core.context.site_of, holders))) == 1:
+        if holders and len(set(map(core.context.site_of, holders)) - {""}) <= 1:
             name = core.display_name(service)
             text = f"All copies of the volume of {name} are at one site, and it has no backup."
             fix = Fix(
