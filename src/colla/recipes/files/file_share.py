@@ -56,8 +56,11 @@ def empty_trash():
     """Free the space of deleted files, which X-wing leaves to an administrator. Snapshots still have them."""
     while True:
         for path in settings.trash_dir.glob("[0-9]*-*"):
-            if int(path.name.partition("-")[0]) < time.time() - TRASH_KEPT_S:
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
+            try:
+                if int(path.name.partition("-")[0]) < time.time() - TRASH_KEPT_S:
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+            except (OSError, ValueError) as error:
+                print(f"Could not remove {path.name} from the trash: {error}", flush=True)
         time.sleep(TRASH_KEPT_S)
 
 
