@@ -30,8 +30,9 @@ import reference_words as words
 import typer.main
 
 from colla.api.protocol import API_VERSION
-from colla.cli.app import COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, build_cli
+from colla.cli.app import EXIT_CODE_MEANINGS, build_cli
 from colla.cli.command import GLOBAL_OPTIONS_PANEL
+from colla.cli.command_table import COMMAND_GROUPS, COMMANDS
 from colla.cli.context import EXIT_CODES
 from colla.cli.help_text import format_argument, format_option, format_option_help
 from colla.core.contract import config

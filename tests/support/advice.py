@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 import typer
 
 import colla
-from colla.cli.app import COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
+from colla.cli.app import build_cli
+from colla.cli.command_table import COMMANDS, DEFAULT_SUBCOMMANDS
 
 SOURCE = Path(colla.__file__).parent
 VALUE = "1"

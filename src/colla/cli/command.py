@@ -35,6 +35,7 @@ from colla.api.services import (
 )
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until, run_command
+from colla.cli.guesses import guess_commands
 from colla.cli.help_text import format_help
 from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
@@ -148,12 +149,10 @@ class CommandGroup(TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Return the command that `args` name. If there is none, fail with those that the user may mean."""
-        if args[0] not in self.commands and not ctx.resilient_parsing:
-            from colla.cli.guesses import guess_commands
-
-            if found := guess_commands(ctx.command_path.split()[1:], args):
-                choices = " or ".join(f"`colla {one}`" for one in found)
-                ctx.fail(f"No such command {args[0]!r}. Did you mean {choices}?")
+        is_unknown = args[0] not in self.commands and not ctx.resilient_parsing
+        if is_unknown and (found := guess_commands(ctx.command_path.split()[1:], args)):
+            choices = " or ".join(f"`colla {one}`" for one in found)
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {choices}?")
         return super().resolve_command(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

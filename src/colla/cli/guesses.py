@@ -5,7 +5,7 @@ A guess is only ever suggested and never run, so each command has exactly one sp
 
 from __future__ import annotations
 
-from colla.cli.app import COMMANDS, SERVICE_COMMANDS
+from colla.cli.command_table import COMMANDS, SERVICE_COMMANDS
 
 SYNONYMS = (
     "rm delete remove del destroy uninstall revoke unbind disable leave",

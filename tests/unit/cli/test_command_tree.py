@@ -24,7 +24,8 @@ from colla.api.secrets import SecretValuesResponse
 from colla.api.services import ServiceChangeResponse, ServiceInfo
 from colla.api.volumes import SnapshotInfo, VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli import FIRST_HELP, main
-from colla.cli.app import COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
+from colla.cli.app import build_cli
+from colla.cli.command_table import COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS
 from colla.cli.wrapping import wrap_words
 from colla.model.findings import Finding
 from colla.model.service import Specification, VolumeSpec

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import typer
 
-from colla.cli.app import COMMANDS, build_cli
+from colla.cli.app import build_cli
+from colla.cli.command_table import COMMANDS
 
 
 def command_paths(app: typer.Typer) -> list[str]:
