@@ -22,10 +22,14 @@ const ItemList = ({ title, items }) => items.length > 0 && html`<div class="remo
 export function RemovalButton({ path, name, mayRetire, refresh }) {
   // `option` is the query parameter that is turned on, if any. The two exclude each other.
   const [shown, setShown] = useState()
+  // A checkbox follows the click at once. It goes back if the plan for its option cannot be loaded.
+  const [requested, setRequested] = useState('')
   const focusTarget = useRef(null)
   const query = option => option ? `?${option}=true` : ''
-  const [load, loading, loadError] = useAction(async option =>
-    setShown({ option, plan: await request('GET', `${path}/removal${query(option)}`) }))
+  const [load, loading, loadError] = useAction(async option => {
+    setRequested(option)
+    setShown({ option, plan: await request('GET', `${path}/removal${query(option)}`) })
+  })
   const [remove, removing, error] = useAction(option => request('DELETE', path + query(option)), refresh)
   useLayoutEffect(() => { if (shown !== undefined) focusTarget.current?.focus() }, [Boolean(shown)])
   if (session.readOnly) return null
@@ -35,7 +39,8 @@ export function RemovalButton({ path, name, mayRetire, refresh }) {
       aria-disabled=${loading || removing} onClick=${() => load('')}>${labels.remove}</button>${errors}`
   }
   const { option, plan } = shown
-  const choice = key => html`<label class="choice"><input type="checkbox" checked=${option === key}
+  const choice = key => html`<label class="choice"><input type="checkbox"
+    checked=${(loading ? requested : option) === key}
     onChange=${() => load(option === key ? '' : key)} />${labels[key]}</label>`
   const count = (items, kind) => items.filter(item => item.kind === kind).length
   return html`<div class="confirm" role="group" aria-label=${labels.question(name)}>
