@@ -24,7 +24,7 @@ from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, obse
 
 URGENCY: Final = ("problem", "warning", "waiting", "ok")
 CAUSE_CODES: Final = ("secrets_missing", "owner_left")
-"""The findings that already say why a service is down."""
+"""The findings that already say why a service is down. They come before the others of their status."""
 SYMPTOM_CODES: Final = (
     "replicas_missing",
     "volume_unavailable",
@@ -88,9 +88,10 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     ]
     shown = [one for one in findings if not is_redundant(one, risks.get(one.service))]
     causes = [*group_by_cause(core.context, unexplained), *merge_findings(shown)]
+    causes.sort(key=lambda one: (URGENCY.index(one.status), one.code not in CAUSE_CODES))
     here = core.node_name(core.identity.node)
     return HealthResponse(
-        tuple(_localize(one, here) for one in sorted(causes, key=lambda one: URGENCY.index(one.status))),
+        tuple(_localize(one, here) for one in causes),
         tuple(ServiceSafety(name, *SAFETY_TEXTS[state]) for name, state in sorted(states.items())),
         reports,
         list_dependencies(call.node),
