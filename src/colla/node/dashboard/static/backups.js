@@ -29,6 +29,8 @@ const labels = {
   secretKey: 'Secret access key',
   existing: 'I already have backups there',
   backupKey: 'Backup key',
+  wrongKey: 'That place already has backups, perhaps of an app that was removed. Enter the backup key that '
+    + 'you saved for them, or choose another place.',
   enable: 'Turn on backups',
   change: 'Change the schedule',
   save: 'Save schedule',
@@ -125,10 +127,16 @@ function ScheduleForm({ path, status, volume, schedule, setBackupKey, refresh })
   const friend = friends.find(({ member }) => member === chosen)
   const caveat = friend && sharesSite(chosen, volume, status) ? ` ${labels.sameSite(chosen)}` : ''
   const places = [...friends.map(({ member }) => [member, labels.friend(member)]), ['', labels.elsewhere]]
-  const save = async ({ address = friend.address, interval_s, backup_key, ...credentials }) => {
+  const save = async ({ address = friend.address, interval_s, backup_key, ...credentials }, form) => {
     const given = Object.fromEntries(Object.entries(credentials).filter(([, value]) => value))
     const response = await request('POST', `${path}/backup-schedule`,
       { repository: { address, backup_key, credentials: given }, interval_s: Number(interval_s) })
+      .catch(error => {
+        if (error.code !== 'wrong_key') throw error
+        // The node's hint names an option of the command line.
+        form.querySelector('details').open = true
+        throw Object.assign(error, { hint: labels.wrongKey })
+      })
     setBackupKey(response.backup_key)
   }
   return html`<${Form} submit=${schedule.interval_s ? labels.save : labels.enable} action=${save} keep
