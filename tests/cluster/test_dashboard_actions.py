@@ -118,9 +118,13 @@ async def show_warnings(club: DashboardGroup, *findings: Finding, at: str = "att
     shown = {"causes": msgspec.to_builtins(findings)}
     async with alter_responses(club, {"health": lambda health: health | shown}):
         await find_warning(club, findings[0].text.replace("`", "")).wait_for()
-        for summary in await club.tab.locator(".more-warnings summary").all():
-            await summary.click()
+        await unfold_warnings(club)
         yield
+
+
+async def unfold_warnings(club: DashboardGroup) -> None:
+    for summary in await club.tab.locator(".more-warnings summary").all():
+        await summary.click()
 
 
 def offer(*fixes: Fix, code: str = "sample") -> Finding:
@@ -412,13 +416,18 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
     await tab.locator(".card", has_text="Turn on backups").get_by_label("Where").select_option("")
     await tab.get_by_text("I already have backups there").click()
-    await club.fill({"Repository": repository.address, "Backup key": repository.backup_key})
+    await club.fill({"Repository": repository.address, "Backup key": "not the right key"})
+    await tab.get_by_text("I already have backups there").click()
+    await club.button("Turn on backups").click()
+    await club.wait_for_text("Enter the backup key that you saved")
+    await club.fill({"Backup key": repository.backup_key})  # The error has unfolded this field.
     await club.button("Turn on backups").click()
     await wait_for_api(club, schedules, lambda found: any(one.interval_s for one in found))
     await tab.get_by_text("Change the schedule").click()
-    await tab.get_by_label("Where").select_option(label="On a node of ben")
+    # The repository outlives the diary and its key, and the next test needs ben to have none.
+    await tab.get_by_label("Where").select_option(label="On a node of cleo")
     await club.button("Save schedule").click()
-    await wait_for_api(club, schedules, lambda found: found[0].repository == "node:cellar")
+    await wait_for_api(club, schedules, lambda found: found[0].repository == "node:kitchen-pi")
     async with show_warnings(club, offer(Fix("disable_backups", "diary"))):
         await club.confirm("Do without backups")
         await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
@@ -789,14 +798,19 @@ async def test_the_options_of_jobs_and_alerts_reach_the_node(club: DashboardGrou
         await tab.get_by_label("Who may send").select_option(senders)
         await club.button("Subscribe").click()
         await tab.get_by_role("button", name="Send a test").nth(port - 1).wait_for()
+        await club.wait_for_text("Subscribed ")  # The form is cleared only when the senders have answered.
     found = await attic.ask(lambda client: client.list_alerts())
     assert {(one.mine, one.heartbeat, len(one.senders)) for one in found} == {
         (True, False, 2),
         (False, True, 3),
     }
     warning = tab.locator(".card", has_text="about your services and nodes").locator(".warning")
-    await ask_member(club, warning, "cellar", "colla node contribute --egress")
+    await warning.get_by_text("the server refused the connection").wait_for()
     assert await tab.get_by_role("link", name="Open alerts").count() == 0
+    # A node advises egress only for a public address, which a test must not contact.
+    advice = {"findings": msgspec.to_builtins([offer(Fix("allow_egress", node="cellar"))])}
+    async with alter_responses(club, {"alerts": lambda listed: [one | advice for one in listed]}):
+        await ask_member(club, warning, "cellar", "colla node contribute --egress")
     for one in found:
         await club.confirm(f"Remove: {one.name}")
     await wait_for_api(club, lambda client: client.list_alerts(), lambda found: not found)
@@ -945,6 +959,7 @@ async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
     await club.button("cellar: Close forecast").click()
     await tab.locator(".forecast").wait_for(state="detached")
     await find_warning(club, "no spare").get_by_role("button", name="Allow it here").wait_for()
+    await unfold_warnings(club)
     await find_warning(club, "only administrator").get_by_text("Invite a second node of mine").click()
     await club.wait_for_text("Run this on the other computer.")
     await wait_for_api(club, Client.list_invites, lambda found: any(one.member == "anna" for one in found))
