@@ -207,7 +207,7 @@ def build_install_command(join_token: str, addresses: Sequence[str], path: str, 
         f"s=$( (wget -qO- -t1 -T5 $u||curl -fm9 $u) 2>/dev/null|head -c{len(script)});"
         f'[ "$(printf %s "$s"|(sha256sum||shasum -a256) 2>/dev/null|head -c{SCRIPT_HASH_CHARS})" = '
         f'{hash_script(script)[:SCRIPT_HASH_CHARS]} ]&&eval "$s";done;'
-        "echo The download failed. Ask for a file.>&2;exit 1' -"
+        "echo The download failed. Ask for a file: colla invite --file>&2;exit 1' -"
     )
 
 
