@@ -287,7 +287,10 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
     assert "wiki: 2 scheduled backups were missed" in await colla(desk, "status")
     assert not repository.exists()
     await colla(desk, "backup disable wiki")
-    assert "backup" not in str((await desk.ask(lambda client: client.get_status())).findings)
+    findings = (await desk.ask(lambda client: client.get_status())).findings
+    assert [(one.service, one.code) for one in findings if "backup" in str(one)] == [
+        ("wiki-old", "no_backup")
+    ]
     await eventually(lambda: not list((desk.directory / "backups").glob("*/files")))
 
 
