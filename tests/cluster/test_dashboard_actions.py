@@ -366,6 +366,19 @@ async def test_a_failed_upgrade_of_a_stateless_app_is_rolled_back(club: Dashboar
         await wait_for_program(club, lambda it: it["edition"] == "second")
 
 
+async def turn_on_backups_with_saved_key(club: DashboardGroup, repository: BackupRepository) -> None:
+    """Turn on backups to an existing repository, first with a wrong key and then with the right one."""
+    tab = club.tab
+    await tab.locator(".card", has_text="Turn on backups").get_by_label("Where").select_option("")
+    await tab.get_by_text("I already have backups there").click()
+    await club.fill({"Repository": repository.address, "Backup key": "not the right key"})
+    await tab.get_by_text("I already have backups there").click()
+    await club.button("Turn on backups").click()
+    await club.wait_for_text("Enter the backup key that you saved")
+    await club.fill({"Backup key": repository.backup_key})  # The error has unfolded this field.
+    await club.button("Turn on backups").click()
+
+
 @pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed")
 async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGroup, tmp_path: Path) -> None:
     tab, attic = club.tab, club.nodes["attic"]
@@ -414,14 +427,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await wait_for_api(club, schedules, lambda found: found[0].interval_s == 3600)
     await club.confirm("Turn off")
     await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
-    await tab.locator(".card", has_text="Turn on backups").get_by_label("Where").select_option("")
-    await tab.get_by_text("I already have backups there").click()
-    await club.fill({"Repository": repository.address, "Backup key": "not the right key"})
-    await tab.get_by_text("I already have backups there").click()
-    await club.button("Turn on backups").click()
-    await club.wait_for_text("Enter the backup key that you saved")
-    await club.fill({"Backup key": repository.backup_key})  # The error has unfolded this field.
-    await club.button("Turn on backups").click()
+    await turn_on_backups_with_saved_key(club, repository)
     await wait_for_api(club, schedules, lambda found: any(one.interval_s for one in found))
     await tab.get_by_text("Change the schedule").click()
     # The repository outlives the diary and its key, and the next test needs ben to have none.
