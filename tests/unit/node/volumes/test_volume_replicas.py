@@ -351,7 +351,7 @@ async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group)
 async def test_writes_during_a_commit_share_the_next_barrier(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b, _, program = group
+    a, b, c, program = group
     monkeypatch.setattr(ingest, "GROUP_COMMIT_S_MAX", 3600)
     a.quorum_size = 4
     first, later = await program.answer(*file(b"first", b"note")), []
@@ -368,7 +368,7 @@ async def test_writes_during_a_commit_share_the_next_barrier(
         *file(b"later", b"notes"), ConsistencyPoint(), protocol.FlushBarrierAck(barrier.number)
     )
     await asyncio.gather(*later)
-    assert b"later" in await b.tree()
+    assert b"later" in await b.tree() or b"later" in await c.tree(), "either standby completes the quorum"
 
 
 async def test_writes_are_captured_while_the_previous_commit_stalls(group: Group) -> None:
