@@ -44,7 +44,7 @@ release: $(INSTALLED) ## build all files of a release in dist/release; see RELEA
 bundle-test: $(INSTALLED) ## test the installer on a minimal system without Python (needs root and debootstrap)
 	@$(BIN)/python tools/bundle_test.py $(ARGS)
 
-image: $(INSTALLED) ## build the node's container image with Podman or Docker (IMAGE=registry.example.org/colla:0.1.0)
+image: $(INSTALLED) ## build the node's container image with Podman or Docker (IMAGE=registry.example.org/colla:0.2.0)
 	@$(BIN)/python tools/bundle.py dist/image/colla.sh
 	@cp packaging/entrypoint.sh dist/image/
 	@$(or $(ENGINE),$(if $(shell command -v podman),podman,docker)) build --file packaging/Containerfile \
@@ -63,7 +63,7 @@ format: $(INSTALLED) ## format the code and apply automatic lint fixes
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 
-golden: $(INSTALLED) ## regenerate the files in tests/golden after a change to a format (needs bubblewrap)
+golden: $(INSTALLED) ## add a set of files to tests/golden after a change to a format (needs bubblewrap)
 	@PYTHONPATH=tests/support COLLA_PORT_MAPPING=off COLLA_AUTOSTART=off $(BIN)/python tests/golden/generate.py
 
 docs: $(INSTALLED) ## regenerate the generated pages in docs/reference

@@ -39,6 +39,10 @@ jobs:
         part: [volume-faults, large-volumes, volume-apps, programs-mariadb, programs-postgresql, compose-apps, docker, machine, upgrades, platforms, conformance, deploy, internet, dns, sign-in, monitoring, processes, sources, app-upgrades, dashboard, backups, sites, kubernetes, cluster, rest, chaos, coverage]
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # The part `upgrades` starts from the newest release tag.
+      - uses: mamba-org/setup-micromamba@v2
+      - run: git config --global --add safe.directory '*' # The container's user does not own the checkout.
       - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/nightly ${{ matrix.part }}
       - if: matrix.part == 'coverage'

@@ -24,7 +24,7 @@ BUILD_INPUTS = ("requirements.lock", "tools/bundle*.py", "tools/installer*", "to
 
 @cache
 def build_version() -> str:
-    """Return the version of this process's colla, such as `0.1.0.20261226093434+3fa85f64c2d1`.
+    """Return the version of this process's colla, such as `0.2.0.20261226093434+3fa85f64c2d1`.
 
     The result is computed once per process.
     """

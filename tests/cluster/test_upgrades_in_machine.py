@@ -1,5 +1,8 @@
 """An ordinary user without Python installs a release in a virtual machine, founds a group, and upgrades it.
 
+The group starts with the newest release tag, or with this checkout if there is none. All upgrades lead to
+builds of this checkout.
+
 The tests share one machine and run in the order of this file, because a boot takes a minute.
 """
 
@@ -24,6 +27,7 @@ from release_bundles import (
     CRASHES_ON_IMPORT,
     HANGS,
     SourceEdit,
+    build_released_bundle,
     create_signing_key,
     derive_bundle,
     sign_release,
@@ -89,7 +93,7 @@ def serve_downloads(group: MachineGroup) -> None:
 
 
 def write_release(
-    group: MachineGroup, directory: Path, version: str, edits: Sequence[SourceEdit] = ()
+    group: MachineGroup, bundle: Path, directory: Path, version: str, edits: Sequence[SourceEdit] = ()
 ) -> None:
     """Write a signed release whose program downloads its successors from `SERVER`."""
     key, url = group.base / "key", f"{SERVER}/latest"
@@ -99,14 +103,15 @@ def write_release(
         ("host/distribution.py", f'{name} = "{getattr(distribution, name)}"', f'{name} = "{value}"')
         for name, value in (("DOWNLOAD_URL", url), ("PUBLIC_KEY", public_key))
     ]
-    derive_bundle(group.bundle, directory / "colla-linux-x86_64.sh", version, (*settings, *edits))
+    derive_bundle(bundle, directory / "colla-linux-x86_64.sh", version, (*settings, *edits))
     sign_release(directory, version, key, url)
 
 
 async def install_wiki_in_three_commands(group: MachineGroup) -> None:
     """Let Ben install a local copy of the release, accept every default, and edit the wiki."""
+    first = await asyncio.to_thread(build_released_bundle, group.base / "released") or group.bundle
     await asyncio.to_thread(
-        write_release, group, group.base / "copy", read_bundle_header(group.bundle).version
+        write_release, group, first, group.base / "copy", read_bundle_header(first).version
     )
     group.machine.copy_in(group.base / "copy")
     await group.shell("[ -z $(command -v python3 || true) ]")
@@ -183,13 +188,14 @@ async def test_a_broken_release_rolls_back(group: MachineGroup) -> None:
         await group.wait_for_more_notes(3)
     assert done.returncode == 1 and "rolled back" in done.stderr and "on purpose" in done.stderr
     assert await group.shell(f"{UNIT_STATE}; colla --version") == before
-    assert await get_announced_version(group) == read_bundle_header(group.bundle).version
+    assert await get_announced_version(group) == before.split()[-1]
     assert await group.find_lost_notes(group.nodes[0]) == []
 
 
 async def test_the_group_upgrades_to_a_second_release(group: MachineGroup) -> None:
     before = await group.shell(UNIT_STATE)
-    await asyncio.to_thread(write_release, group, group.base / "served" / "latest", "9.2", CONVERTS_FORMATS)
+    latest = group.base / "served" / "latest"
+    await asyncio.to_thread(write_release, group, group.bundle, latest, "9.2", CONVERTS_FORMATS)
     async with group.background_writes(group.nodes[:1], 0.5):
         assert "now runs colla 9.2" in await group.shell("colla upgrade --fetch")
         for node in group.nodes:

@@ -1,9 +1,10 @@
-"""Replaces the golden files with ones that the code in this checkout writes. See README.md."""
+"""Adds a set of golden files, which the code in this checkout writes. See README.md."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import tarfile
 import tempfile
 import time
@@ -65,7 +66,6 @@ CONTRIBUTION = Contribution(
     share_percent=70,
     upload_bytes_per_s=50_000_000,
 )
-SET_NAME = "0001"
 TRANSIENT = ("run", "node.log", "node.pid", "api.sock", "api.token", "group.db.lock", "start.err")
 
 
@@ -225,13 +225,14 @@ async def write_data_directory(target: Path) -> None:
 
 
 def main() -> None:
-    """Write the set over the existing one."""
-    target = GOLDEN / SET_NAME
-    target.mkdir(exist_ok=True)
-    write_samples(target)
-    write_small_files(target)
-    (target / "export.tar").unlink(missing_ok=True)
-    asyncio.run(write_data_directory(target))
+    """Write the set with the next number. A run that fails leaves no partial set behind."""
+    number = max(int(path.parent.name) for path in GOLDEN.glob(f"*/{SAMPLES_NAME}")) + 1
+    with tempfile.TemporaryDirectory() as scratch:
+        (target := Path(scratch, f"{number:04}")).mkdir()
+        write_samples(target)
+        write_small_files(target)
+        asyncio.run(write_data_directory(target))
+        print(f"Wrote {shutil.move(target, GOLDEN)}.")
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from colla.host import distribution
 from colla.host.bundle import get_local_platform, read_bundle_header
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 
+ROOT = Path(__file__).parents[2]
 SourceEdit = tuple[str, str, str]
 """A file of the package, a text in it, and the replacement for that text."""
 
@@ -47,6 +48,20 @@ CONVERTS_AND_CRASHES = (
         "    1 / 0\n    (directory).write",
     ),
 )
+
+
+def build_released_bundle(directory: Path) -> Path | None:
+    """Build the bundle of the newest release tag before the checkout's commit, with that tag's own tools.
+
+    Returns:
+        The bundle in the new `directory`, or None if there has been no release.
+    """
+    command = ["git", "tag", "--list", "v[0-9]*", "--sort=-v:refname", "--merged=HEAD", "--no-contains=HEAD"]
+    if not (tags := subprocess.check_output(command, cwd=ROOT, text=True).split()):
+        return None
+    subprocess.run(["git", "clone", "--quiet", "--branch", tags[0], ROOT, directory], check=True)
+    subprocess.run(["make", "bundle", "ARGS=dist/released.sh"], cwd=directory, check=True)
+    return directory / "dist/released.sh"
 
 
 def derive_bundle(base: Path, target: Path, version: str, edits: Sequence[SourceEdit] = ()) -> Path:
@@ -95,7 +110,7 @@ def create_signing_key(path: Path) -> str:
 def sign_release(directory: Path, version: str, key: Path, url: str) -> None:
     """Add the install script, the checksums and the signature to some bundles, as `make release` does."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(Path(__file__).parents[2] / "tools")
+        patch.syspath_prepend(ROOT / "tools")
         patch.setattr(distribution, "DOWNLOAD_URL", url)
         patch.setattr(distribution, "PUBLIC_KEY", key.with_suffix(".pub").read_text())
         import release

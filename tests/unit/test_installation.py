@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+import colla
 from colla.host.installation import (
     CURRENT,
     PREVIOUS,
@@ -53,7 +54,7 @@ def test_later_commits_and_uncommitted_changes_have_newer_versions(package: Path
         run_git(root, "add", ".")
         run_git(root, "commit", "-m", text)
         versions.append(read_version(package))
-    assert versions[0].startswith("0.1.0.20231114221320+")
+    assert versions[0].startswith(f"{colla.__version__}.20231114221320+")
     run_git(tmp_path, "clone", str(root), "clone")
     assert read_version(tmp_path / "clone" / "src" / "colla") == versions[-1]
     (package / "untracked.py").touch()

@@ -5,7 +5,7 @@ comment lines are the header:
 
     #!/bin/sh
     # needs: Linux x86_64 with glibc 2.28 or newer
-    # colla-version: 0.1.0.20261226093434+3fa85f64c2d1
+    # colla-version: 0.2.0.20261226093434+3fa85f64c2d1
     # colla-platform: linux-x86_64
 
 The Windows program has those lines in place of its DOS stub. The header only describes the file. It is

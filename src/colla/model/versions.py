@@ -1,6 +1,6 @@
 """The syntax and the order of colla's versions.
 
-A version such as `0.1.0.20261226093434+3fa85f64c2d1` follows PEP 440. It consists of the release number, the
+A version such as `0.2.0.20261226093434+3fa85f64c2d1` follows PEP 440. It consists of the release number, the
 time of the sources in UTC, and a hash of the sources. Only the numbers before the `+` are ordered.
 """
 
