@@ -37,9 +37,9 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -220,27 +220,19 @@ class SoakCluster(WikiCluster):
     async def run(self, plan: list[PlannedEvent], upgrade_s: float, release: Path | None) -> None:
         """Carry out the plan while the clients run. Then stop writing, and read everything once more."""
         places = list(itertools.product([*PROGRAMS, "static"], SITES))
-        clients = [(partial(self._read, *place), READ_PAUSE_S) for place in places]
-        clients += [(partial(self._write, *place), WRITE_PAUSE_S) for place in places if place[0] in PROGRAMS]
+        readers = [(partial(self._read, *place), READ_PAUSE_S) for place in places]
+        clients = [(partial(self._write, *place), WRITE_PAUSE_S) for place in places if place[0] in PROGRAMS]
         clients += [(partial(self._sample, site), SAMPLE_PAUSE_S) for site in SITES]
         clients += [(partial(self._crowd_gateway, self.sites[site]), CROWD_PAUSE_S) for site in SITES]
-        is_over = asyncio.Event()
-
-        async def repeat(step: Callable[[], Awaitable[object]], pause_s: float) -> None:
-            while not is_over.is_set():
-                await step()
-                await asyncio.sleep(pause_s)
 
         async def upgrade_all() -> None:
             await asyncio.sleep(upgrade_s)
             for site in SITES:
                 await self._record_event("upgrade", site, self._upgrade(site, release))
 
-        async with asyncio.TaskGroup() as group:
-            for client in clients:
-                group.create_task(repeat(*client))
+        # The readers stop last, because the checker takes a time without reads for an outage.
+        async with keep_repeating(readers), keep_repeating(clients):
             await asyncio.gather(*map(self._inject, plan), *([upgrade_all()] if release else []))
-            is_over.set()
         for place in places:
             await eventually(partial(self._read, *place), "{} answers at {} in the end".format(*place))
 
@@ -385,6 +377,23 @@ class SoakCluster(WikiCluster):
                 raise CollaError(status.phase, status.text)
 
         await self._retry(site, finish)
+
+
+@asynccontextmanager
+async def keep_repeating(steps: list[tuple[Callable[[], Awaitable[object]], float]]) -> AsyncIterator[None]:
+    """Repeat each step with its pause in seconds while the block runs, and then let the steps finish."""
+    is_over = False
+
+    async def repeat(step: Callable[[], Awaitable[object]], pause_s: float) -> None:
+        while not is_over:
+            await step()
+            await asyncio.sleep(pause_s)
+
+    async with asyncio.TaskGroup() as group:
+        for step in steps:
+            group.create_task(repeat(*step))
+        yield
+        is_over = True
 
 
 def is_in_force(volume: VolumeStatusResponse) -> bool:
