@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # The only commands allowed in a skipped block. They fetch and install the project, run all tests (including
 # these), or take minutes and are tested elsewhere.
 SKIPPABLE_COMMAND = re.compile(
-    r"(git clone .*|cd colla|export PATH=\S+/\.(venv|local)/bin:\S+"
+    r"(git clone .*|cd colla|curl -fsSL \S+/install\.sh \| sh|export PATH=\S+/\.(venv|local)/bin:\S+"
     r"|make( (install|bundle|demo|test|check|bench|clean)( \w+=\S+)*)?)\s*(#.*)?"
 )
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
