@@ -203,6 +203,8 @@ async def test_power_cut_of_the_only_disk_loses_no_row_of_postgresql(group: Mach
     shutil.copy(postgresql_program.__file__, directory / "ledger.py")
     (directory / "colla.toml").write_text(LEDGER)
     group.machine.copy_in(directory)
+    # The default of a quarter of the machine's memory does not fit the ledger beside the shop.
+    await group.shell("colla node contribute --memory 1GiB")
     await group.shell("colla deploy ledger --allow mine --timeout 600; rm -r ledger")
 
     async def run_sql(statements: str) -> str:

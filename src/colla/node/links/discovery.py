@@ -114,7 +114,9 @@ class LanDiscovery:
                 )
                 await announced
         except (OSError, ZeroconfError, TimeoutError) as error:
-            logger.info("LAN discovery is unavailable on this network: %s", error or type(error).__name__)
+            logger.info(
+                "LAN discovery is unavailable on this network: %s", str(error) or type(error).__name__
+            )
             await self.close()
             return False
         return True
