@@ -643,7 +643,8 @@ class ContainerDriver:
             runner = await self._processes.launch(inner, paths)
             with suppress(TimeoutError):  # The node retries, or learns how the runner exited.
                 async with asyncio.timeout(SIDECAR_START_TIMEOUT_S):
-                    while spec.volume_dir and not paths.capture_socket.exists():  # noqa: ASYNC110 - another process makes it
+                    # The capture socket's file exists before it listens. The runner creates this one later.
+                    while spec.volume_dir and not paths.ports.exists():  # noqa: ASYNC110 - another process makes it
                         await asyncio.sleep(RETRY_S)
             return self._replica(runner, spec, paths)
         except BaseException:

@@ -118,7 +118,10 @@ class PodListeners(NamedTuple):
 
 
 def open_listeners(pod_plan: plan.PodPlan, paths: ReplicaPaths) -> PodListeners:
-    """Create the sockets on which the pod listens. Raises `OSError`."""
+    """Create the sockets on which the pod listens. Raises `OSError`.
+
+    The socket for the ports comes last, because the driver takes its file to mean that the others listen.
+    """
     capture = listen_on(paths.capture_socket).detach() if pod_plan.spec.volume_dir else -1
     workload_api = -1
     if pod_plan.spec.workload_api is not None:
