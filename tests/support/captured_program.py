@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import select
 import socket
 import sqlite3
 import textwrap
@@ -88,20 +89,27 @@ class CapturedProgram:
         self._runs = True
         with socket.socket(socket.AF_UNIX) as orders:
             orders.connect(str(self.place.endpoint))
-            self._line = orders.makefile("rw")
+            self._line, self._orders = orders.makefile("rw"), orders.fileno()
         self.node.connect(str(self.place.capture_socket))
         self.do("")
 
-    def do(self, statements: str) -> Any:
-        """Execute Python statements in the program, and return the value that they assign to `answer`."""
+    def do(self, statements: str, *, keep_receiving: bool = False) -> Any:
+        """Execute Python statements in the program, and return the value that they assign to `answer`.
+
+        Args:
+            keep_receiving: Whether the node receives changes meanwhile. Otherwise the sidecar's socket fills
+                up, and a program that writes a lot has to wait for it.
+        """
         print(json.dumps(textwrap.dedent(statements)), file=self._line, flush=True)
+        while keep_receiving and not select.select([self._orders], [], [], 0.3)[0]:
+            self.node.flush()
         answer = self._line.readline()
         assert answer, "the program has ended"
         return json.loads(answer)
 
-    def confirm(self, statements: str = "") -> Any:
+    def confirm(self, statements: str = "", *, keep_receiving: bool = False) -> Any:
         """Execute statements like `do`, then wait until the node has received the resulting changes."""
-        answer = self.do(statements)
+        answer = self.do(statements, keep_receiving=keep_receiving)
         problem = self.node.flush()
         assert not problem, problem
         return answer

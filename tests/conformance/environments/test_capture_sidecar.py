@@ -448,7 +448,8 @@ def test_crashes_lose_no_acknowledged_write(followed, writer, count):
                     followed.node.receive_until(type(None))
             if fault != ".":
                 followed.reconnect()
-            confirmed = followed.confirm(f"time.sleep({rng.random() / 10}); answer = told[0]")
+            statements = f"time.sleep({rng.random() / 10}); answer = told[0]"
+            confirmed = followed.confirm(statements, keep_receiving=True)
             check_no_loss()
         followed.die()
 
@@ -510,9 +511,10 @@ def test_postgresql_recovers_from_each_consistency_point(followed):
     confirmed = 0
     for _ in range(5):
         followed.start()
-        found = followed.do(begin)
+        found = followed.do(begin, keep_receiving=True)
         assert found >= confirmed
         while confirmed < found + 100:
-            confirmed = followed.confirm('time.sleep(0.3); answer = ask("count(*) from pgbench_history")')
+            statements = 'time.sleep(0.3); answer = ask("count(*) from pgbench_history")'
+            confirmed = followed.confirm(statements, keep_receiving=True)
         followed.die()
     print("pauses, ms:", sorted(cut.pause_us // 1000 for cut in followed.node.consistency_points))
