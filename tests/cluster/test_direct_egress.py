@@ -255,10 +255,10 @@ busybox ip route del local default dev lo table main || busybox ip route add def
 def make_ordinary_node(home: HomeNetwork, base: Path, docker_mode: str) -> container_cluster.ContainerNode:
     """Return a node on `attic` that runs as a real user without privileges, and has a container engine."""
     node = container_cluster.ContainerNode(base, "attic", 1001, docker_mode)
+    node.bind_file(home.directory / "resolv.conf", "/etc/resolv.conf")
     # Root joins only the network. In the test's user namespace, the node would have no IDs for containers.
-    mount = f'mount --bind {home.directory}/resolv.conf /etc/resolv.conf && exec "$@"'
-    network = ["nsenter", "-n", "-t", home.network.prefixes["attic"][-1], "unshare", "-m", "sh", "-c", mount]
-    home.prefixes["attic"] = node.prefix = [*network, "-", *node.prefix]
+    network = ["nsenter", "-n", "-t", home.network.prefixes["attic"][-1]]
+    home.prefixes["attic"] = node.prefix = [*network, *node.prefix]
     contribution = replace(
         WITH_EGRESS, exec=True, environments=("process", "container"), memory_bytes=8 << 30
     )
@@ -354,7 +354,9 @@ async def test_without_nftables_the_proxy_works_and_the_user_is_told(home: HomeN
         node.prefix[:0] = [sys.executable, "-c", WITHOUT_NFTABLES]
         (node.python,) = nobody.program()
         (app := nobody.directory / "app").mkdir()
-        (app / "app.py").write_text("import http.server as h, os; h.test(port=int(os.environ['PORT']))")
+        (app / "app.py").write_text(
+            "import http.server as h, os; h.test(h.SimpleHTTPRequestHandler, port=int(os.environ['PORT']))"
+        )
         try:
             await node.up()
             words = ("deploy", str(app), "--replicas", "1", "--internet", "--command", "python3 app.py")

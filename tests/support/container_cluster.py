@@ -94,6 +94,11 @@ class ContainerNode(RealNode):
             assert shell.stdout is not None and shell.stdout.readline()
             return os.open(f"/proc/{shell.pid}/ns/mnt", os.O_RDONLY)
 
+    def bind_file(self, source: Path, target: str) -> None:
+        """Make the processes of a node that does not run as root see `source` at the path `target`."""
+        enter = ["nsenter", f"--mount=/proc/{os.getpid()}/fd/{self._namespace}"]
+        subprocess.run([*enter, "mount", "--bind", source, target], check=True)
+
     def list_volume_mounts(self) -> set[str]:
         """Return the IDs of the replicas that have a mount on the node's host or in any other namespace."""
         tables = subprocess.run([*self.prefix, "cat", "/proc/mounts"], capture_output=True, check=True).stdout
