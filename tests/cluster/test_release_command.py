@@ -79,11 +79,11 @@ if "colla.node" in sys.orig_argv:
     import asyncio, pathlib
     from colla.node.replicas.release_phase import ReleasePhaseRunner
     report, hold = ReleasePhaseRunner._report, pathlib.Path(os.environ["COLLA_TEST_NODE"], "hold")
-    async def held_report(self, service, release_id, state, reason=""):
+    async def held_report(self, service, release_id, state, *details):
         if state == "passed" and hold.exists():
             hold.rename(hold.with_name("held"))
             await asyncio.Event().wait()
-        await report(self, service, release_id, state, reason)
+        await report(self, service, release_id, state, *details)
     ReleasePhaseRunner._report = held_report
 """
 """Makes a node whose home has the file `hold` stop between committing a trial and reporting that."""
