@@ -147,8 +147,10 @@ async def test_two_thousand_streams_and_stalled_uploads_leave_room_for_others(cl
 
 async def test_clients_that_do_not_read_are_evicted(cluster: StreamCluster) -> None:
     stream = await cluster.open_stream("wiki")
-    for _ in range(STALLED_MAX + 64):
-        assert b"200" in await (await cluster.send("blog", "GET /download HTTP/1.1", "127.0.0.2")).readline()
+    # One address may have only a few downloads, so only many addresses can fill the pool.
+    for number in range(STALLED_MAX + 64):
+        download = await cluster.send("blog", "GET /download HTTP/1.1", f"127.0.1.{number}")
+        assert b"200" in await download.readline()
 
     async def few_are_left() -> bool:
         return int(await cluster.fetch("blog", "/", "127.0.0.3")) <= STALLED_MAX

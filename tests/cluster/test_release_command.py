@@ -56,8 +56,8 @@ if FAULT == "command":
     db.execute("DELETE FROM notes")
     sys.exit("no such column")
 if FAULT == "wait":
-    open("/data/waiting", "w").close()
-while FAULT in ("wait", "hang") and not os.path.exists("/data/go"):
+    open("/tmp/waiting", "w").close()
+while FAULT in ("wait", "hang") and not os.path.exists("/tmp/go"):
     time.sleep(0.05)
 step("end")
 """
@@ -74,6 +74,8 @@ def answer(environ, begin):
     return [json.dumps(found | {"code": CODE}).encode()]
 wsgiref.simple_server.make_server("", int(os.environ["PORT"]), answer).serve_forever()
 """
+TEMPORARY = "run/*/replicas/*/scratch/tmp"
+"""The sandboxes' `/tmp`. A program would not see a file that a test creates behind its volume's mount."""
 HOLD_REPORT = """import os, sys
 if "colla.node" in sys.orig_argv:
     import asyncio, pathlib
@@ -170,16 +172,12 @@ async def wait_for_migration(asked: RealNode, nodes: list[RealNode], attempt: in
     async def probe() -> RealNode | None:
         phase = await asked.ask(lambda client: client.get_release_phase("notes"))
         node = next((one for one in nodes if one.name == phase.node and phase.attempt >= attempt), None)
-        signs = list(node.directory.glob("*/*/live/data/waiting")) if node else []
+        signs = list(node.directory.glob(f"{TEMPORARY}/waiting")) if node else []
         for sign in signs:
             sign.unlink()
         return node if signs else None
 
     return await eventually(probe, f"attempt {attempt} of the release runs", 180)
-
-
-def list_live_databases(node: RealNode) -> list[Path]:
-    return list(node.directory.glob("*/*/live/data/notes.db"))
 
 
 async def test_failed_release_restores_version_and_data_together(nodes: list[RealNode]) -> None:
@@ -298,7 +296,8 @@ async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: li
         writer.gateway = (await survivors[0].ask(lambda client: client.get_node())).gateway
         successor = await wait_for_migration(survivors[0], survivors, 3)
         assert len(writer.pages) == responses, "no request reaches the service during its release"
-        (list_live_databases(successor)[0].parent / "go").touch()
+        for directory in successor.directory.glob(TEMPORARY):
+            (directory / "go").touch()
         await writer.check(survivors[0], "b", "ab")
 
         # The node with the half-migrated files returns and takes over, and the command does not run again.
