@@ -32,7 +32,7 @@ test: $(INSTALLED) ## run the standard tests, in under ten minutes (ARGS="tests/
 test-extended: $(INSTALLED) ## run the extended tests: more seeds, longer waits, a few real applications
 	@$(BIN)/python -m pytest -n 3 --dist loadscope --tier extended $(ARGS)
 
-test-nightly: $(INSTALLED) ## run the nightly tests, for about an hour; .ci/nightly also installs what they need
+test-nightly: $(INSTALLED) ## run the nightly tests, for several hours; .ci/nightly also installs what they need
 	@$(BIN)/python -m pytest --tier nightly $(ARGS)
 
 bundle: $(INSTALLED) ## build the installers that invites deliver, one per platform, in dist/ (ARGS="--platform linux-aarch64")
