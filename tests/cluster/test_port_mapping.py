@@ -228,7 +228,7 @@ async def test_external_relay_connects_symmetric_nats_if_both_opt_in(nat: NatNet
     await a.stop()
     await a.up()
     await eventually(lambda: sees_nodes(a, 2), "they meet again")
-    await doctor(a, "external relay", "1 of 1")
+    await doctor(a, "external_relay", "1 of 1")
     assert "connect-back code" in join_findings((await invite(a, "none")).findings)
 
 
