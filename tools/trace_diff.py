@@ -151,7 +151,7 @@ class CommittedVersion(CodeVersion):
         present = [name for name in SOURCE_DIRECTORIES if run_git("ls-tree", self._commit, name)]
         archive = run_git("archive", "--format=tar", self._commit, *present)
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-            tar.extractall(directory, filter="data")
+            tar.extractall(directory)
 
     def list_scenario_files(self) -> list[str]:
         new_names = {old: new for new, old in self._old_names.items()}

@@ -186,7 +186,7 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     assert (await new.ask(lambda client: client.get_service("wiki"))).specification.env["MODE"] == "club"
     assert SECRET in await colla(new, "secret ls wiki --show")
     await colla(new, f"volume export wiki {base}/restored.tar")
-    shutil.unpack_archive(base / "restored.tar", base / "exported", filter="data")
+    shutil.unpack_archive(base / "restored.tar", base / "exported")
     assert read_rows(base / "exported" / "data" / "wiki.db") == rows
     assert "--name" in await colla(new, restore, code=1, stdin=key, **CREDENTIALS)
 

@@ -36,7 +36,7 @@ class GoldenDirectory:
         self.machine = RealNode(base, "attic")
         self.path = self.machine.directory = self.machine.home / "golden"
         with tarfile.open(source / DATA_DIRECTORY_NAME) as archive:
-            archive.extractall(self.path, filter="data")
+            archive.extractall(self.path)
 
     @contextlib.asynccontextmanager
     async def run_node(self, age_s: float = 60.0) -> AsyncIterator[tuple[NodeDaemon, Client]]:
@@ -72,7 +72,7 @@ class GoldenDirectory:
         target = self.base / f"export-{snapshot}"
         await client.export_volume("notes", target.with_suffix(".tar"), snapshot)
         with tarfile.open(target.with_suffix(".tar")) as archive:
-            archive.extractall(target, filter="data")
+            archive.extractall(target)
         with contextlib.closing(sqlite3.connect(target / "data/notes.db")) as database:
             rows = [text for (text,) in database.execute("SELECT text FROM notes")]
         return (target / "data/index.html").read_text(), rows
