@@ -23,7 +23,7 @@ import inspect
 import logging
 import re
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Generic, Literal, Protocol, TypeVar, get_args, get_origin, get_type_hints
@@ -286,7 +286,7 @@ class ApiRoute(Generic[B, A]):
     method: str
     path: str
     summary: str
-    handler: Callable[[ApiCall[B]], Awaitable[A] | AsyncIterator[A]]
+    handler: Callable[[ApiCall[B]], Awaitable[A] | AsyncGenerator[A, None]]
     response_type: type[A]
     request_type: type[B] | None = None
     errors: tuple[str, ...] = ()
@@ -431,7 +431,7 @@ async def serve_route(
     else:
         operation.commit()
     result = route.handler(ApiCall(node, body, path, operation=operation))
-    if isinstance(result, AsyncIterator):
+    if isinstance(result, AsyncGenerator):
         return await _stream_response(request, result)
     return _json_response(await result)
 
@@ -479,7 +479,7 @@ async def _parse_request(route: ApiRoute[Any, Any], request: web.BaseRequest) ->
     return msgspec.json.decode(await request.read() or b"{}", type=route.request_type)
 
 
-async def _stream_response(request: web.BaseRequest, values: AsyncIterator[Any]) -> web.StreamResponse:
+async def _stream_response(request: web.BaseRequest, values: AsyncGenerator[Any, None]) -> web.StreamResponse:
     """Send `values` as NDJSON until they end or the client disconnects.
 
     An error within `EARLY_ERROR_WAIT_S` is raised, so that it becomes a normal error response.
@@ -506,11 +506,13 @@ async def _stream_response(request: web.BaseRequest, values: AsyncIterator[Any])
 
 
 async def _write_stream(
-    response: web.StreamResponse, values: AsyncIterator[Any], headers_sent: asyncio.Event
+    response: web.StreamResponse, values: AsyncGenerator[Any, None], headers_sent: asyncio.Event
 ) -> None:
-    async for value in values:
-        await headers_sent.wait()
-        await response.write(msgspec.json.encode(value) + b"\n")
+    # After a failed write, the handler would otherwise keep its locks until the next garbage collection.
+    async with contextlib.aclosing(values):
+        async for value in values:
+            await headers_sent.wait()
+            await response.write(msgspec.json.encode(value) + b"\n")
 
 
 def _json_response(value: Any, status: int = 200, headers: Any = None) -> web.Response:
