@@ -384,3 +384,19 @@ async def test_services_that_share_an_obstacle_share_a_finding(
     group = make_group(*(replace(DEFAULT_CONTRIBUTION, **one) for one in others), names="ab", volume=volume)
     (cause,) = await list_causes(group)
     assert cause.startswith(expected)
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_replica_that_would_wait_for_its_volume_competes_for_capacity(is_running: bool) -> None:
+    group = make_group(volume=VolumeSpec(replicas=1))
+    site = group.deploy("site", 1)
+    group.join(replace(DEFAULT_CONTRIBUTION, replicas_max=1))
+    watch_active_services(group, renew=True)
+    group.run(10.0)
+    observed = observe_group(group, group[0])
+    if not is_running:
+        observed = replace(observed, locations={site: observed.locations[site]})
+    forecasts = forecast_failure(group[0].core.context, observed, group[0].node)
+    assert [(one.outcome, one.is_contended) for one in forecasts if one.service == site] == [
+        ("unknown", True)
+    ]

@@ -159,9 +159,13 @@ def forecast_ignoring_uses(
 ) -> list[ServiceForecast]:
     """Like `forecast_failure`, but judge each service as if it used no other."""
     certain, possible = (_SurvivingGroup(context, observed, failed, strict) for strict in (True, False))
-    running = [one for one in context.catalog.services() if one.active and observed.locations.get(one.id)]
+    active = [one for one in context.catalog.services() if one.active]
+    running = [one for one in active if observed.locations.get(one.id)]
     best = {one.id: possible.evaluate(one) for one in running}
-    moving = [(one, best[one.id].candidates) for one in running if best[one.id].candidates]
+    moving = [
+        (one, possible.list_placements(one) + (best[one.id].candidates if one.id in best else ()))
+        for one in active
+    ]
     forecasts = []
     for service in running:
         sure, hoped = certain.evaluate(service), best[service.id]
@@ -605,6 +609,25 @@ class _SurvivingGroup:
         outage = self._find_access_blocker(service, remaining or candidates, any_host=any_host)
         return _Recovery(remaining, candidates, blocker, outage)
 
+    def list_placements(self, service: Service) -> tuple[NodeId, ...]:
+        """Return the nodes on which the master might replace a lost replica, even if it could not start.
+
+        A replica reserves its capacity while it waits for its volume, files or secrets.
+        """
+        hosts = list(self._observed.locations.get(service.id, ()))
+        reports = ((node, self._report(node, service)) for node in self._failed)
+        hosts += [node for node, report in reports if report is not None and report.has_replica]
+        if not any(node in self._failed for node in hosts):
+            return ()
+        others = (
+            node for node in self._nodes if node not in hosts and self._context.may_run(node, service.id)
+        )
+        return tuple(
+            node
+            for node in others
+            if not find_refusal(self._context, service, node) and self._accepts(service, node)
+        )
+
     def is_contended(
         self, service: Service, hosts: Sequence[NodeId], moving: Sequence[tuple[Service, Sequence[NodeId]]]
     ) -> bool:
@@ -613,7 +636,7 @@ class _SurvivingGroup:
         Masters do not coordinate, so this assumes the worst order. Each rival can fill only one host.
 
         Args:
-            moving: Each service that would start a replica, with the nodes on which it might.
+            moving: Each service, with the nodes on which it might get a new replica.
         """
         rivals = [
             (one, nodes)
