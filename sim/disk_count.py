@@ -151,7 +151,8 @@ class DiskCountCheck(HostObserver):
         )
 
     def _is_undisturbed(self, primary: SimHost) -> bool:
-        return not self._group.network.has_rules and all(
+        network = self._group.network
+        return not (network.has_rules or network.has_blocked_frames) and all(
             host.is_up
             and self._stopping.get(host) != host.start_count
             and host.disk.free_bytes is None

@@ -10,12 +10,13 @@ dispatchers connect all dispatchers, then these conditions must hold:
   linked to a repository that has it. For a `consistent` volume, the executor must also be linked to a quorum
   of the voters. For an `available` volume, it must be linked to all volume replicas.
 - (g) A user agent that is linked to a serving replica returns the location of such a replica.
-- (h) If a usable executor and a dispatcher are hubs, then a replica serves on a hub, so that every gateway
-  reaches it. A service without a volume then also has the requested number of replicas, provided that all
-  willing executors are usable.
+- (h) If a usable executor and a dispatcher are hubs, then a replica serves where every gateway reaches it,
+  except those of guests and excluded nodes, which must not be able to move a service. A service without a
+  volume then also has the requested number of replicas, provided that all willing executors are usable.
 - (i) The primary confirms writes, and as many volume replicas are in sync as it has links to.
 
-Other topologies are partitions, or cannot work without forwarding. Only safety is checked for them.
+Other topologies are partitions, or cannot work without forwarding. Only safety is checked for them. That
+includes two primaries of an `available` volume if no node is linked to both.
 """
 
 from __future__ import annotations
@@ -137,14 +138,20 @@ class MissingLinksCheck:
                 found.append(f"(g) {host.name} returns no reachable location of {service.name}")
         hubs = [host for host in members if self._linked_to(host, members) == members]
         if any(host in usable for host in hubs) and any(host in dispatchers for host in hubs):
-            if not any(host in serving for host in hubs):
+            gateways = [one for one in members if hubs[0].core.context.may_master(service.id, one.node)]
+            if not any(self._linked_to(host, gateways) == gateways for host in serving):
                 found.append(f"(h) {service.name} does not run on a node that all gateways reach")
             if usable == willing and service.specification.volume is None:
                 found += check_replicas(self._group, members, service)
-        if service.id in self._clients:
+        if service.id in self._clients and not self._is_split(self._clients[service.id], members):
             problem = self._clients[service.id].find_problem(self._since_s, missing_links=True)
             found += [f"(i) {problem}"] if problem else []
         return found
+
+    def _is_split(self, clients: VolumeClients, members: list[SimHost]) -> bool:
+        """Return whether an `available` volume has several primaries, and no node can hear two of them."""
+        primaries = [] if clients.strict else clients.get_open_hosts()
+        return len(primaries) > 1 and all(len(self._linked_to(host, primaries)) < 2 for host in members)
 
     def _can_start(self, host: SimHost, service: Service, members: list[SimHost]) -> bool:
         near = self._linked_to(host, members)

@@ -391,6 +391,11 @@ class SimNetwork:
         """Whether any fault rule is active."""
         return bool(self._rules)
 
+    @property
+    def has_blocked_frames(self) -> bool:
+        """Whether a link still waits to retransmit frames, which it may do long after a partition."""
+        return any(end.up and end.blocked_frames for link in self._links.values() for end in link.ends)
+
     def notify_changed(self) -> None:
         """Drop cached paths and recheck every link. Call this after a rule or a host's state has changed."""
         self._paths.clear()

@@ -19,7 +19,8 @@ output gates, never a core's state.
 Guarantees that no protocol could give are not checked. A note whose last copy was on a lost disk is excused.
 Each epoch started by a forced failover has its own history. For a volume that begins as `available`,
 invariants 1, 2 and 4 apply from the event that reports it as `consistent`. They are dropped for good by
-`allow_divergence`, because the owner chose `available` or a disk forgot its vote.
+`allow_divergence`, because the owner chose `available` or a disk forgot its vote. They do not apply to a
+node that was removed or disallowed before that event, because the switch does not wait for such a node.
 """
 
 from __future__ import annotations
@@ -70,6 +71,7 @@ class VolumeClients(HostObserver):
         self._may_diverge = False
         self.switched_s: float | None = None
         """When the volume was first reported as having become `consistent`, in virtual seconds."""
+        self._excluded_at_switch: list[SimHost] = []
         self.write_interval_s: float | None = write_interval_s
         """The mean seconds between writes, or None to only read."""
         self.confirmed_notes: dict[int, None] = {}
@@ -184,6 +186,9 @@ class VolumeClients(HostObserver):
         for host in self.group.hosts:
             self.send_request(host, size_bytes=size_bytes)
 
+    def _is_strict_for(self, host: SimHost) -> bool:
+        return self.strict and host not in self._excluded_at_switch
+
     def _get_history(self, ballot: VolumeBallot) -> EpochHistory:
         return self._histories.setdefault(ballot.epoch, EpochHistory())
 
@@ -199,11 +204,13 @@ class VolumeClients(HostObserver):
         history = self._get_history(host.volumes.get_replica(self.service).gate.ballot)
         if wrote:
             self.writes.append((sent_s, self.group.world.now_s, host))
-        if self.strict and sent_s > (self.switched_s or 0.0) and notes[: len(known)] != known:
+        is_strict = self._is_strict_for(host)
+        if is_strict and sent_s > (self.switched_s or 0.0) and notes[: len(known)] != known:
             self._raise_violation(f"(1) {host.name} responds without a previously acknowledged note", host)
-        if self.strict and notes[: len(history.notes)] != history.notes[: len(notes)]:
+        if is_strict and notes[: len(history.notes)] != history.notes[: len(notes)]:
             self._raise_violation(f"(2) {host.name} acknowledges a divergent history", host)
-        history.notes = max(history.notes, notes, key=len)
+        if host not in self._excluded_at_switch:
+            history.notes = max(history.notes, notes, key=len)
         if notes is not self._last:
             self._last = notes
             # Negative notes are written by the program itself, not by a client.
@@ -225,7 +232,7 @@ class VolumeClients(HostObserver):
             and self.switched_s is None
         ):
             self.switched_s, self.strict = self.group.world.now_s, not self._may_diverge
-            self._histories = {}
+            self._histories, self._excluded_at_switch = {}, self.disk_count.list_excluded_hosts()
             self.group.world.after(0.0, self._on_gate_set, host)
 
     def _on_gate_set(self, host: SimHost) -> None:
@@ -235,14 +242,14 @@ class VolumeClients(HostObserver):
         ballot, history = volume_replica.gate.ballot, self._get_history(volume_replica.gate.ballot)
         if ballot not in self.primary_ballots:
             self.primary_ballots[ballot], self.primary = None, host
-        if not self.strict or ballot == history.ballot:
+        if not self._is_strict_for(host) or ballot == history.ballot:
             return
         if ballot < history.ballot:
             self._raise_violation(
                 f"(4) the output gate of {host.name} opens after that of a later primary", host
             )
         history.ballot = ballot
-        for other in self.group.hosts:
+        for other in filter(self._is_strict_for, self.group.hosts):
             theirs = other.volumes.get_replica(self.service)
             if other is not host and theirs.is_gate_open and theirs.gate.ballot.epoch == ballot.epoch:
                 self._raise_violation(

@@ -87,6 +87,13 @@ def test_higher_ballot_of_an_unreachable_former_master_does_not_block_the_handov
     assert not outcome.failed, outcome.report
 
 
+@EXTENDED
+@pytest.mark.parametrize("seed", [219339722, 219339832], ids=["late-retransmission", "guest-without-link"])
+def test_checkers_demand_only_what_is_promised(seed: int) -> None:
+    outcome = run_seed(SeedCase(seed))
+    assert not outcome.failed, outcome.report
+
+
 def test_explanation_names_the_node_that_the_master_cannot_reach() -> None:
     group = start_sim_group(4)
     web = group.deploy("web", 4)

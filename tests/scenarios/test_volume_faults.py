@@ -477,7 +477,14 @@ def test_restored_disk_running_alone_does_not_override_confirmed_writes() -> Non
     wiki.recover_without_loss()
 
 
-@pytest.mark.parametrize("number", range(0, 40, 10))
+@pytest.mark.parametrize(
+    "number",
+    [
+        *range(0, 40, 10),
+        pytest.param(219339748, id="primaries-without-common-neighbor"),
+        pytest.param(219339897, id="removed-before-switch"),
+    ],
+)
 def test_random_faults(number: int) -> None:
     outcome = run_seed(SeedCase(number))
     assert not outcome.failed, outcome.report
