@@ -19,7 +19,7 @@ What the events are here:
 With `--plant`, the nodes are patched to acknowledge writes before they are replicated. The only events are
 then a partition of each site in turn, which takes two minutes. The checker must report the violation `lost`.
 
-It needs user namespaces, iptables, bubblewrap, cc, PostgreSQL and restic, which `.ci/nightly chaos` installs.
+It needs user namespaces, iptables, bubblewrap, cc, PostgreSQL and restic, which `.ci/nightly soak` installs.
 Use an otherwise idle machine: the rules for availability do not allow for other load.
 """
 
