@@ -69,6 +69,8 @@ class DashboardBrowser:
         await self.button(name).press("Enter")
         await self.tab.locator("button:focus", has_text="Cancel").wait_for()
         await self.tab.keyboard.press("Shift+Tab")
+        focused = await self.tab.evaluate("document.activeElement.outerHTML.slice(0, 200)")
+        print(f"Confirming {name!r} with {focused}")
         await self.tab.keyboard.press("Enter")
 
     async def wait_for_text(self, text: str) -> None:
@@ -126,7 +128,9 @@ async def open_browser(
     errors: list[str] = []
 
     def record(message: ConsoleMessage) -> None:
-        if message.type == "error" and not message.text.startswith("Failed to load resource"):
+        if message.text.startswith("Failed to load resource"):
+            print(message.text, message.location["url"])  # pytest shows this if the test fails.
+        elif message.type == "error":
             errors.append(message.text)
 
     async with async_playwright() as playwright:
