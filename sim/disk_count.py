@@ -21,6 +21,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
+from colla.core.contract.effects import Effect, Respond
 from colla.core.contract.events import CoreEvent, LinkClosed, RequestReceived, StopRequested
 from colla.core.services.requests import ModifyService
 from colla.core.volumes.requests import DescribeVolume, HandOverVolumes
@@ -60,6 +61,8 @@ class DiskCountCheck(HostObserver):
         """The synced states that faults have destroyed."""
         self._is_lowering = False
         """Whether the owner has submitted lower settings that may yet reach some node."""
+        self._lowering_requests: dict[tuple[SimHost, int], int] = {}
+        """The host and ID of each such request that has no response yet, with the host's start count."""
         self._complete_s: dict[int, float] = {}
         """Since when at least this many disks have held a complete copy in an undisturbed group."""
         self._stopping: dict[SimHost, int] = {}
@@ -84,6 +87,11 @@ class DiskCountCheck(HostObserver):
                 self._complete_s = {}
                 if not wants_two_disks(request.specification.volume):
                     self.promised_s, self._is_lowering = {}, True
+                    self._lowering_requests[host, event.id] = host.start_count
+
+    def on_effect(self, host: SimHost, effect: Effect) -> None:
+        if type(effect) is Respond:
+            self._lowering_requests.pop((host, effect.id), None)
 
     def on_volume_changed(
         self, host: SimHost, service: ServiceId, before: SimVolumeState, *, by_fault: bool
@@ -110,7 +118,8 @@ class DiskCountCheck(HostObserver):
         is_consistent = volume.consistency == "consistent" or (has_switched and wants_two_disks(volume))
         counts = range(2, complete + 1) if is_consistent and self._is_undisturbed(primary) else ()
         self._complete_s = {count: self._complete_s.get(count, now_s) for count in counts}
-        if self._is_lowering:
+        is_pending = any(host.start_count == count for (host, _), count in self._lowering_requests.items())
+        if self._is_lowering and not is_pending:
             members = [host for host in self._group.hosts if not self._is_excluded(host, primary)]
             self._is_lowering = not all(wants_two_disks(self._get_settings(host)) for host in members)
         needed = 2 if self.promised_s else min(3, volume.replicas)

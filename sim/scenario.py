@@ -451,7 +451,16 @@ class ScenarioRun:
             and clients.may_need_operator
             and not clients.get_open_hosts()
         ):
-            excluded = clients.disk_count.list_excluded_hosts()
+            excluded, owner = clients.disk_count.list_excluded_hosts(), context.owners[name]
+            if owner not in context.departed and context.get_host(owner) not in excluded:
+                self.group.run_until(
+                    lambda: bool(
+                        (host := context.get_member_host(owner))
+                        and host.core.catalog.service(clients.service)
+                    ),
+                    RECOVERY_TIMEOUT_S,
+                    "the owner's node knows the service, so that it can force a failover",
+                )
             new_primary = max(
                 (one for one in self.group.get_up_hosts() if one not in excluded),
                 key=lambda one: one.volumes.get_state(clients.service).position,
