@@ -60,6 +60,14 @@ HOLD_TERMINAL = """service => new Promise(opened => {
     window.lastFrame = new Promise(closed => { socket.onclose = () => closed(last) })
 })"""
 """Opens a terminal and waits for its prompt. `lastFrame` then becomes the frame with which it ends."""
+RECORD_MOVES = """() => {
+    window.moved = []
+    new MutationObserver(changes => moved.push(...changes.flatMap(one => [...one.removedNodes])
+        .filter(node => node.isConnected && node.matches?.('.warning, details, section'))
+        .map(node => node.className)
+    )).observe(document.body, {childList: true, subtree: true})
+}"""
+"""Collects in `moved` the blocks of the page that are inserted again, which takes the focus from them."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -955,6 +963,23 @@ async def test_the_overview_shows_the_buttons_of_every_kind_of_warning(club: Das
     async with alter_responses(club, {"status": lambda status: status | shown}):
         await find_warning(club, stalled.text).get_by_text("Show the command for attic").click()
         await club.tab.locator("code", has_text="colla doctor").wait_for()
+
+
+async def test_new_warnings_move_no_element_and_so_keep_the_focus(club: DashboardGroup) -> None:
+    findings = [Finding("warning", "sample", f"This is warning {number}.") for number in range(20)]
+    shown = findings[:2]
+    async with alter_responses(
+        club, {"health": lambda health: health | {"causes": msgspec.to_builtins(shown)}}
+    ):
+        await club.visit("")
+        await find_warning(club, shown[0].text).wait_for()
+        await club.tab.evaluate(RECORD_MOVES)
+        for later in (findings[2:6], findings[6:]):
+            shown[:] = later
+            await find_warning(club, shown[0].text).wait_for()
+            for _ in range(2):  # The page is drawn again between two responses.
+                await club.tab.wait_for_event("response", lambda one: one.url.endswith("/health"))
+        assert await club.tab.evaluate("window.moved") == []
 
 
 async def test_every_warning_has_a_button(club: DashboardGroup) -> None:

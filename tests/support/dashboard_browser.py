@@ -69,8 +69,6 @@ class DashboardBrowser:
         await self.button(name).press("Enter")
         await self.tab.locator("button:focus", has_text="Cancel").wait_for()
         await self.tab.keyboard.press("Shift+Tab")
-        focused = await self.tab.evaluate("document.activeElement.outerHTML.slice(0, 200)")
-        print(f"Confirming {name!r} with {focused}")
         await self.tab.keyboard.press("Enter")
 
     async def wait_for_text(self, text: str) -> None:

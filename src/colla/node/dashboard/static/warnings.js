@@ -299,7 +299,9 @@ export function Findings({ findings, status, refresh }) {
     .filter(([key]) => !sessionStorage.getItem(key))
     .map(([key, finding]) => html`<${FindingNotice} key=${key} ...${{ finding, status, refresh }}
       dismiss=${() => { sessionStorage.setItem(key, 'yes'); redraw(key) }} />`)
-  return html`${all.slice(0, SHOWN_MAX)}${all.length > SHOWN_MAX && html`
+  // Without an element around the list, Preact inserts all that follows it again, which loses the focus.
+  const first = html`<div class="findings">${all.slice(0, SHOWN_MAX)}</div>`
+  return all.length > 0 && html`${first}${all.length > SHOWN_MAX && html`
     <details class="more-warnings"><summary>${labels.more(all.length - SHOWN_MAX)}</summary>
       ${all.slice(SHOWN_MAX)}</details>`}`
 }
