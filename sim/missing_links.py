@@ -15,8 +15,7 @@ dispatchers connect all dispatchers, then these conditions must hold:
   volume then also has the requested number of replicas, provided that all willing executors are usable.
 - (i) The primary confirms writes, and as many volume replicas are in sync as it has links to.
 
-Other topologies are partitions, or cannot work without forwarding. Only safety is checked for them. That
-includes two primaries of an `available` volume if no node is linked to both.
+Other topologies are partitions, or cannot work without forwarding. Only safety is checked for them.
 """
 
 from __future__ import annotations
@@ -143,15 +142,10 @@ class MissingLinksCheck:
                 found.append(f"(h) {service.name} does not run on a node that all gateways reach")
             if usable == willing and service.specification.volume is None:
                 found += check_replicas(self._group, members, service)
-        if service.id in self._clients and not self._is_split(self._clients[service.id], members):
+        if service.id in self._clients:
             problem = self._clients[service.id].find_problem(self._since_s, missing_links=True)
             found += [f"(i) {problem}"] if problem else []
         return found
-
-    def _is_split(self, clients: VolumeClients, members: list[SimHost]) -> bool:
-        """Return whether an `available` volume has several primaries, and no node can hear two of them."""
-        primaries = [] if clients.strict else clients.get_open_hosts()
-        return len(primaries) > 1 and all(len(self._linked_to(host, primaries)) < 2 for host in members)
 
     def _can_start(self, host: SimHost, service: Service, members: list[SimHost]) -> bool:
         near = self._linked_to(host, members)

@@ -232,7 +232,10 @@ class VolumeClients(HostObserver):
             and self.switched_s is None
         ):
             self.switched_s, self.strict = self.group.world.now_s, not self._may_diverge
-            self._histories, self._excluded_at_switch = {}, self.disk_count.list_excluded_hosts()
+            self._histories = {}
+            self._excluded_at_switch = [
+                one for one in self.disk_count.list_excluded_hosts() if one is not host
+            ]
             self.group.world.after(0.0, self._on_gate_set, host)
 
     def _on_gate_set(self, host: SimHost) -> None:
