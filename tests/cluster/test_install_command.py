@@ -6,9 +6,11 @@ The bundle here is a script that prints its input. `make bundle-test` tests the 
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import re
 import shutil
+import socket
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -53,14 +55,11 @@ async def invite(node: RealNode) -> tuple[str, InstallCommandInfo]:
     return answer.join_token, answer.install
 
 
-async def request_unknown_path(port: int) -> bytes | None:
-    """Return the response to a request without a valid path, or None if nothing is listening."""
-    try:
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(b"GET /0123456789abcdef0123 HTTP/1.0\r\n\r\n")
-        response = await reader.read()
-    except ConnectionError:
-        return None
+async def request_unknown_path(port: int) -> bytes:
+    """Return the response to a request without a valid path."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(b"GET /0123456789abcdef0123 HTTP/1.0\r\n\r\n")
+    response = await reader.read()
     writer.close()
     return response
 
@@ -69,8 +68,11 @@ async def test_install_command_works_only_while_invite_is_open(tmp_path: Path) -
     attic = RealNode(tmp_path, "attic")
     attic.create_group("circle", "hashing", everything(()))
 
-    async def closed() -> bool:
-        return await request_unknown_path(port) is None
+    def closed() -> bool:
+        # This awaits no response. If asyncio accepts a connection just as its server closes, it leaves that
+        # connection open until the next garbage collection.
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED
 
     async def revoke(which: int) -> None:
         async with attic.client() as client:
@@ -78,7 +80,7 @@ async def test_install_command_works_only_while_invite_is_open(tmp_path: Path) -
 
     try:
         port = (await attic.up()).port
-        assert await closed()
+        assert closed()
         join_token, install = await invite(attic)
         assert install.requirements == "a shell" and extract_join_token([install.command]) == join_token
         assert install.command.startswith(f"echo {join_token} | ") and install.command.count(join_token) == 1

@@ -275,7 +275,9 @@ class InstallerServer:
 
     async def _listen(self) -> None:
         def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            self._connection_tasks.spawn(self._handle_connection(reader, writer))
+            task = self._connection_tasks.spawn(self._handle_connection(reader, writer))
+            # A `finally` block would not run if the task is canceled before its first step.
+            task.add_done_callback(lambda _: writer.close())
 
         settings = self._settings.current
         self._listener = await asyncio.start_server(
@@ -314,8 +316,6 @@ class InstallerServer:
             log.info("an installer that an invite names is not available: %s", error)
         except (OSError, MalformedHeadError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
             log.debug("an installer download ended early: %r", error)
-        finally:
-            writer.close()
 
     def _find_script(self, path: str) -> tuple[str, tuple[InstallerInfo, ...]]:
         """Return the script that a URL path names for an open invite, and its installers, or ("", ())."""
