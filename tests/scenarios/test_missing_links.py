@@ -107,3 +107,27 @@ def test_explanation_names_the_node_that_the_master_cannot_reach() -> None:
     opposite = group[(group.hosts.index(master) + 2) % 4]
     reason = next(line.reason for line in answer.lines if line.node == opposite.node)
     assert reason == f"it has no link to the master, {master.core.node_name(master.node)}"
+
+
+def test_one_primary_remains_when_a_partition_ends_in_a_line() -> None:
+    """No node reaches both ends of the line, so no voter can tell one primary about the other."""
+    wiki = SimulatedWiki("available", nodes=5)
+    group, first, second = wiki.group, *wiki.clients.rank_hosts()[:2]
+    line = [first, *(host for host in group.hosts if host not in (first, second)), second]
+    group.partition(line[:-1], [second])
+    group.run_until(lambda: len(wiki.clients.get_open_hosts()) == 2, 90.0, "both sides have a primary")
+    group.run(5.0)
+    group.heal()
+    for one, other in combinations(range(5), 2):
+        if other - one > 1:
+            group.block_one_way([line[one]], [line[other]])
+            group.block_one_way([line[other]], [line[one]])
+
+    def list_serving() -> list[str]:
+        return [host.name for host in line if host.is_serving(wiki.clients.service)]
+
+    group.run_until(lambda: len(list_serving()) == 1, 90.0, "one primary has stopped")
+    remaining = list_serving()
+    assert group.world.run_until(lambda: list_serving() != remaining, 60.0, 0.5) is None
+    group.heal()
+    wiki.clients.settle()  # Each acknowledged write must now be in the volume or in a branch.

@@ -481,6 +481,7 @@ def test_restored_disk_running_alone_does_not_override_confirmed_writes() -> Non
     "number",
     [
         *range(0, 40, 10),
+        pytest.param(219339748, id="primaries-without-common-neighbor"),
         pytest.param(219339897, id="removed-before-switch"),
         pytest.param(12783364, id="slow-request-for-one-copy"),
         pytest.param(12783543, id="owner-rejoins-late"),

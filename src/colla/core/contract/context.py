@@ -29,6 +29,7 @@ from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_by_hash, spread_nodes
 from colla.model.runtimes import InstalledRuntimes
+from colla.model.volume import VolumeBallot
 
 
 class LocalNodeState:
@@ -50,6 +51,8 @@ class LocalNodeState:
         self.runtimes: InstalledRuntimes | UnsetType = UNSET
         self.standby_versions: dict[ServiceId, int] = {}
         """See `StandbyReport`."""
+        self.primaries: tuple[tuple[ServiceId, VolumeBallot], ...] = ()
+        """See `NodeAnnouncement`."""
         self.leaving = False
         """Whether the node is about to stop or sleep and is handing over its volumes."""
         self.must_hurry = False

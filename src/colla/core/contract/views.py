@@ -19,6 +19,7 @@ from colla.model.keys import SecretKey
 from colla.model.node_platform import NodePlatform
 from colla.model.record import Record, RecordKey
 from colla.model.service import Service, SignedSpecification
+from colla.model.volume import VolumeBallot
 
 
 class NodeIdentity(msgspec.Struct, frozen=True):
@@ -140,6 +141,8 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         platform: Its operating system, processor architecture and Python version.
         protocol_version: The newest version of the protocol between nodes that it speaks.
         untracked: The `environments` that cannot mount the tracking file system, and so replicate slowly.
+        primaries: The `available` volumes that it serves as primary, each with its ballot. A node lists them
+            only while it lacks a link.
     """
 
     node: NodeId
@@ -159,6 +162,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     platform: NodePlatform = NodePlatform()
     protocol_version: int = PEER_PROTOCOL_VERSION
     untracked: tuple[str, ...] = ()
+    primaries: tuple[tuple[ServiceId, VolumeBallot], ...] = ()
 
 
 class PresencePhase(enum.StrEnum):

@@ -483,12 +483,13 @@ class Presence:
             upgrading=self._own.upgrading,
             platform=self._own.platform,
             untracked=self._own.untracked,
+            primaries=self._own.primaries,
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)
         if len(signed.payload) > ANNOUNCEMENT_BYTES_MAX:
             # Peers would reject the whole announcement. The other ends still report these links.
-            announcement = replace(announcement, unreachable=(), forwarded=())
+            announcement = replace(announcement, unreachable=(), forwarded=(), primaries=())
             signed = sign_announcement(self._identity, announcement)
         self._table.apply_announcement(announcement, signed, now.boot_s)
         self._gossip.publish(self._identity.node, None, signed, now)

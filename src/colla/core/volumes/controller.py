@@ -69,6 +69,7 @@ from colla.core.volumes.messages import (
 )
 from colla.core.volumes.primary import PrimaryState
 from colla.core.volumes.requests import HandOverVolumes, SuspendProgram
+from colla.core.volumes.status import list_announced_primaries
 from colla.core.volumes.voter import ENTRY_PREFIX, StoredVoterState, VolumeVoter
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ServiceId
@@ -89,6 +90,8 @@ NOT_PRIMARY = RequestRefusal(
 )
 FETCHES_MAX = 3
 """After this many failed state transfers, a candidate lets another node try."""
+ANNOUNCED_PRIMARIES_MAX = 16
+"""The most volumes that a node lists in its announcement, whose size is limited."""
 LAUNCHED = (ProgramPhase.RUNNING, ProgramPhase.STOPPING)
 VolumeProtocolMessage = Prepare | Promise | LeaseRenew | LeaseAck | Nack | StepDown
 
@@ -166,6 +169,8 @@ class VolumeController:
         self.suspend_requests: list[int] = []
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
         self._has_reported_unsent = False
+        self._outranked_since_s = inf
+        """Since when (boot clock) another node has announced a higher ballot than this primary's."""
 
     def hosted_service(self) -> Service | None:
         """Return the service if it has a volume that this node may store or vote on.
@@ -278,6 +283,23 @@ class VolumeController:
             self._step_down(why, now, lost=True)
         if launched:
             self._programs.stop_program(self.service, why, now)
+
+    def yield_to_announced_primary(self, now: Instant) -> None:
+        """Stop serving an `available` volume if another node has long announced a higher ballot for it.
+
+        This is the last resort when no node reaches both primaries. The delay leaves time for such a node to
+        compare their data. The local data stay as they are, and are compared when a link exists.
+        """
+        service, state = self.hosted_service(), self.primary_state
+        is_outranked = (
+            service is not None
+            and state is not None
+            and not state.configuration.consistent
+            and any(ballot > state.ballot for ballot in list_announced_primaries(self._context, service))
+        )
+        self._outranked_since_s = min(self._outranked_since_s, now.boot_s) if is_outranked else inf
+        if now.boot_s - self._outranked_since_s >= self._config.abandon_after_s:
+            self.relinquish(SUPERSEDED_REASON, now)
 
     def _step_down(self, why: str, now: Instant, *, lost: bool) -> None:
         self._set_gate(replace(self.gate, closed=why, lost=lost))
@@ -1034,10 +1056,25 @@ class VolumeSubsystem:
             controller.advance(now)
 
     @handles(VolumeCheckDue)
-    def on_timer(self, timer: VolumeCheckDue, late_s: float, now: Instant) -> None:
+    def on_timer(self, timer: VolumeCheckDue, late_s: float, now: Instant) -> list[InternalEvent]:
         controller = self.controllers.get(timer.service)
-        if controller is not None and controller.timer.consume(timer.epoch):
-            controller.advance(now)
+        if controller is None or not controller.timer.consume(timer.epoch):
+            return []
+        controller.yield_to_announced_primary(now)
+        controller.advance(now)
+        return self._announce_primaries()
+
+    def _announce_primaries(self) -> list[InternalEvent]:
+        own, lacks_links = self._context.own, self._context.presence.unlinked_from(self._context.me)
+        primaries = tuple(
+            (service, state.ballot)
+            for service, controller in (self.controllers.items() if lacks_links else ())
+            if (state := controller.primary_state) is not None
+            and not state.configuration.consistent
+            and self.programs.program_phase(service) is ProgramPhase.RUNNING
+        )[:ANNOUNCED_PRIMARIES_MAX]
+        changed, own.primaries = primaries != own.primaries, primaries
+        return [ContributionChanged()] if changed else []
 
     # Requests.
 

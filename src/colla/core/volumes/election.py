@@ -30,7 +30,12 @@ from colla.core.volumes.messages import (
     VoterSet,
     VoterStatus,
 )
-from colla.core.volumes.status import election_blocker, eligible_online_nodes, is_draining
+from colla.core.volumes.status import (
+    election_blocker,
+    eligible_online_nodes,
+    is_draining,
+    list_announced_primaries,
+)
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
@@ -271,6 +276,10 @@ class PrimaryElection:
                 received_mib = (self._voter.contents.disk_bytes - self._began_bytes) >> 20
                 progress = f" while it sends its writes ({received_mib} MiB so far)" * (received_mib > 0)
                 return f"waiting for the primary lease, which {context.node_name(node)} holds{progress}"
+        if self.ballot is None and configuration is not None and not configuration.consistent:
+            for ballot in list_announced_primaries(context, service):
+                if ballot.node not in statuses:
+                    return f"waiting for a link to {context.node_name(ballot.node)}, which is the primary"
         if configuration is None and quorum.may_bootstrap(service.origin, context.me):
             unconfirmed = self.ballot is None and quorum.unconfirmed_before_bootstrap(
                 context, service, statuses

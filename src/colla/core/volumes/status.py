@@ -35,6 +35,7 @@ from colla.model.volume import (
     NEARLY_FULL,
     NO_POSITION,
     REASON_CHARS_MAX,
+    VolumeBallot,
     VolumeReplicaStatus,
     VolumeStatus,
     nearly_full_warning,
@@ -48,6 +49,22 @@ GUARANTEE_NOT_IN_FORCE = (
 def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
     """Return the online nodes that are allowed to store or vote on the service's volume."""
     return [node for node in context.presence.present() if quorum.is_eligible_voter(context, service, node)]
+
+
+def list_announced_primaries(context: Context, service: Service) -> list[VolumeBallot]:
+    """Return the ballots under which other online nodes announce that they serve this `available` volume.
+
+    Announcements are gossiped, so they also arrive from a primary that no neighbor of this node reaches.
+    """
+    entries = filter(None, map(context.presence.entry, eligible_online_nodes(context, service.id)))
+    return [
+        ballot
+        for entry in entries
+        for served, ballot in entry.announcement.primaries
+        if served == service.id
+        and ballot.epoch == service.origin.epoch
+        and ballot.node == entry.node != context.me
+    ]
 
 
 def is_draining(context: Context, node: NodeId) -> bool:
