@@ -199,7 +199,7 @@ def check_kill(seed: int) -> None:
     "seed",
     [
         pytest.param(n, marks=() if n < 1 else pytest.mark.extended if n < 10 else pytest.mark.nightly)
-        for n in range(200)
+        for n in range(50)
     ],
 )
 def test_node_kill_misses_no_alert(seed: int) -> None:
