@@ -503,7 +503,9 @@ def test_excluded_and_deleted_files_fail_before_the_disk_quota_kills(program):
         os.unlink(data / "a")
         os.posix_fallocate(first, 0, {SCRATCH_BYTES_MAX // 3})
         assert refused(os.posix_fallocate, second, 0, {SCRATCH_BYTES_MAX // 3})
-        os.close(first)
-        os.posix_fallocate(second, 0, {SCRATCH_BYTES_MAX // 3})
     """)
     assert program.node.status.code == "no_room" and "excluded files" in program.node.status.error
+    # The sidecar also has the file open, until its next pass. The kernel reports a close asynchronously, so
+    # a further request makes sure that the file system has seen it before that pass.
+    program.confirm("os.close(first); os.statvfs(data)")
+    program.confirm(f"os.posix_fallocate(second, 0, {SCRATCH_BYTES_MAX // 3})")
