@@ -28,6 +28,8 @@ from colla.api.invites import InviteRequest
 from colla.api.local_node import NodeEventInfo
 from colla.api.objects import ObjectPutResponse
 from colla.api.services import DeployRequest, ServiceInfo
+from colla.gateway.server import sticky_cookie_name
+from colla.gateway.upstream import make_replica_tag
 from colla.model.contribution import NO_CONTRIBUTION, Contribution, full_contribution
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
@@ -65,9 +67,11 @@ class RequestResult(msgspec.Struct, frozen=True):
 class LoadGenerator:
     """An open-loop client that requests one service through the gateway every `interval_s`."""
 
-    def __init__(self, gateway: str, name: str, interval_s: float = INTERVAL_S) -> None:
+    def __init__(self, gateway: str, name: str, interval_s: float = INTERVAL_S, cookie: str = "") -> None:
         self._interval_s = interval_s
         self._url, self._headers = f"http://{gateway}/", {"Host": f"{name}.localhost"}
+        if cookie:
+            self._headers["Cookie"] = cookie
         self.results: list[RequestResult] = []
         self.first_s: dict[str, float] = {}
         """The time of each replica's first response."""
@@ -290,7 +294,10 @@ class BenchmarkCluster:
         for each in living:
             replica = short_id(bytes.fromhex(each.replica))
             if replica not in known:
-                async with LoadGenerator(await self.gateway_of(each.node_name), name) as asker:
+                # A program's sessions are sticky, so the client would stay with whichever replica was first.
+                tag = make_replica_tag(bytes.fromhex(each.replica))
+                cookie = f"{sticky_cookie_name(bytes.fromhex(found.id))}={tag}"
+                async with LoadGenerator(await self.gateway_of(each.node_name), name, cookie=cookie) as asker:
                     await asker.wait_until(
                         f"{replica} responded", lambda one=replica, at=asker: one in at.first_s
                     )

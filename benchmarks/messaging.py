@@ -33,6 +33,7 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
+from colla import Client
 from colla.core.contract.effects import Effect, Respond
 from colla.core.messaging.group_events import EventPage, ListEvents, PublishEvent
 from colla.core.messaging.mailbox import ListMessages, MessagePage, MessageSent, SendMessage
@@ -172,7 +173,7 @@ async def fill(queue: asyncio.Queue[Any], values: Any) -> None:
         queue.put_nowait(time.perf_counter())
 
 
-async def one(author: Any, events: asyncio.Queue[Any], messages: asyncio.Queue[Any]) -> dict[str, float]:
+async def one(author: Client, events: asyncio.Queue[Any], messages: asyncio.Queue[Any]) -> dict[str, float]:
     """Time one event and one message from this program through two nodes and back."""
     since_s = time.perf_counter()
     published = asyncio.create_task(author.publish(TOPIC, 1))
@@ -180,7 +181,7 @@ async def one(author: Any, events: asyncio.Queue[Any], messages: asyncio.Queue[A
     await published
     acknowledged_s = time.perf_counter()
     began_s = time.perf_counter()
-    sending = asyncio.create_task(author.send("Are you there?", to_all=True))
+    sending = asyncio.create_task(author.send_message("Are you there?", to_all=True))
     read_s = await messages.get()
     await sending
     return {
