@@ -5,6 +5,7 @@
 Method. Three gateways run in the test Internet, and two of them are the name servers. In each round, one name
 server's packets are dropped and its node is killed. A visitor asks the resolver unbound ten times a second,
 and the time is taken when the answer first has the other two addresses only. The records' TTL is 5 s.
+The rounds run twice: without unbound's `use-caps-for-id`, which is its default, and with it.
 """
 
 from __future__ import annotations
@@ -28,12 +29,13 @@ from colla.api.domains import DomainAddRequest
 GATEWAYS, HOST = ("vps", "cloud", "attic"), f"wiki.{DOMAIN}"
 
 
-async def measure(internet: SmallInternet, rounds: int) -> None:
+async def measure(internet: SmallInternet, rounds: int, resolver_option: str) -> None:
     nodes = await internet.start_group(GATEWAYS[:2], contribution=replace(GATEWAY, name_server=True))
     internet.add_home("attic")
     await internet.add_node("attic")
     ids = {one.name: one.node for one in await nodes["vps"].ask(lambda client: client.list_nodes())}
-    internet.delegate({f"ns-{ids[name][:6]}.{DOMAIN}": internet.addresses[name] for name in GATEWAYS[:2]})
+    name_servers = {f"ns-{ids[name][:6]}.{DOMAIN}": internet.addresses[name] for name in GATEWAYS[:2]}
+    internet.delegate(name_servers, resolver_option)
     request = DomainAddRequest(DOMAIN, GATEWAYS, acme_directory=internet.acme_url, dns="zone")
     await nodes["vps"].ask(lambda client: client.add_domain(request))
 
@@ -60,8 +62,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--quick", action="store_true", help="run two rounds")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory, SmallInternet(Path(directory)) as internet:
-        asyncio.run(measure(internet, 2 if options.quick else options.rounds))
+    for resolver_option in ("use-caps-for-id: no", "use-caps-for-id: yes"):
+        print(resolver_option, flush=True)
+        with tempfile.TemporaryDirectory() as directory, SmallInternet(Path(directory)) as internet:
+            asyncio.run(measure(internet, 2 if options.quick else options.rounds, resolver_option))
 
 
 if __name__ == "__main__":

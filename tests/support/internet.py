@@ -242,12 +242,15 @@ class SmallInternet:
         (self.directory / "hosted.zone").write_text("\n".join(["$TTL 1", *head, *records, ""]))
         self._start_resolver([f"{DOMAIN}. NS root."], HOSTED_ZONE)
 
-    def delegate(self, name_servers: dict[str, str]) -> None:
-        """Delegate `DOMAIN` to name servers, given as full name -> address. With none, it does not exist."""
+    def delegate(self, name_servers: dict[str, str], resolver_option: str = "") -> None:
+        """Delegate `DOMAIN` to name servers, given as full name -> address. With none, it does not exist.
+
+        The resolver restarts, with `resolver_option` as one more line of its `server` section.
+        """
         lines = [
             line for name, ip in name_servers.items() for line in (f"{DOMAIN}. NS {name}.", f"{name}. A {ip}")
         ]
-        self._start_resolver(lines, "")
+        self._start_resolver(lines, f"server:\n    {resolver_option}\n")
 
     def _start_resolver(self, root_records: Sequence[str], more_config: str) -> None:
         head = [
