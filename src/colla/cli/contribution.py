@@ -883,14 +883,14 @@ def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:
         "What should this node contribute to the group? You can change this later with `colla node "
         "contribute`."
     )
-    out.note(
-        f"  some     Up to {defaults.cpus:g} of its {format_cores(host.cpus)}, "
-        f"{format_size(defaults.memory_bytes)} of "
-        f"memory and {format_size(defaults.disk_bytes)} of disk. Services cannot see your files."
+    some = (
+        f"Up to {defaults.cpus:g} of its {format_cores(host.cpus)}, {format_size(defaults.memory_bytes)} of "
+        f"memory and {format_size(defaults.disk_bytes)} of disk. Services cannot see your files. "
+        "The node also forwards encrypted traffic between nodes that cannot reach each other."
     )
-    out.note("           It also forwards encrypted traffic between nodes that cannot reach each other.")
-    out.note("  choose   Set each limit yourself.")
-    out.note("  nothing  Only use the group's services.")
+    out.note_choices(
+        {"some": some, "choose": "Set each limit yourself.", "nothing": "Only use the group's services."}
+    )
     while True:
         match out.ask_text("some, choose or nothing", "some").lower():
             case "nothing":

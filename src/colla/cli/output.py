@@ -15,7 +15,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from itertools import zip_longest
@@ -86,8 +86,11 @@ class _OutputStream:
         return Console(stderr=self._stderr, highlight=False, soft_wrap=True)
 
     def write_wrapped(self, text: str, style: str = "", *, indent: int = 0) -> None:
-        """Write one line of prose. On a terminal it wraps at word boundaries; in a pipe it stays one line."""
-        for part in self.wrap(text, indent):
+        """Write one line of prose. On a terminal it wraps at word boundaries; in a pipe it stays one line.
+
+        Further lines are indented like the first, unless `indent` is set.
+        """
+        for part in self.wrap(text, indent or len(text) - len(text.lstrip(" "))):
             self.write_line((part, style))
 
     def write_labeled(self, label: tuple[str, str], text: str, style: str = "") -> None:
@@ -202,6 +205,12 @@ class CommandOutput:
         """Print an informational message on stderr, except with `--json`."""
         if not self.json:
             self._stderr.write_wrapped(self.complete_commands(text), style)
+
+    def note_choices(self, choices: Mapping[str, str]) -> None:
+        """List the answers to a question on stderr, each with its meaning in a second column."""
+        width = max(map(len, choices)) + COLUMN_GAP
+        for answer, meaning in choices.items():
+            self._stderr.write_labeled((f"  {answer:{width}}", ""), self.complete_commands(meaning))
 
     def warn(self, *warnings: Finding | str) -> None:
         """Print each warning on stderr, also with `--json`. The fixes of a finding are shown as commands."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -114,9 +115,36 @@ def test_only_the_specified_setting_changes(options: ContributionOptions, field:
 def test_question_names_forwarding_and_proposes_it(answers: list[str], forwards: bool) -> None:
     notes: list[str] = []
     remaining = iter(answers)
-    out: Any = SimpleNamespace(note=notes.append, ask_text=lambda _, default: next(remaining) or default)
+    out: Any = SimpleNamespace(
+        note=notes.append,
+        note_choices=lambda choices: notes.extend(choices.values()),
+        ask_text=lambda _, default: next(remaining) or default,
+    )
     assert ask_contribution(out, BIG).is_forwarding == forwards
     assert any("forwards encrypted traffic" in note for note in notes)
+
+
+@pytest.mark.parametrize("width", [30, 40, 60, 80, 100, 120, 200])
+def test_choices_stay_in_their_column(
+    width: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """`colla group create` and `colla join` both ask this question."""
+    monkeypatch.setenv("COLUMNS", str(width))
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr("sys.stdin", io.StringIO("nothing\n"))
+    ask_contribution(CommandOutput(), BIG)
+    lines = capsys.readouterr().err.splitlines()
+    assert max(map(len, lines[:-1])) <= width
+    choices = lines[next(at for at, line in enumerate(lines) if line.startswith("  some")) :]
+    choices = choices[: next(at for at, line in enumerate(choices) if line.startswith("some, choose"))]
+    column = len("  nothing  ")
+    assert [line[:column].strip() for line in choices if line[:column].strip()] == [
+        "some",
+        "choose",
+        "nothing",
+    ]
+    assert all(line[column] != " " for line in choices)
 
 
 PLAIN_DOCKER = WorkingEngine("Docker", "root-container")
@@ -150,6 +178,7 @@ def test_containers_are_asked_about_where_an_engine_works(
     remaining = list(answers)
     out: Any = SimpleNamespace(
         note=notes.append,
+        note_choices=lambda _: None,
         warn=warnings.append,
         ask_text=lambda _, default: default,
         ask_yes_no=lambda _, default: default if (answer := remaining.pop(0)) is None else answer,
