@@ -60,6 +60,8 @@ NAMESPACE_PROBE = ("unshare", "-Urn", "ip", "link", "add", "type", "veth")
 
 # Nodes started by tests must not request port mappings from the developer's router.
 os.environ["COLLA_PORT_MAPPING"] = "off"
+# Nor may they contact the real public relays, even if a test turns port mapping on.
+os.environ["COLLA_DEFAULT_RELAYS"] = ""
 # Nor may they become services that start with the developer's computer.
 os.environ["COLLA_AUTOSTART"] = "off"
 

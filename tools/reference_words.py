@@ -32,9 +32,13 @@ SETTINGS = {
         "The values of `--acme-directory` and `--dns-server` that `colla domain add` was given on this node. "
         "As a gateway, the node reaches only these servers at an address that is not on the public Internet."
     ),
-    "external_relay": (
-        "The URL of a relay outside the group through which this node is reachable. `--external-relay` of "
-        "`invite` and `join` sets it."
+    "public_relays": (
+        "Whether this node may use the group's public relays. `colla join --no-public-relays` and "
+        "`colla group relays --refuse` set it to `false`."
+    ),
+    "initial_relays": (
+        "The group's list of public relays as the invite or the founder gave it. It applies only until the "
+        "node has the group's signed list, which `colla group relays` changes."
     ),
     "lan_discovery": (
         "Whether to discover the group's nodes on the LAN by multicast DNS. A LAN gateway also responds to "

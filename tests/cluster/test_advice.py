@@ -454,7 +454,8 @@ WITHOUT_CASE = {
         "node rm", "secret rm", "service allow", "stop", "rm", "snapshot rm",
     ),
     "The problem needs routers, a LAN or a domain, which this group does not have.": (
-        "join --external-relay", "invite create --external-relay", "node connect",
+        "join --public-relays", "group relays", "group relays --allow", "group relays --refuse",
+        "node connect",
         "node contribute --address", "node contribute --forwarding", "node contribute --gateway",
         "node contribute --relay", "deploy --internet", "deploy --public --domain",
     ),

@@ -40,7 +40,7 @@ SERIOUS = """async () => (await axe.run({resultTypes: ['violations'], preload: f
     .map(one => [one.id, one.nodes.map(node => node.html)])"""
 REFUSED = re.compile(
     r"Failed to load resource: .* status of (4\d\d|503) "
-    r".*/api/(services/\w+/(why|logs\?.*)|uploads/[\w-]+|app-catalog/apps/files|connect-back|leave)"
+    r".*/api/(services/\w+/(why|logs\?.*)|uploads/[\w-]+|app-catalog/apps/files|leave)"
 )
 """Expected console errors: rejections that tests provoke, and requests that race with a service's removal."""
 

@@ -43,9 +43,7 @@ from waiting import eventually
 from colla.api.backups import BackupListRequest, BackupRepository
 from colla.api.domains import PortPublishRequest
 from colla.api.invites import InviteRequest
-from colla.api.local_node import ConnectBackInfo
 from colla.client.client import Client
-from colla.core.members.join_tokens import decode_join_token, encode_join_token
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.service import VolumeSpec
 
@@ -297,7 +295,7 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-async def test_an_unreachable_node_stores_a_plain_file_and_connects_back(tmp_path: Path) -> None:
+async def test_an_unreachable_node_stores_a_plain_file_and_invites_a_guest(tmp_path: Path) -> None:
     with private_lan():
         async with one_node(tmp_path, "static") as club:
             tab, flyer = club.tab, {"name": "flyer.txt", "mimeType": "text/plain", "buffer": b"Come along"}
@@ -312,25 +310,14 @@ async def test_an_unreachable_node_stores_a_plain_file_and_connects_back(tmp_pat
             await club.visit("members")
             await tab.get_by_label("A guest").check()
             await club.button("Create invite").click()
-            await club.button("Enter a connect-back code").click()
-            assert await tab.evaluate("document.activeElement.name") == "code"
+            await club.wait_for_text("This invite may work only in your own network.")
             await club.check_accessibility("unreachable-invite")
 
-            # The invitee gets an address at which nothing listens, so only the inviter can connect.
             command = await tab.locator(".credential code").inner_text()
-            token = decode_join_token(command.split()[1])
-            contacts = tuple(replace(one, addresses=("192.168.77.2:9",)) for one in token.contacts)
             shed = RealNode(tmp_path, "shed")
-            shed.prepare_to_join(encode_join_token(replace(token, contacts=contacts)), NO_CONTRIBUTION)
-
-            async def find_code() -> ConnectBackInfo | None:
-                return (await shed.ask(Client.get_node)).connect_back
-
+            shed.prepare_to_join(command.split()[1], NO_CONTRIBUTION)
             shed.start()
             try:
-                await club.fill({"Code from the invited node": (await eventually(find_code)).code})
-                await club.button("Connect").click()
-                await club.wait_for_text("shed has joined.")
                 await club.wait_for_text("shed joined with this invite.")
                 assert not await tab.locator("#invite code").count()
             finally:

@@ -1,7 +1,7 @@
 """Nodes behind home routers connect without manual setup, as in docs/explanation/nat-traversal.md.
 
 A site is described by keywords: its router's protocols (see `routers.py`), `symmetric`, `ipv6`, and `shared`
-for carrier-grade NAT.
+for carrier-grade NAT. The groups use no public relays.
 """
 
 from __future__ import annotations
@@ -18,26 +18,16 @@ import pytest
 from finding_texts import join_findings
 from msgspec.structs import replace
 from namespaces import INTERNET, Network
-from real_nodes import NODE_MARKER_ENV, RealNode, everything, sees_nodes
+from real_nodes import NODE_MARKER_ENV, RealNode, everything
 from waiting import eventually
 
 from colla.api.invites import InviteRequest, InviteResponse
-from colla.model.errors import CollaError
 from colla.node.storage.settings import SettingsStore
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nat]
 
 DEFAULT_CONTRIBUTION = everything(())
 SHY = "NAT-PMP shy"
-OPEN_RELAY_SCRIPT = """
-import asyncio
-from colla.node.links.relays import RelayServer
-async def main():
-    await RelayServer(lambda node: True).start("0.0.0.0", 3340)
-    print("listening", flush=True)
-    await asyncio.Event().wait()
-asyncio.run(main())
-"""
 
 
 def always(*row: str) -> object:
@@ -97,7 +87,7 @@ class NatNetwork:
 
     async def founder(self, words: str, switch: str = "on") -> RealNode:
         a = self.add_node("a", words, switch)
-        a.create_group("circle", "hashing", DEFAULT_CONTRIBUTION)
+        a.create_group("circle", "hashing", DEFAULT_CONTRIBUTION, public_relays=False)
         SettingsStore(a.directory).update(port_mapping=True)
         await a.up()
         return a
@@ -116,8 +106,8 @@ def nat(tmp_path: Path) -> Iterator[NatNetwork]:
         yield NatNetwork(tmp_path, stack)
 
 
-async def invite(node: RealNode, external_relay: str = "") -> InviteResponse:
-    return await node.ask(lambda client: client.create_invite(InviteRequest(external_relay=external_relay)))
+async def invite(node: RealNode) -> InviteResponse:
+    return await node.ask(lambda client: client.create_invite(InviteRequest()))
 
 
 async def doctor(node: RealNode, subject: str, text: str) -> None:
@@ -156,43 +146,21 @@ async def test_the_inviters_firewall_lets_ipv6_through(nat: NatNetwork) -> None:
 
 
 @pytest.mark.parametrize(
-    ("inviter", "joiner", "why"),
+    ("inviter", "warned", "why"),
     [
-        always(SHY, "UPnP shy", "router does not open a port"),
-        nightly("symmetric", "PCP", "only addresses in the inviter's LAN"),
-        nightly("ipv6", "ipv6", "router does not open a port"),
+        always(SHY, "does not open a port", "router does not open a port"),
+        nightly("ipv6", "does not open a port", "only public addresses are IPv6"),
+        nightly(f"{SHY} shared", "100.64.0.7", "only addresses in the inviter's LAN"),
     ],
 )
-async def test_join_with_connect_back_code(nat: NatNetwork, inviter: str, joiner: str, why: str) -> None:
-    a = await nat.founder(inviter)
-    invited = await invite(a)
-    assert "connect-back code" in join_findings(invited.findings)
-    joining = nat.join(nat.add_node("b", joiner), invited)
-    line = await joining.wait_for_output(rf"{why}\.\n.*\ncolla node connect \S+\n")
-    await nat.colla(a, "node", "connect", line.split()[-1].strip("'")).wait_for_output("b has joined")
-    await joining.wait_for_output("is running in the group circle")
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("inviter", "joiner", "warned", "why"),
-    [
-        (SHY, f"{SHY} symmetric", "does not open a port", "does not open a port"),
-        ("ipv6", SHY, "or they have IPv6", "only public addresses are IPv6.*will not work"),
-        (f"{SHY} shared", "", "100.64.0.7", "in the inviter's LAN.*will not work"),
-    ],
-)
-async def test_both_sides_are_warned_when_connect_back_cannot_work(
-    nat: NatNetwork, inviter: str, joiner: str, warned: str, why: str
+async def test_both_sides_learn_that_a_group_without_relays_needs_a_reachable_node(
+    nat: NatNetwork, inviter: str, warned: str, why: str
 ) -> None:
-    a = await nat.founder(inviter)
-    invited = await invite(a)
-    assert warned in join_findings(invited.findings)
-    joining = nat.join(nat.add_node("b", joiner), invited)
-    await joining.wait_for_output(why)
-    line = await joining.wait_for_output(r"colla node connect \S+\n")
-    with pytest.raises(CollaError, match=r"No response from.*--external-relay"):
-        await a.ask(lambda client: client.connect_back(line))
+    invited = await invite(await nat.founder(inviter))
+    warning = join_findings(invited.findings)
+    assert warned in warning and "needs one node that is reachable" in warning
+    joining = nat.join(nat.add_node("b", ""), invited)
+    await joining.wait_for_output(f"{why}.*needs one node that is reachable")
     assert joining.process.poll() is None
 
 
@@ -210,26 +178,6 @@ async def test_port_mapped_node_relays_between_symmetric_nats(nat: NatNetwork) -
         await joiner.up()
         await doctor(joiner, "reachable", "can join through: a")
     await doctor(b, "links", "instead of directly: c")
-
-
-@pytest.mark.nightly
-async def test_external_relay_connects_symmetric_nats_if_both_opt_in(nat: NatNetwork) -> None:
-    a, b = await nat.founder("symmetric"), nat.add_node("b", "symmetric")
-    company = RealNode(nat.base, "company", nat.network.add("company"))
-    await BackgroundProgram(company, nat.stack, "-c", OPEN_RELAY_SCRIPT).wait_for_output("listening")
-    with pytest.raises(CollaError, match="not the URL of a public host"):
-        await invite(a, "http://10.1.0.1")
-    invited = await invite(a, f"http://{nat.network.addresses['company']}:3340")
-    assert "never its content" in join_findings(invited.findings)
-    await nat.join(b, invited, "--timeout", "8").wait_for_output(
-        "responded within 8 s.\n.*colla join --external-relay"
-    )
-    await nat.join(b, invited, "--external-relay").wait_for_output("is running in the group circle")
-    await a.stop()
-    await a.up()
-    await eventually(lambda: sees_nodes(a, 2), "they meet again")
-    await doctor(a, "external_relay", "1 of 1")
-    assert "connect-back code" in join_findings((await invite(a, "none")).findings)
 
 
 @pytest.mark.partition

@@ -24,6 +24,7 @@ from colla.core.domains.registry import CertificateBody, DomainOwnerBody, Gatewa
 from colla.core.members import facts
 from colla.core.members.access_tokens import AccessTokenBody
 from colla.core.members.join_tokens import JoinTokenPayload
+from colla.core.members.public_relays import PublicRelaysBody
 from colla.core.members.releases import ReleaseBody
 from colla.core.messaging.group_events import ApplicationEventBody, AuditRecord, GroupEvent
 from colla.core.messaging.mailbox import MessageContent, MessageEnvelope, MessageReceipt
@@ -87,6 +88,7 @@ _TYPES: dict[str, Any] = {
     "record/alert-log": notification_log.NotificationLogBody,
     "record/alert-problem": problems.ProblemBody,
     "record/alert-backup-deadline": problems.BackupDeadlineBody,
+    "record/public-relays": PublicRelaysBody,
     "record/release": ReleaseBody,
     "record/specification": catalog_records.SpecificationBody,
     "record/fallback": catalog_records.FallbackBody,

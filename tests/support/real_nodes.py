@@ -53,17 +53,40 @@ class RealNode:
         self._mark = f"{NODE_MARKER_ENV}={self.home}"
 
     def create_group(
-        self, group: str, election: str, contribution: Contribution, member: str = "anna"
+        self,
+        group: str,
+        election: str,
+        contribution: Contribution,
+        member: str = "anna",
+        *,
+        public_relays: bool = True,
     ) -> None:
         """Create a new group in this node's data directory, without starting the node."""
         self.directory = create_group(
-            self.home, group, election, member, self.name, contribution, gateway_port=0, lan_discovery=False
+            self.home,
+            group,
+            election,
+            member,
+            self.name,
+            contribution,
+            gateway_port=0,
+            lan_discovery=False,
+            public_relays=public_relays,
         )
 
-    def prepare_to_join(self, join_token: str, contribution: Contribution, member: str = "ben") -> None:
+    def prepare_to_join(
+        self, join_token: str, contribution: Contribution, member: str = "ben", *, public_relays: bool = True
+    ) -> None:
         """Prepare the data directory so that the node joins a group with this join token when it starts."""
         self.directory = prepare_join(
-            self.home, join_token, member, self.name, contribution, gateway_port=0, lan_discovery=False
+            self.home,
+            join_token,
+            member,
+            self.name,
+            contribution,
+            gateway_port=0,
+            lan_discovery=False,
+            public_relays=public_relays,
         )
 
     def start(self) -> None:

@@ -17,19 +17,6 @@ class NodeResources(msgspec.Struct, frozen=True):
     disk_free_bytes: int = 0
 
 
-class ConnectBackInfo(msgspec.Struct, frozen=True):
-    """Instructions for a joining node that could not reach any node of the group.
-
-    Attributes:
-        reason: Why no connection was made.
-        code: The connect-back code: a `colla node connect` command with this node's ID and addresses. The
-            inviter runs it, so that both sides dial at once (NAT hole punching).
-    """
-
-    reason: str
-    code: str
-
-
 class LocalVolumeInfo(msgspec.Struct, frozen=True):
     """What the local node stores of one service's volume, and what it is doing with it.
 
@@ -68,8 +55,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
         join_retrying: Whether the node is still trying to join.
         join_error_code: The code of the error with which the last attempt to join failed, or empty.
         resources: The machine's total hardware resources.
-        connect_back: Why this joining node cannot reach the group, and a code that lets the inviter dial it
-            instead. None in all other cases.
+        join_advice: Why no node of the group responds to this joining node, and what to do. Empty otherwise.
         forwarded_bytes: How much the node has forwarded between other nodes since it started.
         replicated_bytes: How much volume data the node has sent to other nodes since it started.
         site: The node's failure domain. Empty until the node has chosen it, a few seconds after joining.
@@ -98,7 +84,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
     uptime_s: float
     join_retrying: bool = False
     resources: NodeResources = NodeResources()
-    connect_back: ConnectBackInfo | None = None
+    join_advice: str = ""
     forwarded_bytes: int = 0
     join_error_code: str = ""
     replicated_bytes: int = 0
@@ -128,22 +114,6 @@ class ConnectRequest(msgspec.Struct, frozen=True):
     """A request to dial `address` (`host:port`), where a node of the group may be listening."""
 
     address: str
-
-
-class ConnectBackRequest(msgspec.Struct, frozen=True):
-    """A request to dial a joining node that cannot reach this one, for NAT hole punching.
-
-    Attributes:
-        code: The text with that node's ID and addresses that its `colla join` printed.
-    """
-
-    code: str
-
-
-class ConnectBackResponse(msgspec.Struct, frozen=True):
-    """The name of the node that joined the group after it was dialed back."""
-
-    node: str
 
 
 class LeaveRequest(msgspec.Struct, frozen=True):

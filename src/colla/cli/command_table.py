@@ -87,6 +87,7 @@ COMMANDS = {
     "group create": "up.create",
     "group leave": "removal.leave",
     "group ls": "groups.list_groups",
+    "group relays": "public_relays.configure_relays",
     "group audit": "groups.show_audit_log",
     "group recovery export": "recovery.export_recovery_file",
     "group recovery restore": "recovery.restore_recovery_file",

@@ -30,16 +30,6 @@ PlatformOption = Annotated[
         help=f"Write the file for one platform only: {', '.join(BUNDLE_PLATFORMS)}. Windows needs this.",
     ),
 ]
-ExternalRelayOption = Annotated[
-    str,
-    typer.Option(
-        "--external-relay",
-        metavar="URL",
-        help="From now on, connect through this iroh relay outside the group, such as "
-        "https://euc1-1.relay.n0.iroh.link (run by the company n0), or `none`. The relay sees your addresses "
-        "and the timing and size of your traffic, but not its content.",
-    ),
-]
 
 
 async def create_invite(
@@ -69,7 +59,6 @@ async def create_invite(
     ] = False,
     platform: PlatformOption = "",
     qr: Annotated[bool, typer.Option("--qr", help="Also show the join token as a QR code.")] = False,
-    external_relay: ExternalRelayOption = "",
 ) -> None:
     """Create an invite and print a command that you can send to the invited person.
 
@@ -90,7 +79,7 @@ async def create_invite(
         raise typer.BadParameter("the duration must be positive and at most one year", param_hint="--expires")
     if platform not in ("", *BUNDLE_PLATFORMS):
         raise typer.BadParameter(f"choose one of {', '.join(BUNDLE_PLATFORMS)}", param_hint="--platform")
-    request = InviteRequest(my_node, expiry_s, role, uses, member, external_relay)
+    request = InviteRequest(my_node, expiry_s, role, uses, member)
     async with context.open_client() as client:
         bundles = None
         if file or platform:

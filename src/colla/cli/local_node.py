@@ -511,25 +511,16 @@ async def connect(
     context: CommandContext,
     address: Annotated[
         str,
-        typer.Argument(
-            metavar="ADDRESS", help="The HOST:PORT of a node in the group, or a connect-back code."
-        ),
+        typer.Argument(metavar="ADDRESS", help="The HOST:PORT of a node in the group."),
     ],
 ) -> None:
     """Connect to another node at a known address.
 
-    Use this when the addresses of all nodes have changed. Also use it when an invited person's `colla join`
-    cannot reach the group and prints a connect-back code for you.
+    Use this when the addresses of all nodes have changed, and the group uses no public relays.
 
     Examples:
         colla node connect example.org:4242
     """
-    if "@" in address:
-        async with context.open_client() as client:
-            with context.out.show_progress("connecting to the joining node"):
-                joined = await client.connect_back(address)
-        context.out.print_result(joined, f"{joined.node} has joined.")
-        return
     name, _, port = address.rpartition(":")
     if not name or not port.isdigit() or not 0 < int(port) < 65536:
         raise typer.BadParameter(

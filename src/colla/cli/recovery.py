@@ -17,11 +17,11 @@ from colla.cli.context import CommandContext
 from colla.cli.contribution import InitialOptions
 from colla.cli.recovery_file import RecoveryFile, read_recovery_file
 from colla.cli.up import (
-    ExternalRelayOption,
     GatewayPortOption,
     JoinTimeoutOption,
     LanOption,
     NodeNameOption,
+    NodeRelaysOption,
     PortOption,
     join_with_token,
     read_join_token,
@@ -131,7 +131,7 @@ async def restore_recovery_file(
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
     timeout: JoinTimeoutOption = RESTORE_TIMEOUT_S,
-    external_relay: ExternalRelayOption = None,
+    public_relays: NodeRelaysOption = None,
 ) -> None:
     """Add this computer to the group as a new node of the member who exported a recovery file.
 
@@ -155,7 +155,7 @@ async def restore_recovery_file(
             gateway_port,
             lan,
             timeout,
-            external_relay,
+            public_relays,
             contacts_from=invite,
         )
     except CollaError as error:

@@ -40,6 +40,7 @@ from colla.cli.contribution import (
     warn_about_sandbox,
 )
 from colla.cli.output import format_cores
+from colla.cli.public_relays import ask_group_relays, ask_node_relays
 from colla.cli.service_access import build_dashboard_url, open_dashboard_in_browser
 from colla.client.client import Client
 from colla.host import service_units
@@ -51,7 +52,7 @@ from colla.platforms.processes import TERMINAL_PATH, replace_process, start_deta
 START_TIMEOUT_S = 300.0
 """The first start on a small computer compiles all modules. A node that fails is noticed at once."""
 JOIN_TIMEOUT_S = 600.0
-"""This is long enough for the user to send a connect-back code through a chat."""
+"""This is long enough for a member to switch on a node, or to confirm this one."""
 STOP_TIMEOUT_S = 20.0
 TERMINATE_TIMEOUT_S = 10.0
 ERROR_CHARACTERS_MAX = 2000
@@ -88,11 +89,18 @@ GatewayPortOption = Annotated[
         "--gateway-port", min=0, max=65535, help="The TCP port of the local gateway. Default: 8642."
     ),
 ]
-ExternalRelayOption = Annotated[
+GroupRelaysOption = Annotated[
     bool | None,
     typer.Option(
-        "--external-relay/--no-external-relay",
-        help="Use the external relay that the invite offers. By default, you are asked.",
+        "--public-relays/--no-public-relays",
+        help="Let the group's nodes find each other through public relays (the default).",
+    ),
+]
+NodeRelaysOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--public-relays/--no-public-relays",
+        help="Let this node use the group's public relays (the default).",
     ),
 ]
 JoinTimeoutOption = Annotated[
@@ -102,7 +110,8 @@ LanOption = Annotated[
     bool,
     typer.Option(
         "--lan/--no-lan",
-        help="Discover nodes on the LAN and request a port mapping from its router (the default).",
+        help="Discover nodes on the LAN and request a port mapping from its router (the default). "
+        "--no-lan also turns the default public relays off on this node.",
     ),
 ]
 
@@ -163,15 +172,16 @@ async def create(
     port: PortOption = 0,
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
+    public_relays: GroupRelaysOption = None,
     up: Annotated[bool, typer.Option("--up/--no-up", help="Start the node (the default).")] = True,
     autostart: AutostartOption = None,
 ) -> None:
     """Create a group and start its first node on this computer.
 
-    The command asks for your name and what the node should contribute. With --contribute or --environments,
-    or without a terminal, it asks nothing. The defaults are your login name, half of the CPU cores, a quarter
-    of the memory and up to 10 GB of disk, for websites and sandboxed programs without Internet access.
-    `colla node contribute` has all settings.
+    The command asks for your name, what the node should contribute, and whether to use public relays. With
+    --contribute or --environments, or without a terminal, it asks nothing. The defaults are your login name,
+    half of the CPU cores, a quarter of the memory and up to 10 GB of disk, for websites and sandboxed
+    programs without Internet access, and yes. `colla node contribute` has all settings.
 
     Examples:
         colla group create our-club
@@ -193,6 +203,7 @@ async def create(
         port,
         gateway_port,
         lan,
+        ask_group_relays(context.out, public_relays, may_ask=may_ask),
     )
     try:
         offer_autostart(context.out, directory, autostart, may_ask=not options.is_specified)
@@ -222,7 +233,7 @@ async def join(
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
     timeout: JoinTimeoutOption = JOIN_TIMEOUT_S,
-    external_relay: ExternalRelayOption = None,
+    public_relays: NodeRelaysOption = None,
     autostart: AutostartOption = None,
 ) -> None:
     """Join a group with a join token, and start this node.
@@ -255,7 +266,7 @@ async def join(
         gateway_port,
         lan,
         timeout,
-        external_relay,
+        public_relays,
         autostart=autostart,
     )
 
@@ -279,7 +290,7 @@ async def join_with_token(
     gateway_port: int | None,
     lan: bool,
     timeout: float,
-    external_relay: bool | None,
+    public_relays: bool | None,
     contacts_from: str = "",
     autostart: bool | None = None,
 ) -> None:
@@ -306,7 +317,7 @@ async def join_with_token(
         port,
         gateway_port,
         lan,
-        _confirm_external_relay(context, text, external_relay),
+        ask_node_relays(context.out, join_token.public_relays, public_relays, may_ask=may_ask),
     )
     try:
         offer_autostart(context.out, directory, autostart, may_ask=not options.is_specified)
@@ -337,20 +348,6 @@ def _attach_terminal() -> bool:
     return sys.stdin.isatty()
 
 
-def _confirm_external_relay(context: CommandContext, join_token: str, agreed: bool | None) -> str:
-    """Return the URL of the token's external relay if the user consents, and otherwise an empty string."""
-    from colla.node.storage.group_directory import read_external_relay
-
-    url = read_external_relay(join_token)
-    if url and agreed is None and not context.out.json and _attach_terminal():
-        context.out.note(f"This invite offers the external relay {url}, which is not part of the group.")
-        context.out.note(
-            "The relay would see your addresses and the timing and size of your traffic, but not its content."
-        )
-        agreed = context.out.ask_yes_no("Use it?", default=False)
-    return url if agreed else ""
-
-
 async def _wait_until_joined(
     context: CommandContext, directory: Path, timeout_s: float, on_error: Callable[[str], None]
 ) -> LocalNodeInfo:
@@ -358,14 +355,9 @@ async def _wait_until_joined(
 
     def is_settled(report: LocalNodeInfo) -> bool:
         nonlocal shown
-        if report.connect_back and report.connect_back.code != shown:
-            shown = report.connect_back.code
-            print_notice = context.out.warn if context.out.json else context.out.note
-            print_notice(f"The group is not reachable yet. {report.connect_back.reason}")
-            print_notice(
-                "Leave this command running, and send the following line to the person who invited you:"
-            )
-            (context.out.warn if context.out.json else context.out.note_verbatim)(shown)
+        if report.join_advice and report.join_advice != shown:
+            shown = report.join_advice
+            context.out.warn(f"The group is not reachable yet. {shown}")
         if report.join_error_code == "node_unconfirmed" and report.join_error != shown:
             # A spinner's text is cut off, and is not shown in a pipe.
             context.out.warn(shown := report.join_error)
@@ -379,11 +371,9 @@ async def _wait_until_joined(
         return node
     if node.join_error and not node.join_retrying:
         raise CollaError("join_refused", node.join_error)  # The text already ends with a hint.
-    if node.join_error and not node.connect_back:
+    if node.join_error and not node.join_advice:
         raise CollaError("timeout", node.join_error, "Then run `colla join` again with the same invite.")
-    reason = (
-        node.connect_back.reason if node.connect_back else "At least one node must be online and reachable."
-    )
+    reason = node.join_advice or "At least one node must be online and reachable."
     raise CollaError(
         "timeout",
         f"No node of {node.group_name} responded within {timeout_s:.0f} s.",

@@ -51,8 +51,6 @@ from colla.api.health import HealthResponse
 from colla.api.invites import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
 from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, OneOffRequest, SetJobRequest
 from colla.api.local_node import (
-    ConnectBackRequest,
-    ConnectBackResponse,
     ConnectRequest,
     ContributeRequest,
     ContributeResponse,
@@ -122,6 +120,7 @@ from colla.api.protocol import (
     EmptyResponse,
     OperationCancelResponse,
 )
+from colla.api.public_relays import PublicRelaysInfo, PublicRelaysRequest
 from colla.api.release_phase import ReleasePhaseInfo
 from colla.api.secrets import SecretInfo, SecretValuesResponse, SetSecretsRequest
 from colla.api.services import (
@@ -1513,19 +1512,23 @@ class Client:
         """Make the local node dial `address` (`host:port`), where another node of the group may listen."""
         await self._call("POST", "connect", EmptyResponse, ConnectRequest(address))
 
-    async def connect_back(self, code: str) -> ConnectBackResponse:
-        """Connect to a node that is trying to join but cannot reach the group, and wait until it has joined.
+    async def get_public_relays(self) -> PublicRelaysInfo:
+        """Return the group's list of public relays, and whether this node uses them."""
+        return await self._call("GET", "public-relays", PublicRelaysInfo)
 
-        When both sides dial, the connection can pass through NAT routers and firewalls.
+    async def change_public_relays(
+        self, *, relays: tuple[str, ...] | None = None, allowed: bool | None = None
+    ) -> PublicRelaysInfo:
+        """Replace the group's list of public relays, or set whether this node may use any.
 
         Args:
-            code: The code that `colla join` printed on the joining node, which contains that node's
-                addresses.
+            relays: URLs, `("default",)` for iroh's own relays, or `()` for none.
 
         Raises:
-            CollaError: `bad_connect_back_code` or `no_route`.
+            CollaError: `bad_relay`, or `not_allowed` unless an administrator changes the list.
         """
-        return await self._call("POST", "connect-back", ConnectBackResponse, ConnectBackRequest(code))
+        request = PublicRelaysRequest(relays, allowed)
+        return await self._call("POST", "public-relays", PublicRelaysInfo, request)
 
     async def leave(self, *, skip_drain: bool = False, force: bool = False) -> None:
         """Hand over this node's replicas and data, leave the group permanently, and stop the node.

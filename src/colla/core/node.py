@@ -71,6 +71,7 @@ from colla.core.members.facts import validate_membership_record
 from colla.core.members.join_tokens import list_contacts
 from colla.core.members.membership import Membership, MembershipAdmin, NewMemberTracker
 from colla.core.members.new_nodes import NewNodeTracker
+from colla.core.members.public_relays import PublicRelayRegistry, register_public_relays
 from colla.core.members.releases import ReleaseRegistry, register_releases
 from colla.core.members.requests import MemberRequests
 from colla.core.messaging.group_events import GroupEvents, register_events
@@ -297,6 +298,7 @@ class Core:
             self.presence,
         )
         self.access_tokens = AccessTokens(context, self.membership, writes)
+        self.public_relays = PublicRelayRegistry(context, writes)
         self.domains = DomainRegistry(context, self.catalog, writes)
         self.confirmations = ConfirmationWriter(context, self.record_set, self.catalog, writes)
         self.mailbox = Mailbox(context, self.record_set, writes)
@@ -318,6 +320,7 @@ class Core:
             self.administration,
             self.access_tokens,
             self.releases,
+            self.public_relays,
             self.upgrade_lock,
             self.domains,
             self.names,
@@ -699,5 +702,6 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     register_messages(record_set, config.messaging, quotas)
     register_events(record_set, config.group_events, quotas)
     register_releases(record_set)
+    register_public_relays(record_set)
     register_alerts(record_set)
     return record_set

@@ -32,7 +32,7 @@ SERVICE_VARIABLE = "COLLA_SERVICE"
 """Set by a unit, so that its `colla up` replaces a node that was started by hand."""
 INHERITED_VARIABLES = (
     "PATH", "XDG_DATA_HOME", "DOCKER_HOST", "CONTAINERS_CONF", "CONTAINERS_STORAGE_CONF", "COLLA_BUNDLE",
-    "COLLA_PORT_MAPPING",
+    "COLLA_PORT_MAPPING", "COLLA_DEFAULT_RELAYS",
 )  # fmt: skip
 """The variables that a unit copies from the user's shell, because they decide how the node behaves."""
 SYSTEMD_RUNTIME_DIRECTORY = Path("/run/systemd/system")

@@ -37,7 +37,6 @@ FixAction = Literal[
     "narrow_token",
     "invite",
     "invite_own_node",
-    "enter_connect_back_code",
     "add_administrator",
     "export_recovery",
     "show_nodes",

@@ -783,8 +783,10 @@ class NodeDaemon:
         """Keep dialing the peers from the join token until this node has joined."""
         peers = self.settings.current.peers
         while peers:
+            # The token does not say at which relay a peer is registered, because that can change.
+            relays = () if self.core.joined else self.relaying.public_relay_addresses
             for peer in peers:
-                self._on_peer_found(NodeId(bytes.fromhex(peer.node)), peer.addresses)
+                self._on_peer_found(NodeId(bytes.fromhex(peer.node)), (*peer.addresses, *relays))
             if self.core.joined:
                 return
             await asyncio.sleep(BOOTSTRAP_RETRY_S)

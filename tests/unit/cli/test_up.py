@@ -71,11 +71,19 @@ def spawned(
         process.communicate()
 
 
-def join_token(expires_s: float, *, own_node: bool = False) -> str:
+def join_token(expires_s: float, *, own_node: bool = False, relays: tuple[str, ...] = ()) -> str:
     contacts = (JoinContact(NodeId(b"n" * 32), ("192.0.2.1:4242",)),)
     return encode_join_token(
         JoinTokenPayload(
-            GroupId(b"g" * 32), "choir", b"s" * 32, NodeId(b"n" * 32), own_node, expires_s, contacts
+            GroupId(b"g" * 32),
+            "choir",
+            b"s" * 32,
+            NodeId(b"n" * 32),
+            own_node,
+            expires_s,
+            contacts,
+            False,
+            relays,
         )
     )
 
@@ -208,6 +216,40 @@ def test_join_asks_on_the_terminal_although_the_token_is_piped_in(
         assert colla("join", "--no-autostart", input=join_token(time.time() + 99)).exit_code == 0
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
     assert (settings["member_name"], settings["contribution"]["egress"]) == ("jose-luis", egress)
+
+
+@pytest.mark.parametrize(
+    ("words", "relays"),
+    [((), ["default"]), (("--public-relays",), ["default"]), (("--no-public-relays",), [])],
+)
+def test_a_group_uses_public_relays_unless_the_founder_declines(
+    colla: RunColla, home: Path, words: tuple[str, ...], relays: list[str]
+) -> None:
+    result = colla("group", "create", "choir", "--no-up", *words)
+    assert ("A relay learns" in result.stderr) == (not words)
+    settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
+    assert (settings["initial_relays"], settings["public_relays"]) == (relays, True)
+
+
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
+@pytest.mark.parametrize(("answer", "allowed"), [("", True), ("n", False)])
+def test_an_owner_can_refuse_the_relays_of_an_invite(
+    colla: RunColla,
+    home: Path,
+    spawned: list[Path],
+    monkeypatch: pytest.MonkeyPatch,
+    answer: str,
+    allowed: bool,
+) -> None:
+    keys, terminal = pty.openpty()
+    monkeypatch.setattr("colla.cli.contribution.has_engine", lambda: False)
+    with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
+        monkeypatch.setattr(up, "_attach_terminal", lambda: setattr(sys, "stdin", stdin) is None)
+        typing.write(f"ben\nnothing\n{answer}\n".encode())
+        result = colla("join", "--no-autostart", input=join_token(time.time() + 99, relays=("default",)))
+    assert result.exit_code == 0 and "A relay learns" in result.stderr
+    settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
+    assert (settings["initial_relays"], settings["public_relays"]) == (["default"], allowed)
 
 
 @pytest.mark.parametrize("spawned", [RUNS], indirect=True)

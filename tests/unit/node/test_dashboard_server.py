@@ -107,7 +107,6 @@ WRITE_ROUTES = {
     "GET invites",
     "POST invites",
     "DELETE invites/{id}",
-    "POST connect-back",
     "POST qr",
     "GET tokens",
     "POST tokens",

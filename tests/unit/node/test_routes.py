@@ -10,7 +10,6 @@ from colla.node.api import ROUTES
 from colla.node.api.routes import STATUS_OF_CODE, WRITE_ERRORS, ApiRoute, build_openapi_document
 
 WRITES_NO_RECORD = (
-    "connect-back",
     "connect",
     "backups/list",
     "operations/",

@@ -36,6 +36,7 @@ from colla.core.members.facts import (
     sign_claim,
 )
 from colla.core.members.membership import Membership
+from colla.core.members.public_relays import RelayList
 from colla.core.members.resolution import JoinTokenStatus
 from colla.core.presence.presence import Presence
 from colla.model.contribution import AgentKind
@@ -84,8 +85,8 @@ class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
         expires_s: The expiry as Unix time.
         contacts: The nodes to dial, with their addresses.
         reachable: Whether a contact was known to accept inbound connections when the token was created.
-        external_relay: The URL of a relay outside the group through which `author` can be reached, or "". It
-            is used only if the joining user agrees.
+        public_relays: The group's list of public relays. The joining node looks for the contacts there, so
+            the token outlasts their addresses.
     """
 
     group: Annotated[GroupId, KEY]
@@ -96,7 +97,7 @@ class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
     expires_s: float
     contacts: Annotated[tuple[JoinContact, ...], Meta(min_length=1, max_length=CONTACTS_MAX)]
     reachable: bool = False
-    external_relay: Annotated[str, Meta(max_length=ADDRESS_CHARS_MAX)] = ""
+    public_relays: RelayList = ()
 
     def make_claim(self, node: NodeId, node_name: str, member: SecretKey, member_name: str) -> JoinClaim:
         """Build the request with which `node` asks to join the group, signed with this invite's private key.
@@ -243,7 +244,7 @@ def choose_contacts(candidates: Sequence[JoinContact]) -> tuple[JoinContact, ...
     """Return the first four `candidates` that have a usable address, each with at most six addresses.
 
     That is as many as fit in an invite. Overlong addresses are omitted, and so are relay addresses, because
-    the group's relays do not serve nodes that have not joined yet.
+    the members' relays do not serve nodes that have not joined yet, and the token lists the public ones.
     """
     chosen: list[JoinContact] = []
     for contact in candidates:

@@ -8,6 +8,7 @@ from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId
+from colla.node.api.public_relays import relay_audit_entries
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.tokens import token_audit_entries
 from colla.node.api.upgrades import release_audit_entries
@@ -41,7 +42,11 @@ async def _get_audit_log(call: ApiCall[None]) -> tuple[AuditEntry, ...]:
     ]
     entries += [
         make_entry(record.stamp.wall_ms, record.log.node, *details)
-        for record, *details in (*token_audit_entries(call.core), *release_audit_entries(call.core))
+        for record, *details in (
+            *token_audit_entries(call.core),
+            *release_audit_entries(call.core),
+            *relay_audit_entries(call.core),
+        )
     ]
     return tuple(sorted(entries, key=lambda one: one.at_s))
 

@@ -40,8 +40,7 @@ from colla.node.api.diagnostics import (
 )
 from colla.node.api.nat_traversal import (
     RELAY_COMMAND,
-    build_connect_back_info,
-    check_external_relay,
+    advise_joiner,
     check_reachability,
     list_member_relays,
 )
@@ -92,7 +91,7 @@ async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
         resident_bytes=psutil.Process().memory_info().rss,
         uptime_s=time.time() - node.started_s,
         resources=_measure_resources(node),
-        connect_back=build_connect_back_info(node),
+        join_advice=advise_joiner(node),
         forwarded_bytes=node.forwarding.forwarded_bytes,
         replicated_bytes=node.volumes.sent_bytes,
         volumes=tuple(_describe_volumes(core)),
@@ -363,7 +362,7 @@ def warn_about_missing_links(core: Core) -> list[Finding]:
 
 def _check_reachability(node: NodeComponents) -> list[Finding]:
     """Check whether other nodes can connect to this node."""
-    checks = [check_reachability(node), *check_external_relay(node)]
+    checks = [check_reachability(node)]
     for url in node.relaying.rejected_urls:
         text = (
             f"The relay {url} is not used because its address is not public or belongs to one of this "

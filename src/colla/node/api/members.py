@@ -54,6 +54,7 @@ from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.diagnostics import diagnose_core, list_name_conflicts
 from colla.node.api.local_node import check_agents, get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
+from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
@@ -274,7 +275,6 @@ async def _fetch_installers(call: ApiCall[InstallersQuery]) -> InstallersRespons
     "bad_uses",
     "bad_expiry",
     "no_address",
-    "bad_external_relay",
     *WRITE_ERRORS,
     dashboard="write",
 )
@@ -282,7 +282,8 @@ async def _create_invite(call: ApiCall[InviteRequest]) -> InviteResponse:
     """Create an invite for new members, or for additional nodes of an existing member."""
     body = call.body
     member = call.resolve_member(body.member) if body.member else MemberId(b"")
-    await prepare_invite(call.node, body.external_relay)
+    await sign_initial_relays(call)
+    await prepare_invite(call.node)
     issued: JoinTokenIssued = await call.submit(
         CreateRecoveryToken(body.saved_token)
         if body.recovery

@@ -59,7 +59,7 @@ def _redact(response: object) -> object:
     match response:
         case GroupStatusResponse():
             return GroupStatusResponse(
-                replace(response.node, addresses=(), connect_back=None, pid=0),
+                replace(response.node, addresses=(), join_advice="", pid=0),
                 response.nodes,
                 tuple(map(_redact_service, response.services)),
             )

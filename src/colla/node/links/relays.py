@@ -4,8 +4,8 @@ A relay forwards encrypted packets between nodes that cannot connect directly, l
 `contribution.relay` is the URL at which others reach this node's relay, such as `http://203.0.113.7:3340`.
 The
 relay listens on that port on all interfaces and serves only members. A node uses the relays that online
-members offer, except those inside its own networks, unless its own member offers them. An external relay that
-the owner configured is treated like another member's relay.
+members offer, except those inside its own networks, unless its own member offers them. The public relays that
+`relay_policy` allows are treated like another member's relays.
 
 The server speaks versions 1 and 2 of iroh's relay protocol over a WebSocket. A client signs a challenge with
 its node key, a callback admits it by that key, and its datagrams are then forwarded to the client that they
@@ -39,6 +39,7 @@ from colla.model.keys import SIGNATURE_BYTES, verify
 from colla.node.links import RELAY_PREFIX
 from colla.node.links.addresses import resolve_public_relay
 from colla.node.links.port_mapping import PortMapper
+from colla.node.links.relay_policy import find_public_relays
 from colla.node.storage.settings import SettingsStore
 from colla.tasks import spawn_linked, spawn_restarting
 
@@ -379,13 +380,10 @@ class RelayManager:
         """Why this node's contributed relay is not running, or "" if there is no problem."""
 
     @property
-    def external_relay_address(self) -> str:
-        """The `relay:URL` address of the relay server outside the group that this node's settings name.
-
-        It is "" if none is configured, or if its URL has not been found to lead to a public address.
-        """
-        url = self._checked_urls.get(self._settings.current.external_relay)
-        return RELAY_PREFIX + url if url else ""
+    def public_relay_addresses(self) -> tuple[str, ...]:
+        """The `relay:URL` addresses of the public relays that this node may use, once they are checked."""
+        allowed = find_public_relays(self._core(), self._settings.current).urls
+        return tuple(RELAY_PREFIX + checked for url in allowed if (checked := self._checked_urls.get(url)))
 
     async def start(self, url: str) -> None:
         """Start the background task that connects this node to the relay servers that members offer.
@@ -489,7 +487,7 @@ class RelayManager:
         return list(dict.fromkeys(filter(None, resolved.values())))[:RELAYS_MAX]
 
     def _offered_relays(self) -> dict[str, bool]:
-        """Map the external relay, then online nodes' sorted relays, to whether this member offers each."""
+        """Map online nodes' sorted relays, then the public ones, to whether this member offers each."""
         core = self._core()
         me, owner_of = core.identity.node, core.membership.owner_of
         urls: dict[str, bool] = {}
@@ -499,8 +497,10 @@ class RelayManager:
             # If this node's relay is not running, another program may be listening on its port.
             if url and not (node == me and self.problem):
                 urls[url] = urls.get(url, False) or owner_of(node) == owner_of(me)
-        external_relay = self._settings.current.external_relay
-        return ({external_relay: False} if external_relay else {}) | dict(sorted(urls.items()))
+        offered = dict(sorted(urls.items()))
+        for url in find_public_relays(core, self._settings.current).urls:
+            offered.setdefault(url, False)
+        return offered
 
 
 def relay_port(url: str) -> int:

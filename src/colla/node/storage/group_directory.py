@@ -27,11 +27,11 @@ from colla.core.members.admission import CLOCKS_DIFFER, NO_RESPONSE, TRANSIENT_C
 from colla.core.members.bootstrap import bootstrap_group
 from colla.core.members.facts import group_id_of
 from colla.core.members.join_tokens import (
-    RELAY_PREFIX,
     JoinTokenPayload,
     decode_join_token,
     encode_join_token,
 )
+from colla.core.members.public_relays import DEFAULT_RELAYS
 from colla.core.members.requests import JoinGroup
 from colla.core.records.record_set import storage_key
 from colla.model.contribution import Contribution, check_contribution
@@ -81,6 +81,7 @@ def create_group(
     port: int = 0,
     gateway_port: int | None = None,
     lan_discovery: bool = True,
+    public_relays: bool = True,
 ) -> Path:
     """Create a new group with this node as its first node, and return the group directory.
 
@@ -93,6 +94,7 @@ def create_group(
         gateway_port: The loopback HTTP port for opening services, or None to pick one that no other group
             uses.
         lan_discovery: Whether to find nodes by multicast DNS and to request a port mapping from the router.
+        public_relays: Whether the group uses the default public relays.
     Raises:
         CollaError: `bad_name`, `bad_contribution` or `group_exists`. No files are left behind.
     """
@@ -132,6 +134,7 @@ def create_group(
             gateway_port_fixed=gateway_port is not None,
             lan_discovery=lan_discovery,
             port_mapping=lan_discovery,
+            initial_relays=DEFAULT_RELAYS if public_relays else (),
             contribution=contribution,
         )
         write_settings(directory, settings)
@@ -159,7 +162,7 @@ def prepare_join(
     port: int = 0,
     gateway_port: int | None = None,
     lan_discovery: bool = True,
-    external_relay: str = "",
+    public_relays: bool = True,
 ) -> Path:
     """Create and return the directory, with keys and settings, of a node that joins the group when it starts.
 
@@ -173,7 +176,7 @@ def prepare_join(
         port: The UDP port for other nodes, or 0 to choose one at the first start.
         gateway_port: The loopback HTTP port for opening services, or None to pick one.
         lan_discovery: Whether to use multicast DNS and to request a port mapping from the router.
-        external_relay: The URL of a relay server outside the group through which to connect, or "".
+        public_relays: Whether the owner lets this node use the group's public relays.
 
     Raises:
         CollaError: `invite_expired` or another `invite_*` code, `bad_name`, `bad_contribution`, or
@@ -198,8 +201,9 @@ def prepare_join(
         lan_discovery=lan_discovery,
         port_mapping=lan_discovery,
         join_token="".join(join_token_text.split()),
-        external_relay=external_relay,
-        peers=_build_bootstrap_peers(join_token, external_relay),
+        public_relays=public_relays,
+        initial_relays=join_token.public_relays,
+        peers=tuple(BootstrapPeer(contact.node.hex(), contact.addresses) for contact in join_token.contacts),
         contribution=contribution,
     )
     unfinished_directory = _find_unfinished_join(data_dir, settings.group)
@@ -245,7 +249,7 @@ def extract_join_token(lines: Iterable[str]) -> str:
 
 
 def use_contacts_of_invite(join_token_text: str, invite_text: str) -> str:
-    """Return the first join token with the addresses and the external relay of the second.
+    """Return the first join token with the addresses and the public relays of the second.
 
     Raises:
         CollaError: `other_group` if they are for different groups, or an `invite_*` code if one is invalid.
@@ -259,18 +263,9 @@ def use_contacts_of_invite(join_token_text: str, invite_text: str) -> str:
             join_token,
             contacts=invite.contacts,
             reachable=invite.reachable,
-            external_relay=invite.external_relay,
+            public_relays=invite.public_relays,
         )
     )
-
-
-def read_external_relay(join_token_text: str) -> str:
-    """Return the URL of the relay outside the group that a join token offers, or "" if it has none.
-
-    Raises:
-        CollaError: An `invite_*` code if the token is invalid.
-    """
-    return decode_join_token(join_token_text).external_relay
 
 
 def reconcile_founding_records(
@@ -399,19 +394,11 @@ class GroupJoiner:
                 if not self.retrying:
                     return
                 if error.code == NO_RESPONSE:
-                    continue  # The attempt already waited, and the inviter may dial back at any moment.
+                    continue  # The attempt already waited.
             else:
                 self.error_code, self.error_message, self.retrying = "", "", False
                 return
             await asyncio.sleep(JOIN_RETRY_S)
-
-
-def _build_bootstrap_peers(join_token: JoinTokenPayload, external_relay: str) -> tuple[BootstrapPeer, ...]:
-    relay_addresses = (RELAY_PREFIX + external_relay,) if external_relay else ()
-    return tuple(
-        BootstrapPeer(contact.node.hex(), contact.addresses + relay_addresses)
-        for contact in join_token.contacts
-    )
 
 
 def _find_unfinished_join(data_dir: Path, group: str) -> Path | None:

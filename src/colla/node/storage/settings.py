@@ -67,7 +67,8 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         gateway_port_fixed: Fail instead of choosing another port if `gateway_port` is taken.
         lan_discovery: Whether to use multicast DNS.
         port_mapping: Whether to ask the router to forward ports.
-        external_relay: The URL of a relay outside the group, or empty.
+        public_relays: Whether the owner lets this node use the group's public relays.
+        initial_relays: The group's list of public relays until its signed record arrives.
         entered_servers: The ACME directories and DNS servers that the owner has entered on this node.
         site: The site that the node chose when it joined. A `site` label takes precedence.
         join_token: The credential for joining the group. It is cleared once the node has joined.
@@ -87,7 +88,8 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateway_port_fixed: bool = False
     lan_discovery: bool = True
     port_mapping: bool = True
-    external_relay: str = ""
+    public_relays: bool = True
+    initial_relays: tuple[str, ...] = ()
     entered_servers: tuple[str, ...] = ()
     site: str = ""
     join_token: str = ""

@@ -232,7 +232,7 @@ async def made(
 ) -> AsyncIterator[tuple[RelayManager, FakeGroupView, FakeLinks]]:
     monkeypatch.setattr(relay_module, "RECONCILE_INTERVAL_S", 0.01)
     group, links = FakeGroupView(), FakeLinks()
-    settings = SimpleNamespace(current=SimpleNamespace(port_mapping=False, external_relay=""))
+    settings = SimpleNamespace(current=SimpleNamespace(port_mapping=False, public_relays=False))
     made = RelayManager(lambda: group, links, settings)  # type: ignore[arg-type,return-value]
     yield made, group, links
     await made.close()

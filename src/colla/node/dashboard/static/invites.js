@@ -1,4 +1,4 @@
-// Invites: creating and revoking them, and entering the connect-back code of a node that cannot reach us.
+// Invites: creating and revoking them.
 
 import { encode, request } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
@@ -12,10 +12,7 @@ export function Invites({ invites, isLinked, status, refresh }) {
   const open = invites.filter(invite => invite.status === 'open')
   return html`<div class="row">
     <${InviteForm} ...${{ invites, isLinked, status, refresh }} />
-    <div>
-      ${open.length > 0 && html`<${InviteList} invites=${open} refresh=${refresh} />`}
-      <${ConnectBackForm} refresh=${refresh} />
-    </div>
+    ${open.length > 0 && html`<${InviteList} invites=${open} refresh=${refresh} />`}
   </div>`
 }
 
@@ -71,26 +68,5 @@ function InviteList({ invites, refresh }) {
       </span>
       <button type="button" disabled=${busy} onClick=${() => revoke(invite.id)}>${texts.revoke}</button>
     </li>`)}</ul>
-  <//>`
-}
-
-function ConnectBackForm({ refresh }) {
-  const { connectBack } = texts
-  const [connect, busy, error, joined] = useAction(async form => {
-    const response = await request('POST', 'connect-back', { code: form.elements.code.value })
-    form.reset()
-    return response
-  }, refresh)
-  return html`<${Card} title=${connectBack.title} id="connect-back">
-    <form onSubmit=${handleSubmit(connect)}>
-      <p class="muted">${connectBack.hint}</p>
-      <label>
-        ${connectBack.label}
-        <input name="code" required autocomplete="off" placeholder="colla node connect …" />
-      </label>
-      <button disabled=${busy}>${connectBack.connect}</button>
-    </form>
-    <${ErrorNotice} error=${error} />
-    <p aria-live="polite">${busy ? connectBack.connecting : joined && connectBack.joined(joined.node)}</p>
   <//>`
 }

@@ -315,14 +315,6 @@ export const texts = {
       : member ? `For a node of ${member}` : `For ${count(uses, 'new member')}`,
     summary: (inviter, time) => `Created by ${inviter}, expires ${time}`,
   },
-  connectBack: {
-    title: 'Connect-back code',
-    hint: 'If the invited node cannot reach this one, it prints a code. Enter it while that node is waiting.',
-    label: 'Code from the invited node',
-    connect: 'Connect',
-    connecting: 'Connecting…',
-    joined: node => `${node} has joined.`,
-  },
   tokens: {
     formTitle: 'New access token',
     device: 'Device name',

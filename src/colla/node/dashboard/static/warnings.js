@@ -49,7 +49,6 @@ const labels = {
   allowEnvironment: kind => ['Allow it here', `Let this computer run services of the type “${kind}”?`],
   settings: 'Change what this node contributes',
   chooseService: 'Choose one service',
-  enterCode: 'Enter a connect-back code',
   takeOwnership: 'Take ownership',
   confirmOwnership: service => `Become the owner of ${service}?`,
   release: 'Give up the name',
@@ -138,7 +137,6 @@ const BUTTONS = {
   redeploy: () => link('#/deploy', labels.redeploy),
   upload_object: () => link('#/files', labels.upload),
   narrow_token: () => focusButton('#new-token select', labels.chooseService),
-  enter_connect_back_code: () => focusButton('#connect-back input', labels.enterCode),
   invite: () => html`<${InviteButton} />`,
   invite_own_node: ({ isOwn, delegate }) =>
     isOwn ? html`<${InviteButton} ownNode />` : delegate('colla invite --my-node'),
