@@ -65,6 +65,7 @@ spec:
           args:
             - --member=cluster
             - --node-name=cluster
+            # This also turns the default public relays off. Remove it if the group has no reachable node.
             - --no-lan
           env:
             # The first start passes these options to `colla node contribute`, with which you can change them.

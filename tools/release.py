@@ -30,6 +30,7 @@ from colla.host.release_download import (
     SIGNATURE_NAME,
     SIGNATURE_NAMESPACE,
     VERSION_PREFIX,
+    get_own_release_url,
     verify_checksums,
 )
 from colla.model.bundle_header import name_bundle_file
@@ -116,7 +117,7 @@ def write_install_script(directory: Path, version: str) -> None:
     script = (ROOT / "tools" / "install.sh").read_text("ascii")
     for word, value in {
         "VERSION": version,
-        "URL": distribution.DOWNLOAD_URL,
+        "URL": get_own_release_url(),
         "CASES": "\n".join(cases),
     }.items():
         script = script.replace(f"@{word}@", value)

@@ -228,7 +228,8 @@ class VirtualMachine:
             typed: What the user types. If it is not empty, the script has a terminal, and all of its output
                 is in `stdout`.
         """
-        script = f"set -e; PATH=$HOME/.local/bin:$PATH\n{script}"
+        # The machine has no way out, so its node would only warn that no public relay answers.
+        script = f"set -e; PATH=$HOME/.local/bin:$PATH; export COLLA_DEFAULT_RELAYS=\n{script}"
         command = [*self._build_ssh_command(user), *(("-tt",) if typed else ()), ADDRESS, script]
         return subprocess.run(command, input=typed, capture_output=True, text=True, errors="replace")
 

@@ -97,7 +97,7 @@ class InviteResponse(msgspec.Struct, frozen=True):
     Attributes:
         join_token: The text to pass to `colla join`.
         durable_nodes: The number of nodes that have stored the invite durably.
-        install: A command that also installs colla. None if this node has no installer to serve.
+        install: A command that also installs colla. None if this node knows no source of the installer.
     """
 
     join_token: str

@@ -65,7 +65,7 @@ async def create_invite(
     The invite contains a join token. Keep it secret: anyone who has it can join until it expires, is used up
     or is revoked.
 
-    The command also installs colla, unless this node has no installer to hand on.
+    The command also installs colla, unless this node knows no source of the installer.
     Someone who already has colla runs `colla join` and pastes the same line there.
 
     Examples:
@@ -147,8 +147,16 @@ def _print_join_command(context: CommandContext, response: InviteResponse) -> No
         return
     out.print_verbatim(install.command)
     out.note("Pasted into a terminal, it installs colla and joins the group.")
-    if not install.works_outside_lan:
-        out.note(f"It may work only in your own network. {as_file}")
+    if install.works_outside_lan:
+        return
+    text = "No source of the installer is known to be reachable from outside your network."
+    # If the group cannot be reached either, a file would not help, and that warning follows.
+    if not any(finding.code == "unreachable" for finding in response.findings):
+        text += (
+            " For someone elsewhere, run `colla invite --file` and send that file. A friend who has already "
+            "installed colla runs `colla join` and pastes this line there."
+        )
+    out.note(text, "yellow")
 
 
 async def list_invites(

@@ -4,7 +4,7 @@ Python, for one platform.
 Invariants:
 - The install command downloads no bundle on a system for which it has none.
 - The install command and the invite file run a script or a bundle only if its SHA-256 matches.
-- The join token never appears in the arguments of a process.
+- The join token never appears in the arguments of a process, or in a request to a source of the installer.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import shutil
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from colla.api.invites import InstallerInfo
 from colla.host import distribution
@@ -60,6 +60,13 @@ SHELL_SYSTEMS = {
 """How `uname` and `getconf` describe each platform. A 32-bit Raspberry Pi OS can have an aarch64 kernel."""
 GLIBC_MINOR_MIN = 28
 """iroh's wheels need glibc 2.28."""
+
+
+class PublishedInstaller(NamedTuple):
+    """The `install.sh` of a published release: the URL of its directory, and its SHA-256 in hexadecimal."""
+
+    url: str
+    sha256: str
 
 
 def get_local_platform() -> str:
@@ -140,11 +147,13 @@ def format_requirements(installers: Sequence[InstallerInfo]) -> str:
     return ", or ".join(one.requirements for one in installers)
 
 
-def _build_selection(installers: Sequence[InstallerInfo], locate: Callable[[InstallerInfo], str]) -> str:
+def _build_selection(
+    installers: Sequence[InstallerInfo], locate: Callable[[InstallerInfo], str], fallback: str = ""
+) -> str:
     """Return shell code that picks the installer for the system that runs it, or exits with an explanation.
 
     The code sets `h` to the installer's hash, `z` to its size, `p` to the result of `locate`, and `k` to a
-    command that prints the hash of its input.
+    command that prints the hash of its input. If no installer fits, the code `fallback` runs first.
     """
     hasher = 'k=sha256sum;type $k>/dev/null 2>&1||k="shasum -a256";'
     settings = [f"h={one.sha256} z={one.size_bytes} p={locate(one)}" for one in installers]
@@ -160,7 +169,7 @@ def _build_selection(installers: Sequence[InstallerInfo], locate: Callable[[Inst
         'y="$(uname -sm) $(getconf LONG_BIT 2>/dev/null)-bit";'
         "g=$(getconf GNU_LIBC_VERSION 2>/dev/null);m=999;"
         f"case $y in {''.join(branches)}esac;[ 0$(echo $g|cut -d. -f2) -ge $m ]||"
-        f'{{ echo "This invite is for {" or ".join(offered)}, not for $y with ${{g:-no glibc}}. '
+        f'{{ {fallback}echo "This invite is for {" or ".join(offered)}, not for $y with ${{g:-no glibc}}. '
         f'colla does not run on Intel Macs, 32-bit systems or Alpine.">&2;exit 1;}};{hasher}'
     )
 
@@ -169,13 +178,15 @@ def build_download_script(installers: Sequence[InstallerInfo]) -> str:
     """Return the shell code that an install command fetches from the URL `$u` and runs.
 
     It picks the installer for the system, downloads it from `$u/SHA256` up to its size, checks its hash, runs
-    it and exits. If the download fails, it returns, so that the next address is tried. It holds no secret.
+    it and exits. If the download fails, it returns, so that the next address is tried. If no installer fits
+    and the command has a published release `$r` as its last source, it skips to that. It holds no secret.
 
     Args:
         installers: At least one shell script.
     """
+    selection = _build_selection(installers, lambda installer: installer.sha256, '[ "$r" ]&&break;')
     return (
-        f"{_build_selection(installers, lambda one: one.sha256)}"
+        f"{selection}"
         'f=$(mktemp)||exit;trap "rm $f" 0;g="wget -qO- -t1 -T9";type wget>/dev/null 2>&1||g="curl -fs -y9 '
         '--connect-timeout 9";$g $u/$p|head -c$z >"$f";'
         '[ "$($k <"$f"|head -c64)" = $h ]&&{ sh "$f" join "$@";exit;};rm "$f";trap - 0'
@@ -183,32 +194,46 @@ def build_download_script(installers: Sequence[InstallerInfo]) -> str:
 
 
 def hash_script(script: str) -> str:
-    """Return the SHA-256 of a download script, in hexadecimal."""
-    return hashlib.sha256(script.encode()).hexdigest()
+    """Return the SHA-256, in hexadecimal, of a download script as a file that ends with one newline."""
+    return hashlib.sha256(f"{script}\n".encode()).hexdigest()
 
 
-def build_install_command(join_token: str, addresses: Sequence[str], path: str, script: str) -> str:
+def build_install_command(
+    join_token: str,
+    addresses: Sequence[str],
+    path: str,
+    script: str,
+    published: PublishedInstaller | None = None,
+) -> str:
     """Return the shell command in an invite, which installs colla and joins the group.
 
-    It holds only what cannot be downloaded: the token, where to find `script`, and the hash that verifies it.
+    It holds only what cannot be downloaded: the token, where to find a script, and the hash that verifies it.
     Arguments appended to the command are passed to `colla join`.
 
     Args:
-        join_token: The credential with which the new node joins.
+        join_token: The credential with which the new node joins. Only `colla join` reads it.
         addresses: The `host:port` addresses that serve the script, which are tried in order. Any that are
             not safe to put in a shell command are dropped.
         path: The script's URL path on those servers.
         script: The result of `build_download_script`.
+        published: The source that is tried last. Its URL must not contain shell metacharacters.
     """
-    where = " ".join(filter(SAFE_ADDRESS.fullmatch, addresses))
-    # The hash must cover exactly what runs. `echo` would not do, because `\c` ends its output.
-    return (
-        f"echo {join_token} | sh -c 'for a in {where};do echo Trying $a>&2;u=http://$a/{path};"
-        f"s=$( (wget -qO- -t1 -T5 $u||curl -fm9 $u) 2>/dev/null|head -c{len(script)});"
-        f'[ "$(printf %s "$s"|(sha256sum||shasum -a256) 2>/dev/null|head -c{SCRIPT_HASH_CHARS})" = '
-        f'{hash_script(script)[:SCRIPT_HASH_CHARS]} ]&&eval "$s";done;'
-        "echo The download failed. Ask for a file: colla invite --file>&2;exit 1' -"
-    )
+    # `v SIZE HASH` downloads `$u` into `$s` and verifies it. The hash must cover exactly what runs. `echo`
+    # would not do, because `\c` ends its output.
+    steps = [
+        "v(){ echo Trying $a>&2;s=$( (wget -qO- -t1 -T5 $u||curl -fLm9 $u) 2>/dev/null|head -c$1);"
+        f'[ "$(printf "%s\\n" "$s"|(sha256sum||shasum -a256) 2>/dev/null|head -c{SCRIPT_HASH_CHARS})"'
+        " = $2 ];}",
+        f"r={published.url if published else ''}",
+    ]
+    if where := " ".join(filter(SAFE_ADDRESS.fullmatch, addresses)):
+        verify = f"v {len(script)} {hash_script(script)[:SCRIPT_HASH_CHARS]}"
+        steps.append(f'for a in {where};do u=http://$a/{path};{verify}&&eval "$s";done')
+    if published:
+        verify = f"v {SCRIPT_BYTES_MAX} {published.sha256[:SCRIPT_HASH_CHARS]}"
+        steps.append(f'a=$r u=$r/install.sh;{verify}&&exec sh -c "$s" - join "$@"')
+    steps.append("echo The download failed. Ask for a file: colla invite --file>&2;exit 1")
+    return f"echo {join_token} | sh -c '{';'.join(steps)}' -"
 
 
 def _build_invite_head(join_token: str, installers: Sequence[InstallerInfo]) -> str:

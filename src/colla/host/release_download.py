@@ -1,4 +1,4 @@
-"""Downloads the project's latest release from the address in `distribution.py`. See decision 0145.
+"""Downloads the project's releases from the address in `distribution.py`. See decision 0145.
 
 `SHA256SUMS` lists the hashes of a release's files, after a comment with its version. `SHA256SUMS.sig` is its
 signature, as `ssh-keygen -Y sign` writes it.
@@ -18,6 +18,7 @@ import re
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+import colla
 from colla.host import distribution
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.errors import CollaError
@@ -31,31 +32,55 @@ TEXT_BYTES_MAX, PROGRAM_BYTES_MAX = 64 * 1024, 1024**3
 SILENCE_S, TEXT_TIMEOUT_S, PROGRAM_TIMEOUT_S = 30.0, 25.0, 3600.0
 PROGRAM_LINE = re.compile(r"([0-9a-f]{64})  ([a-z0-9]{1,32}-[a-z0-9]{1,20}-[a-z0-9_]{1,20}(?:\.sh|\.exe)?)")
 """The checksum of a bundle or a further program, both of which are named `NAME-PLATFORM`."""
+SCRIPT_LINE = re.compile(r"([0-9a-f]{64})  install\.sh")
+GITHUB_LATEST_PATH = "/releases/latest/download"
 RETRY_HINT = "Try again later. If that does not help, tell the project's maintainers."
 
 
 class SignedRelease(NamedTuple):
-    """What the project's key vouches for: a version, and file name -> SHA-256 for each of its programs."""
+    """What the project's key vouches for.
+
+    Attributes:
+        programs: File name -> SHA-256, for each of the release's programs.
+        script_sha256: The hash of `install.sh`, or "" if the release has none.
+    """
 
     version: str
     programs: dict[str, str]
+    script_sha256: str = ""
+
+
+def get_own_release_url() -> str:
+    """Return the address of this version's files, without a final slash, or "" if the project has none.
+
+    GitHub keeps each release under its tag. Another server is only known to have the latest one.
+    """
+    url = distribution.DOWNLOAD_URL
+    if url.endswith(GITHUB_LATEST_PATH):
+        return f"{url.removesuffix(GITHUB_LATEST_PATH)}/releases/download/v{colla.__version__}"
+    return url
 
 
 async def fetch_latest_release() -> SignedRelease:
-    """Download and verify the list of the latest release's files.
+    """Download and verify the list of the latest release's files. Raises as `fetch_release`."""
+    return await fetch_release(distribution.DOWNLOAD_URL)
+
+
+async def fetch_release(url: str) -> SignedRelease:
+    """Download and verify the list of the files of the release in the directory `url`.
 
     Raises:
         CollaError: `no_download_url`, `fetch_failed`, or as `verify_checksums`.
     """
-    if not (distribution.DOWNLOAD_URL and distribution.PUBLIC_KEY):
+    if not (url and distribution.PUBLIC_KEY):
         raise CollaError(
             "no_download_url",
             "This build of colla has no address from which to download releases.",
             "Run `make bundle` in colla's checkout, and publish its files with `colla upgrade FILE`.",
         )
     checksums, signature = io.BytesIO(), io.BytesIO()
-    await _download(CHECKSUMS_NAME, checksums, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
-    await _download(SIGNATURE_NAME, signature, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
+    await _download(f"{url}/{CHECKSUMS_NAME}", checksums, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
+    await _download(f"{url}/{SIGNATURE_NAME}", signature, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
     return verify_checksums(checksums.getvalue(), signature.getvalue())
 
 
@@ -70,7 +95,9 @@ def verify_checksums(checksums: bytes, signature: bytes) -> SignedRelease:
     first, *lines = checksums.decode(errors="replace").split("\n")
     if not is_version(version := first.removeprefix(VERSION_PREFIX)):
         raise CollaError("bad_release", f"The release's {CHECKSUMS_NAME} names no version.", RETRY_HINT)
-    return SignedRelease(version, {one[2]: one[1] for one in map(PROGRAM_LINE.fullmatch, lines) if one})
+    programs = {found[2]: found[1] for found in map(PROGRAM_LINE.fullmatch, lines) if found}
+    scripts = (found[1] for found in map(SCRIPT_LINE.fullmatch, lines) if found)
+    return SignedRelease(version, programs, next(scripts, ""))
 
 
 async def download_program(release: SignedRelease, name: str, directory: Path) -> Path:
@@ -80,9 +107,10 @@ async def download_program(release: SignedRelease, name: str, directory: Path) -
         CollaError: `fetch_failed`, or `bad_release` if the content is not what was signed.
     """
     path = directory / name
+    url = f"{distribution.DOWNLOAD_URL}/{name}"
     try:
         with path.open("wb") as file:
-            sha256 = await _download(name, file, PROGRAM_BYTES_MAX, PROGRAM_TIMEOUT_S)
+            sha256 = await _download(url, file, PROGRAM_BYTES_MAX, PROGRAM_TIMEOUT_S)
     except OSError as error:
         hint = "Free some space, or set TMPDIR to another directory."
         raise CollaError("fetch_failed", f"{path} could not be written: {error.strerror}.", hint) from None
@@ -92,11 +120,11 @@ async def download_program(release: SignedRelease, name: str, directory: Path) -
     return path
 
 
-async def _download(name: str, target: BinaryIO, bytes_max: int, timeout_s: float) -> str:
+async def _download(url: str, target: BinaryIO, bytes_max: int, timeout_s: float) -> str:
     """Write a file of the release to `target`, and return its SHA-256."""
     import aiohttp
 
-    url, digest = f"{distribution.DOWNLOAD_URL}/{name}", hashlib.sha256()
+    digest = hashlib.sha256()
     timeout = aiohttp.ClientTimeout(total=timeout_s, connect=SILENCE_S, sock_read=SILENCE_S)
     roots = await asyncio.to_thread(load_trusted_roots)
     try:

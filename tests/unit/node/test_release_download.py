@@ -17,17 +17,20 @@ from msgspec.structs import replace
 from release_bundles import create_signing_key, sign_release, write_failing_bundle
 from waiting import eventually
 
+import colla
+from colla.api.invites import InstallCommandInfo
 from colla.client.client import Client
+from colla.core.members.requests import CreateJoinToken
 from colla.host import distribution
 from colla.host.bundle import get_local_platform
-from colla.host.release_download import fetch_latest_release, verify_checksums
-from colla.model.bundle_header import WINDOWS_X86_64, name_bundle_file
+from colla.host.release_download import fetch_latest_release, get_own_release_url, verify_checksums
+from colla.model.bundle_header import WINDOWS_X86_64, BundleHeader, format_bundle_header, name_bundle_file
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.node.daemon import NodeDaemon
 from colla.node.install.upgrades.consent import ConsentStore
 from colla.node.install.upgrades.daily_check import INTERVAL_S
-from colla.node.storage.group_directory import create_group
+from colla.node.storage.group_directory import create_group, extract_join_token
 from colla.version import build_version
 
 pytestmark = pytest.mark.skipif(not shutil.which("ssh-keygen"), reason="ssh-keygen is not installed")
@@ -46,6 +49,7 @@ class ReleaseServer:
     def __init__(self, base: Path) -> None:
         self.directory, self.key = base / "release", base / "key"
         self.requests: list[str] = []
+        self.heads: list[str] = []
         self.cut_off = ""
 
     def release(self, version: str, key: Path | None = None) -> None:
@@ -59,6 +63,7 @@ class ReleaseServer:
 
     async def respond(self, request: web.Request) -> web.StreamResponse:
         name = request.match_info["name"]
+        self.heads.append(f"{request.url} {request.raw_headers} {await request.text()}")
         if request.match_info["directory"] == "latest":
             raise web.HTTPFound(f"/files/{name}")
         self.requests.append(name)
@@ -276,3 +281,87 @@ async def test_the_install_script_runs_only_its_own_bundle(
         assert (await install(text[:-6])).returncode != 0 and not ran.exists()
     assert (await install(text)).returncode == 0 and ran.exists()
     assert bool(server.requests) == (method != "local")
+
+
+async def create_install_command(node: NodeDaemon) -> tuple[str, InstallCommandInfo | None]:
+    """Return a new join token and its install command. The API would first wait for a relay."""
+    issued = await node.core_client.submit(CreateJoinToken())
+    return issued.text, await node.installer_server.build_install_command(issued.text)
+
+
+async def run_line(line: str, directory: Path) -> subprocess.CompletedProcess[str]:
+    return await asyncio.to_thread(
+        subprocess.run, ["sh"], input=line, cwd=directory, capture_output=True, text=True
+    )
+
+
+@pytest.fixture
+def own_release(server: ReleaseServer, monkeypatch: pytest.MonkeyPatch) -> ReleaseServer:
+    """Publish the running version, whose bundle prints its input, for a node that may use a relay."""
+    monkeypatch.setenv("COLLA_BUNDLE", "")
+    monkeypatch.setenv("COLLA_DEFAULT_RELAYS", "http://127.0.0.1:9")  # No node dials a private address.
+    shutil.rmtree(server.directory)
+    server.directory.mkdir()
+    (server.directory / BUNDLE).write_text('#!/bin/sh\nread -r token; echo "published $* $token"\n')
+    sign_release(server.directory, build_version(), server.key, distribution.DOWNLOAD_URL)
+    return server
+
+
+@pytest.mark.extended
+async def test_an_invite_installs_the_published_release_and_keeps_the_token_from_its_server(
+    own_release: ReleaseServer, node: NodeDaemon, tmp_path: Path
+) -> None:
+    token, install = await create_install_command(node)
+    assert install is not None and install.works_outside_lan
+    assert extract_join_token([install.command]) == token
+    assert (await run_line(f"{install.command} -x", tmp_path)).stdout == f"published join -x {token}\n"
+    assert own_release.requests[-2:] == ["install.sh", BUNDLE]
+    assert not any(token[-30:] in head for head in own_release.heads)
+
+    for name, refusal in ((BUNDLE, "was modified"), ("install.sh", "The download failed")):
+        file = own_release.directory / name
+        file.write_text(f"touch forged\n{file.read_text()}")
+        done = await run_line(install.command, tmp_path)
+        assert done.returncode == 1 and refusal in done.stderr and not (tmp_path / "forged").exists()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("platform", "source"), [(get_local_platform(), "group"), ("macos-arm64", "published")]
+)
+async def test_the_published_release_is_the_last_source(
+    own_release: ReleaseServer,
+    node: NodeDaemon,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    platform: str,
+    source: str,
+) -> None:
+    header = format_bundle_header(BundleHeader(build_version(), platform, "a shell"))
+    (tmp_path / "own.sh").write_text(f'#!/bin/sh\n{header}\nread -r token; echo "group $* $token"\n')
+    monkeypatch.setenv("COLLA_BUNDLE", str(tmp_path / "own.sh"))
+    token, install = await create_install_command(node)
+    assert (await run_line(install.command, tmp_path)).stdout == f"{source} join {token}\n"
+    await node.installer_server._stop_listening()
+    monkeypatch.setenv("COLLA_BUNDLE", "")
+    assert (await run_line(install.command, tmp_path)).stdout == f"published join {token}\n"
+
+
+@pytest.mark.extended
+async def test_an_invite_names_only_its_own_release_and_only_with_consent(
+    own_release: ReleaseServer, node: NodeDaemon
+) -> None:
+    async with Client(node.directory) as client:
+        for change in ({"allowed": False}, {"allowed": True, "relays": ()}):
+            await client.change_public_relays(**change)
+            assert (await create_install_command(node))[1] is None
+        assert not own_release.requests
+        await client.change_public_relays(relays=("default",))
+    own_release.release("9.1")
+    assert (await create_install_command(node))[1] is None
+    assert own_release.requests
+
+
+def test_a_release_on_github_is_found_after_a_newer_one_appears(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(distribution, "DOWNLOAD_URL", "https://github.com/a/b/releases/latest/download")
+    assert get_own_release_url() == f"https://github.com/a/b/releases/download/v{colla.__version__}"

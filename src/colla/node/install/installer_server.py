@@ -29,6 +29,7 @@ from colla.fair_pool import FairPool, identify_client
 from colla.host.bundle import (
     MAKE_HINT,
     SAFE_ADDRESS,
+    PublishedInstaller,
     build_download_script,
     build_install_command,
     format_requirements,
@@ -41,11 +42,12 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
-from colla.node.install.invite_bundles import InviteBundles, describe_age
+from colla.node.install.invite_bundles import InviteBundles, describe_age, find_published_installer
 from colla.node.install.upgrades.release_store import ReleaseStore
 from colla.node.links.addresses import format_address, is_public_ip, local_ips, with_default_port
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.links.port_mapping import PortMapper
+from colla.node.links.relay_policy import find_public_relays
 from colla.node.storage.settings import SettingsStore
 from colla.tasks import BackgroundTasks
 
@@ -72,6 +74,7 @@ PUBLISH_HINT = (
     "Name one of those with --platform, or ask an administrator to publish the bundles of this version for "
     "all platforms."
 )
+PUBLISHED_REQUIREMENTS = "64-bit Linux with glibc 2.28, or macOS on Apple silicon"
 FETCH_WAIT_S = 20.0
 """How long an invite waits for the installers that the group stores. Their download then goes on."""
 
@@ -177,30 +180,45 @@ class InstallerServer:
     async def build_install_command(self, join_token: str) -> InstallCommandInfo | None:
         """Build the shell command that installs colla and joins with a newly created join token.
 
-        Returns None if this node has no installer bundle.
+        Its sources are this node, reachable nodes of the group, and last the project's download address.
+        Returns None if this node has no installer bundle and does not run a published release.
         """
         await self._refresh()
-        if not (offered := self._installers):
+        offered = self._installers
+        (installers, warnings), found = await asyncio.gather(
+            self._fetch_for_invite([installer for installer in offered if is_shell_script(installer)]),
+            self._find_published(),
+        )
+        published = found if isinstance(found, PublishedInstaller) else None
+        if not offered and published is None:
             return None
-        installers, warnings = await self._fetch_for_invite([one for one in offered if is_shell_script(one)])
-        key = SecretKey(decode_join_token(join_token).seed).public
-        command, public = "", []
+        script = path = ""
+        public: list[str] = []
+        addresses: list[str] = []
         if installers:
             script = build_download_script(installers)
-            path = derive_download_path(script, key)
+            path = derive_download_path(script, SecretKey(decode_join_token(join_token).seed).public)
             query = InstallerQuery(hash_script(script), path)
             own, others = await asyncio.gather(self._get_public_address(), self._find_peer_addresses(query))
             public = list(filter(None, (own, *others)))
-            if addresses := list(dict.fromkeys((*public, *self._list_local_addresses()))):
-                command = build_install_command(join_token, addresses, path, script)
+            addresses = list(dict.fromkeys((*public, *self._list_local_addresses())))
+        if isinstance(found, Finding) and not public:
+            warnings.append(found)
+        has_source = bool(addresses or published)
         return InstallCommandInfo(
-            command,
-            bool(public),
-            format_requirements(installers),
+            build_install_command(join_token, addresses, path, script, published) if has_source else "",
+            bool(public or published),
+            PUBLISHED_REQUIREMENTS if published else format_requirements(installers),
             self._error,
             (*warnings, *describe_age(offered)),
             tuple(one.platform for one in offered if one.platform),
         )
+
+    async def _find_published(self) -> PublishedInstaller | Finding | None:
+        # The download address is outside the group, so it needs the same consent as the public relays.
+        if find_public_relays(self._core(), self._settings.current).state != "on":
+            return None
+        return await find_published_installer()
 
     async def _fetch_for_invite(
         self, offered: list[InstallerInfo]

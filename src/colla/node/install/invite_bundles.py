@@ -18,7 +18,8 @@ from pathlib import Path
 from colla.api.invites import InstallerInfo
 from colla.core.members.releases import ReleaseBody
 from colla.core.node import Core
-from colla.host.bundle import find_bundles, get_local_platform, read_installer
+from colla.host.bundle import PublishedInstaller, find_bundles, get_local_platform, read_installer
+from colla.host.release_download import fetch_release, get_own_release_url
 from colla.model.bundle_header import BUNDLE_PLATFORMS
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
@@ -29,6 +30,9 @@ from colla.tasks import BackgroundTasks
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
+
+PUBLISHED_WAIT_S = 10.0
+"""How long an invite waits for the project's download address."""
 
 
 class InviteBundles:
@@ -120,6 +124,30 @@ class InviteBundles:
             for one in running
             if one.publisher in publishers and one.body.platform in BUNDLE_PLATFORMS
         ]
+
+
+async def find_published_installer() -> PublishedInstaller | Finding | None:
+    """Ask the project's download address for the install script of the version that this node runs.
+
+    Returns:
+        The script, if the project's key has signed it. A warning if the address has no such release or does
+        not respond. None if this build has no download address.
+    """
+    if not (url := get_own_release_url()):
+        return None
+    try:
+        async with asyncio.timeout(PUBLISHED_WAIT_S):
+            release = await fetch_release(url)
+    except TimeoutError:
+        cause = f"{url} did not respond."
+    except CollaError as error:
+        cause = error.message
+    else:
+        if release.version == build_version() and release.script_sha256:
+            return PublishedInstaller(url, release.script_sha256)
+        cause = f"This node runs colla {build_version()}, and {url} has {release.version}."
+    text = f"The invite cannot install colla from the project's download address. {cause}"
+    return Finding("warning", "installer_unpublished", text)
 
 
 def describe_age(installers: Sequence[InstallerInfo]) -> tuple[Finding, ...]:

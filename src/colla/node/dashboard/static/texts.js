@@ -308,7 +308,8 @@ export const texts = {
     expiry: time => `It expires ${time}. Anyone who has it can join, so treat it like a password.`,
     joinHint: 'Run it in a terminal on the other computer, which must have colla installed.',
     installHint: ({ requirements, works_outside_lan }) => `It also installs colla (on ${requirements}).`
-      + (works_outside_lan ? '' : ' The download may work only on this LAN.')
+      + (works_outside_lan ? '' : ' The download may work only on this LAN. Elsewhere, someone who has colla'
+        + ' runs “colla join” and pastes the command there.')
       + ' To send a file instead, run “colla invite --file”.',
     listTitle: 'Open invites',
     audience: ({ member, uses, recovery }) => recovery ? `Recovery file of ${member}`
