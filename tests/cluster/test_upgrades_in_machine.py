@@ -9,9 +9,7 @@ The tests share one machine and run in the order of this file, because a boot ta
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import os
-import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -30,15 +28,15 @@ from release_bundles import (
     build_released_bundle,
     create_signing_key,
     derive_bundle,
+    list_distribution_edits,
     sign_release,
+    write_wiki_index,
 )
 from virtual_machine import HOST_NAME, OUTSIDE_ADDRESS
 from waiting import eventually
 
-from colla.host import distribution
 from colla.host.bundle import read_bundle_header
 from colla.model.service import VolumeSpec
-from colla.project.starter_apps import get_recipe_directory
 
 pytestmark = [
     pytest.mark.cluster,
@@ -77,16 +75,7 @@ async def joined(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mach
 def serve_downloads(group: MachineGroup) -> None:
     """Start `SERVER`, with an index of the wiki's packages."""
     (served := group.base / "served").mkdir()
-    lock = get_recipe_directory("wiki") / "requirements.lock"
-    # These are the Python and the platforms of the bundle.
-    options = ["--python-version=3.11", *(f"--platform=manylinux_2_{minor}_x86_64" for minor in (17, 28))]
-    download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]
-    subprocess.run([*download, *options, "-r", lock, "--dest", served], check=True)
-    for wheel in served.glob("*.whl"):
-        page = served / "simple" / re.sub(r"[_.]", "-", wheel.name.partition("-")[0].lower()) / "index.html"
-        page.parent.mkdir(parents=True)
-        sha256 = hashlib.sha256(wheel.read_bytes()).hexdigest()
-        page.write_text(f'<a href="/{wheel.name}#sha256={sha256}">{wheel.name}</a>')
+    write_wiki_index(served)
     command = [*group.machine.prefix, sys.executable, "-m", "http.server", str(SERVER_PORT)]
     server = group.stack.enter_context(subprocess.Popen(command, cwd=served, stderr=subprocess.DEVNULL))
     group.stack.callback(server.kill)
@@ -99,10 +88,7 @@ def write_release(
     key, url = group.base / "key", f"{SERVER}/latest"
     public_key = key.with_suffix(".pub").read_text().strip() if key.exists() else create_signing_key(key)
     directory.mkdir()
-    settings = [
-        ("host/distribution.py", f'{name} = "{getattr(distribution, name)}"', f'{name} = "{value}"')
-        for name, value in (("DOWNLOAD_URL", url), ("PUBLIC_KEY", public_key))
-    ]
+    settings = list_distribution_edits(url, public_key)
     derive_bundle(bundle, directory / "colla-linux-x86_64.sh", version, (*settings, *edits))
     sign_release(directory, version, key, url)
 

@@ -6,6 +6,7 @@ import hashlib
 import io
 import re
 import subprocess
+import sys
 import tarfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest
 from colla.host import distribution
 from colla.host.bundle import get_local_platform, read_bundle_header
 from colla.model.bundle_header import BundleHeader, format_bundle_header
+from colla.project.starter_apps import get_recipe_directory
 
 ROOT = Path(__file__).parents[2]
 SourceEdit = tuple[str, str, str]
@@ -64,10 +66,15 @@ def build_released_bundle(directory: Path) -> Path | None:
     return directory / "dist/released.sh"
 
 
-def derive_bundle(base: Path, target: Path, version: str, edits: Sequence[SourceEdit] = ()) -> Path:
+def derive_bundle(
+    base: Path, target: Path, version: str, edits: Sequence[SourceEdit] = (), iroh_library: Path | None = None
+) -> Path:
     """Write a bundle that differs from `base` in its version and in edits to colla's sources.
 
     The changed files follow in a second archive, so that nothing large is compressed again.
+
+    Args:
+        iroh_library: A replacement for iroh's shared library, such as one that trusts a stand-in relay.
     """
     content = base.read_bytes()
     archive_bytes, bundle_bytes = (found[1] for found in re.finditer(rb"tail -c (\d+ *) <", content[:8192]))
@@ -82,11 +89,15 @@ def derive_bundle(base: Path, target: Path, version: str, edits: Sequence[Source
     for name, old, new in edits:
         assert old in sources[name], f"{name} no longer contains {old!r}"
         sources[name] = sources[name].replace(old, new)
-    with tarfile.open(fileobj=(changes := io.BytesIO()), mode="w:gz") as tar:
+    with tarfile.open(fileobj=(changes := io.BytesIO()), mode="w:gz", compresslevel=1) as tar:
         for name, text in sources.items():
             entry = tarfile.TarInfo(f"{package}/{name}")
             entry.size = len(text.encode())
             tar.addfile(entry, io.BytesIO(text.encode()))
+        if iroh_library:
+            entry = tarfile.TarInfo(f"{package.removesuffix('colla')}iroh/{iroh_library.name}")
+            entry.size = iroh_library.stat().st_size
+            tar.addfile(entry, io.BytesIO(iroh_library.read_bytes()))
     derived = archive + changes.getvalue()
     for old, new in (
         (read_bundle_header(base).version.encode(), version.encode()),
@@ -117,6 +128,29 @@ def sign_release(directory: Path, version: str, key: Path, url: str) -> None:
 
         release.write_install_script(directory, version)
         release.write_checksums(directory, version, key)
+
+
+def list_distribution_edits(url: str, public_key: str) -> list[SourceEdit]:
+    """Return the edits that give a bundle this download address and this key."""
+    return [
+        ("host/distribution.py", f'{name} = "{getattr(distribution, name)}"', f'{name} = "{value}"')
+        for name, value in (("DOWNLOAD_URL", url), ("PUBLIC_KEY", public_key))
+    ]
+
+
+def write_wiki_index(directory: Path) -> None:
+    """Download the wiki's packages into a web server's root, with a package index at `/simple`."""
+    lock = get_recipe_directory("wiki") / "requirements.lock"
+    # These are the Python and the platforms of the bundle.
+    options = ["--python-version=3.11", *(f"--platform=manylinux_2_{minor}_x86_64" for minor in (17, 28))]
+    download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]
+    subprocess.run([*download, *options, "-r", lock, "--dest", directory], check=True)
+    for wheel in directory.glob("*.whl"):
+        project = re.sub(r"[_.]", "-", wheel.name.partition("-")[0].lower())
+        page = directory / "simple" / project / "index.html"
+        page.parent.mkdir(parents=True)
+        sha256 = hashlib.sha256(wheel.read_bytes()).hexdigest()
+        page.write_text(f'<a href="/{wheel.name}#sha256={sha256}">{wheel.name}</a>')
 
 
 def write_failing_bundle(target: Path, version: str, platform: str = "") -> Path:
