@@ -7,7 +7,7 @@ from advice import Suggestion, find_commands, find_deploy_flags, list_suggestion
 MENTIONS = {
     ("cli/contribution.py", "exec"),
     ("cli/snapshots.py", "volume export"),
-    ("host/bundle.py", "invite --file>&2;exit 1' -"),
+    ("host/bundle.py", "invite --file>&2;exit 1"),
     ("project/compose/containers.py", "deploy"),
     ("project/compose/containers.py", "logs"),
     ("project/local_data.py", "volume import"),

@@ -13,11 +13,12 @@ import msgspec
 import pytest
 from typer.testing import Result
 
-from colla.api.invites import InviteResponse
+from colla.api.invites import InstallCommandInfo, InviteResponse
 from colla.api.local_node import ContributeResponse, LocalNodeInfo, LocalVolumeInfo
 from colla.api.members import MemberSummary
 from colla.api.objects import ObjectPutResponse
 from colla.api.protocol import ApiError
+from colla.api.public_relays import PublicRelaysInfo
 from colla.api.release_phase import ReleasePhaseInfo
 from colla.api.services import (
     FailureForecastInfo,
@@ -393,3 +394,23 @@ def test_a_token_opens_the_dashboard_only_on_request(colla: RunColla, node: Any)
     assert sent == [(True, True, ""), (True, True, "own.example"), (True, False, "")]
     listed = colla("token", "ls").stdout
     assert "the read-only dashboard" in listed and "the dashboard with changes at own.example" in listed
+
+
+@pytest.mark.parametrize("is_group_reachable", [True, False])
+def test_invite_says_what_works_if_no_source_of_the_installer_is_reachable(
+    colla: RunColla, node: Any, is_group_reachable: bool
+) -> None:
+    findings = () if is_group_reachable else (Finding("warning", "unreachable", "Open a port."),)
+    install = InstallCommandInfo("echo colla3abc | sh", False, "Linux")
+    node.respond("POST invites", InviteResponse("colla3abc", "club", 2e9, 1, install, findings))
+    notes = " ".join(colla("invite").stderr.split())
+    assert "No source of the installer" in notes
+    assert ("send that file" in notes and "pastes this line" in notes) == is_group_reachable
+
+
+def test_group_relays_sends_only_what_is_changed(colla: RunColla, node: Any) -> None:
+    node.respond("POST public-relays", PublicRelaysInfo((), "refused", (), 2))
+    assert "uses no public relays" in colla("group", "relays", "off").stdout
+    assert "refuses all public relays" in colla("group", "relays", "--refuse").stdout
+    changes = [(body.get("relays"), body.get("allowed")) for body in node.bodies("POST public-relays")]
+    assert changes == [([], None), (None, False)]
