@@ -80,3 +80,16 @@ def test_all_nodes_learn_which_link_depends_on_a_forwarder() -> None:
     group.run_until(lambda: all(host.core.presence.forwarded_links() == (link,) for host in group.hosts), 5.0)
     group.crash(other)
     group.run_until(lambda: not forwarder.core.presence.forwarded_links(), 10.0)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_node_that_returns_with_a_new_address_dials_without_waiting_for_its_backoff(seed: int) -> None:
+    group = start_sim_group(3, seed=seed)
+    *others, moved = group.hosts
+    group.partition(others, [moved])
+    group.run(240.0)
+    group.heal()
+    moved.move("10.9.9.9:4242")
+    group.run_until(
+        lambda: all(len(host.core.presence.present()) == 3 for host in group.hosts), 5.0, "all meet again"
+    )

@@ -27,6 +27,8 @@ INTERNET = "192.88.99"
 """A global prefix, so that nodes treat its addresses as public. It is no longer in use (RFC 7526)."""
 INTERNET6 = "3ffe:1"
 """The IPv6 equivalent of `INTERNET` (RFC 3701)."""
+SHARED_ADDRESSES = "100.64.0"
+"""A prefix that providers use behind carrier-grade NAT (RFC 6598)."""
 IPTABLES = ("iptables", "iptables-legacy")
 NAT_RULE = ("-t", "nat", "-A", "POSTROUTING", "-o", "wan0", "-j", "MASQUERADE")
 FORWARDING = "/proc/sys/net/ipv4/ip_forward"
@@ -189,6 +191,7 @@ class NatSite:
         self._router = prefix
         self._inner_prefix = inner_prefix
         self._count = 1
+        self._port_mapper: subprocess.Popen[bytes] | None = None
         program = nat_program()
         for command in (
             ("ip", "link", "add", "lan0", "type", "bridge"),
@@ -212,13 +215,26 @@ class NatSite:
         router = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
         self._network._holders.append(router)
         assert router.stdout and router.stdout.readline()
+        self._port_mapper = router
+        return lambda: self.report_address("")
 
-        def count_requests() -> int:
-            assert router.stdin and router.stdout
-            router.stdin.write(b"\n")
-            return int(router.stdout.readline())
+    def report_address(self, outside: str) -> int:
+        """Make the port mapping server report another public address, if given. Return its request count."""
+        router = self._port_mapper
+        assert router and router.stdin and router.stdout
+        router.stdin.write(f"{outside}\n".encode())
+        return int(router.stdout.readline())
 
-        return count_requests
+    def add_inner_site(self) -> NatSite:
+        """Add a second NAT router behind this one, as a home has behind carrier-grade NAT."""
+        pid = self._network._namespace()
+        prefix = self._network._enter(pid)
+        inside = ("type", "veth", "peer", "name", "wan0", "netns", str(pid))
+        _run([*self._router, "ip", "link", "add", "customer0", *inside])
+        _bring_up(self._router, "customer0", f"{SHARED_ADDRESSES}.1")
+        _bring_up(prefix, "wan0", f"{SHARED_ADDRESSES}.2")
+        _run([*prefix, "ip", "route", "add", "default", "via", f"{SHARED_ADDRESSES}.1"])
+        return NatSite(self._network, pid, prefix, self._inner_prefix, symmetric=False)
 
     def count_forwarded_ports(self) -> int:
         """Return the number of ports that the router forwards."""

@@ -147,9 +147,10 @@ def main(iptables: str, inside: str, outside: str, *words: str) -> None:
         router.listen("fe80::1%lan0", 5351)
     group = socket.inet_aton("239.255.255.250") + socket.inet_aton(inside)
     router.listen("0.0.0.0", 1900).setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
-    # Print the request count once now, and again for each input line.
+    # Print the request count once now, and again for each input line. A line may give a new outside address.
     print(router.heard, flush=True)
-    for _ in sys.stdin:
+    for line in sys.stdin:
+        router.outside = line.strip() or router.outside
         print(router.heard, flush=True)
 
 

@@ -240,6 +240,7 @@ class NodeDaemon:
             own_address=lambda service: self.tunnels.find_own_address(service),
         )
         self.core = self._make_core()
+        self.links.is_member = lambda node: self.core.membership.node(node) is not None
         self.fetches = ObjectFetcher(
             self.identity.node, self.objects, lambda node: self.links.open_stream(node, OBJECT_STREAM)
         )
@@ -749,6 +750,7 @@ class NodeDaemon:
     async def _watch_addresses(self) -> None:
         while True:
             self._addresses_dirty.clear()
+            self.links.report_observed_addresses()
             current_addresses = AddressesChanged(
                 self.links.my_addresses(), self.links.is_reachable(), self.forwarding.list_forwarded_links()
             )
@@ -783,10 +785,8 @@ class NodeDaemon:
         """Keep dialing the peers from the join token until this node has joined."""
         peers = self.settings.current.peers
         while peers:
-            # The token does not say at which relay a peer is registered, because that can change.
-            relays = () if self.core.joined else self.relaying.public_relay_addresses
             for peer in peers:
-                self._on_peer_found(NodeId(bytes.fromhex(peer.node)), (*peer.addresses, *relays))
+                self._on_peer_found(NodeId(bytes.fromhex(peer.node)), peer.addresses)
             if self.core.joined:
                 return
             await asyncio.sleep(BOOTSTRAP_RETRY_S)
@@ -862,6 +862,7 @@ class NodeDaemon:
         """Notify the core (the node's state machine) that dialing `peer` is slow, possibly because of NAT."""
         self.runner.post(DialSlow(peer))
         self.forwarding.on_dial_slow(peer)
+        self.port_mapper.refresh()
 
     def on_addresses_changed(self) -> None:
         """Wake the task that compares this node's network addresses with those last reported to the group.

@@ -944,7 +944,7 @@ class PeerLinks:
             self._outbox.put(KeepLinks(kept))
 
     def dial_missing(self, nodes: Iterable[NodeId], now: Instant) -> None:
-        """Dial those of `nodes` that have a known address but no link, unless they were dialed recently.
+        """Dial those of `nodes` that have no link, unless they were dialed recently.
 
         If this node has the higher id of the two, it waits a second first, so that both sides do not dial at
         once. It dials only if it is called again after that.
@@ -1034,11 +1034,16 @@ class PeerLinks:
                 target.interval_s = min(target.interval_s * BACKOFF, self._config.dial_interval_max_s)
                 self._dial(node, now)
 
+    def reset_backoff(self, now: Instant) -> None:
+        """Make the next rounds of `redial_absent` dial all offline nodes, and restart their backoff."""
+        self._targets = {
+            node: _RedialState(self._config.dial_interval_s, now.boot_s) for node in self._targets
+        }
+
     def _dial(self, node: NodeId, now: Instant) -> None:
-        addresses = self._addresses.get(node)
-        if addresses:
-            self._dialed_s[node] = now.boot_s
-            self._outbox.put(DialPeer(self._outbox.new_id(), node, addresses))
+        # Even without an address, the transport may find the node at a public relay.
+        self._dialed_s[node] = now.boot_s
+        self._outbox.put(DialPeer(self._outbox.new_id(), node, self.addresses(node)))
 
 
 @dataclass(slots=True)

@@ -400,7 +400,11 @@ class Presence:
 
         `reachable` is published with them, and says whether peers can connect without NAT traversal. So is
         `forwarded`, which lists the links that depend on another node, as (peer, forwarder).
+
+        A new address may be why other nodes seem to be offline. They cannot know it, so this node dials them.
         """
+        if self._addresses and any(address not in self._addresses for address in addresses):
+            self._links.reset_backoff(now)
         self._forwarded = tuple(forwarded[: self._config.forwarded_max])
         self._addresses = tuple(addresses[: self._config.addresses_max])
         self._reachable = reachable

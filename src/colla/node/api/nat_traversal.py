@@ -18,6 +18,7 @@ from colla.core.members.join_tokens import (
 )
 from colla.model.findings import Finding
 from colla.node.api.routes import NodeComponents
+from colla.node.links import RelayState
 from colla.node.links.addresses import (
     classify_addresses,
     host_names,
@@ -212,7 +213,7 @@ def _explain_unreachable(node: NodeComponents) -> str:
 
 
 def _is_registered_at_public_relay(node: NodeComponents) -> bool:
-    return any(address in node.links.my_addresses() for address in node.relaying.public_relay_addresses)
+    return node.links.describe_network().relay_state is RelayState.CONNECTED
 
 
 def _has_reachable_node(node: NodeComponents) -> bool:

@@ -12,6 +12,7 @@ layer does not detect a silently dead link in time. Heartbeats in the layer abov
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Collection
 from typing import Protocol
 
@@ -45,6 +46,7 @@ class PathInfo(msgspec.Struct, frozen=True):
         rtt_ms: The smoothed round-trip time in milliseconds.
         forwarded: Whether they go through a neighbor of both nodes (see `forwarding.py`).
         forwarder: That neighbor, or None while another one is being sought.
+        public_relay: Whether they go through a relay outside the group.
     """
 
     direct: bool
@@ -52,6 +54,54 @@ class PathInfo(msgspec.Struct, frozen=True):
     rtt_ms: int
     forwarded: bool = False
     forwarder: NodeId | None = None
+    public_relay: bool = False
+
+
+class RelayState(enum.Enum):
+    """Whether this node is registered at a public relay. `NO_ANSWER` means that none of them answers."""
+
+    UNUSED = "unused"
+    CONNECTING = "connecting"
+    CONNECTED = "connected"
+    NO_ANSWER = "no_answer"
+
+
+class UdpState(enum.Enum):
+    """Whether UDP packets pass between this node and the Internet.
+
+    `BLOCKED` means that a public relay answers over TCP, but neither its address discovery nor any node
+    outside the LAN answers over UDP. A relay that offers no address discovery can cause the same.
+    """
+
+    UNKNOWN = "unknown"
+    WORKS = "works"
+    BLOCKED = "blocked"
+
+
+class NatKind(enum.Enum):
+    """Whether the router gives this node the same public port for all destinations, or a different one."""
+
+    UNKNOWN = "unknown"
+    STABLE = "stable"
+    SYMMETRIC = "symmetric"
+
+
+class NetworkFacts(msgspec.Struct, frozen=True):
+    """What the links currently know about this node's connection to the Internet.
+
+    Attributes:
+        has_route: Whether the computer has a route to the Internet, for IPv4 or IPv6.
+        public_relays: The URLs of the public relays that this node uses.
+        home_relay: The one at which it is registered, or "".
+        nat: What the public relays observe. It needs answers from two of them.
+    """
+
+    has_route: bool = True
+    public_relays: tuple[str, ...] = ()
+    relay_state: RelayState = RelayState.UNUSED
+    home_relay: str = ""
+    udp: UdpState = UdpState.UNKNOWN
+    nat: NatKind = NatKind.UNKNOWN
 
 
 class LinkCounters(msgspec.Struct):
@@ -198,6 +248,10 @@ class Links(Protocol):
 
     def is_reachable(self) -> bool:
         """Return whether this node is known to accept unsolicited connections from the Internet."""
+        ...
+
+    def describe_network(self) -> NetworkFacts:
+        """Return what is known about this node's connection to the Internet. No packet is sent."""
         ...
 
     def unreachable_peers(self) -> tuple[NodeId, ...]:

@@ -7,6 +7,7 @@ from users, so parsing never raises. Unusable addresses are skipped.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import socket
 from collections.abc import Iterable
@@ -172,6 +173,15 @@ def local_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
                 target[ip] = None
     by_family = sorted(reachable, key=lambda ip: ":" in ip)
     return tuple(by_family), tuple(virtual)
+
+
+def has_internet_route() -> bool:
+    """Return whether this computer has a route for public IPv4 or IPv6 addresses. No packet is sent."""
+    for family, ip in ((socket.AF_INET, "203.0.113.1"), (socket.AF_INET6, "2001:db8::1")):
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((ip, 9))
+            return True
+    return False
 
 
 def is_on_lan(address: str) -> bool:

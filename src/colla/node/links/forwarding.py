@@ -10,9 +10,13 @@ A node looks for a forwarder when a dial is slow or a link is silent. It sends a
 offer forwarding and uses the first one that brings a reply. It keeps probing that one, and changes to another
 if the replies stop, or if replies arrive but the connection receives nothing.
 
+A node also looks for a forwarder while a link goes through a public relay. iroh cannot move a connection from
+one relay to another, so the link is then replaced.
+
 Invariants:
 - A node forwards only while its contribution allows it, and only between nodes of the group.
-- A route has one forwarder. Probes never travel over a link that is itself forwarded.
+- A route has one forwarder. Probes never travel over a link that is itself forwarded, or that goes through
+  a public relay.
 - A forwarder can forge probes and replies. It therefore keeps a route against other forwarders only while the
   connection receives packets, and a route that this node does not need blocks nothing.
 - Forwarding causes dials only at a bounded rate, and those dials do not look for forwarders.
@@ -63,6 +67,11 @@ SEARCH_AFTER_S, SILENT_AFTER_S = 6.0, 7.0
 """After these times without a packet on a link, a forwarder is sought and the link is replaced.
 
 QUIC sends a keep-alive every 5 s, and would itself close the link only after 30 s.
+"""
+LEAVE_RELAY_AFTER_S, LEAVE_RELAY_AFTER_S_MAX = 5.0, 3600.0
+"""How long a link stays at a public relay although a forwarder is ready, in case hole punching succeeds.
+
+The time doubles whenever the new link ends up at the public relay again, since each attempt breaks streams.
 """
 PROBES_PER_ROUND_MAX = 4
 ROUTES_MAX = 256
@@ -131,6 +140,8 @@ class _Route:
         working_s: When the link last received a packet, or else when `forwarder` was chosen.
         failed_s: When each forwarder last brought replies but no packets.
         cursor: The position in the list of forwarders at which the next round of probes starts.
+        relayed_s: For how many seconds the link has gone through a public relay while there was a forwarder.
+        leave_relay_after_s: The value of `relayed_s` at which the link is replaced.
     """
 
     created_s: float
@@ -141,6 +152,8 @@ class _Route:
     working_s: float = -inf
     failed_s: dict[NodeId, float] = field(default_factory=dict)
     cursor: int = 0
+    relayed_s: float = 0.0
+    leave_relay_after_s: float = LEAVE_RELAY_AFTER_S
 
     def is_needed(self, now_s: float) -> bool:
         return now_s - self.needed_s <= ROUTE_TIMEOUT_S
@@ -327,16 +340,27 @@ class PacketForwarding:
             packets_before, silent_s = before.get(peer, (-1, 0.0))
             silent_s = silent_s + elapsed_s if packets == packets_before else 0.0
             self._silence[peer] = (packets, silent_s)
-            route = self._need_route(peer) if silent_s >= SEARCH_AFTER_S else self._routes.get(peer)
+            path = self._links.path(peer) if self._links.has_public_relays else None
+            is_at_public_relay = path is not None and path.public_relay
+            is_seeking = silent_s >= SEARCH_AFTER_S or is_at_public_relay
+            route = self._need_route(peer) if is_seeking else self._routes.get(peer)
             if route is None:
                 continue
             is_forwarded = not self._is_neighbor(peer)
             if is_forwarded:
                 route.needed_s = self._clock()
+            has_forwarder = route.forwarder is not None
+            route.relayed_s = route.relayed_s + elapsed_s if is_at_public_relay and has_forwarder else 0.0
             if not silent_s:
                 route.working_s = self._clock()
-            elif silent_s >= SILENT_AFTER_S and (is_forwarded or route.forwarder is not None):
+            if silent_s >= SILENT_AFTER_S and (
+                is_forwarded or has_forwarder or self._links.has_public_relays
+            ):
                 self._links.replace_link(peer, "the path is silent")
+            elif route.relayed_s >= route.leave_relay_after_s and self._links.node_id < peer:
+                route.relayed_s = 0.0
+                route.leave_relay_after_s = min(2 * route.leave_relay_after_s, LEAVE_RELAY_AFTER_S_MAX)
+                self._links.replace_link(peer, "a forwarder can replace the public relay")
 
     def _maintain(self, peer: NodeId, route: _Route) -> None:
         now_s = self._clock()
@@ -385,9 +409,9 @@ class PacketForwarding:
     # -- neighbors --------------------------------------------------------------------------------------
 
     def _is_neighbor(self, node: NodeId) -> bool:
-        """Return whether there is a link to `node` that does not depend on a forwarder."""
+        """Return whether there is a link to `node` that depends on neither a forwarder nor a public relay."""
         path = self._links.path(node)
-        return path is not None and not path.forwarded
+        return path is not None and not path.forwarded and not path.public_relay
 
     def _dial(self, node: NodeId) -> bool:
         """Dial `node` in the background, if it has no link and the limits allow it. Return whether so."""

@@ -6,7 +6,8 @@ relays in use.
 Invariants:
 - There is at most one link per peer, and `on_link_opened` and `on_link_closed` alternate for each peer.
 - A queued frame is either sent on the next link or dropped and counted.
-- Clients that connect and stay silent cannot lock members out.
+- Strangers cannot lock members out, whether they connect directly or through a relay.
+- No relay is dialed unless this node uses it, or it runs on the host of a node and is not a public relay.
 """
 
 from __future__ import annotations
@@ -14,20 +15,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import gc
 import itertools
 import logging
 import secrets
 import struct
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Any
+from math import inf
 
 import iroh
 import msgspec
 
-from colla.fair_pool import FairPool
-from colla.model.ids import KEY_BYTES, NodeId, short_id
+from colla.fair_pool import MEMBERS, FairPool, SharePath
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, short_id
 from colla.model.keys import SecretKey
 from colla.node.links import (
     DIAL_TIMEOUT_S,
@@ -36,15 +39,18 @@ from colla.node.links import (
     LinkCounters,
     LinkError,
     LinkEvents,
+    NetworkFacts,
     PathInfo,
 )
 from colla.node.links.addresses import (
     ADDRESSES_MAX,
     classify_addresses,
+    has_internet_route,
     host_names,
-    resolve,
-    resolve_public_relay,
+    is_on_lan,
+    is_public_ip,
 )
+from colla.node.links.dialing import ABANDONED, SLOW_DIAL_S, DialPlan, connect_known
 from colla.node.links.endpoint import bind_endpoint, describe_error
 from colla.node.links.link import (
     UNTRUSTED_LINKS_MAX,
@@ -57,7 +63,8 @@ from colla.node.links.link import (
 )
 from colla.node.links.port_mapping import PortMapping
 from colla.node.links.reachability import Reachability
-from colla.tasks import BackgroundTasks, spawn_awaited
+from colla.node.links.relay_client import RelayClient, dial_nobody, get_relay_host
+from colla.tasks import BackgroundTasks
 
 logger = logging.getLogger("colla.links")
 
@@ -66,8 +73,6 @@ REDIAL_PAUSE_S = 1.0
 """After a failed dial, `send` waits this long before dialing the peer again. `dial` is not limited."""
 DUPLICATE_WAIT_S = 1.0
 """How long to wait for the other link before forcing a connection that the peer rejected as a duplicate."""
-SLOW_DIAL_S = 0.3
-"""A dial that takes longer than this may be blocked by a NAT."""
 NAT_MAPPING_TIMEOUT_S = 300.0
 """How long a NAT may admit packets from an address after a packet was sent there. Most expire sooner."""
 NEW_ADDRESS_WINDOW_S = 60.0
@@ -80,8 +85,20 @@ LINK_IDLE_S = 30.0
 CLOSE_TIMEOUT_S = 0.5
 DATAGRAMS_WAITING_MAX = 16
 """How many datagrams are buffered while a link is being opened. Older ones are stale anyway."""
-ABANDONED, NOT_ACCEPTED, LIMIT_EXCEEDED = 3, 4, 5
-"""Connection close codes, in addition to those in `link.py`. `ABANDONED` means that it was not needed."""
+NOT_ACCEPTED, LIMIT_EXCEEDED = 4, 5
+"""Connection close codes, in addition to those in `link.py` and `dialing.py`."""
+REBIND_TIMEOUT_S = 10.0
+"""How long a replaced endpoint may take to free the UDP port, before the new one takes another port."""
+REBIND_PAUSE_S = 0.1
+FORWARDER_FIRST_S = 2.5
+"""How long a peer's dial through a public relay is ignored while a forwarder could carry it instead."""
+FORWARDER_RETRY_S = 30.0
+"""How long after that the public relay is accepted, so that a forwarder that drops packets blocks nothing."""
+OBSERVED_STREAM = "observed"
+"""The kind of the stream on which a node tells a peer the `ip:port` that its packets come from."""
+OBSERVED_PAUSE_S = 2.0
+"""A peer's reports are ignored for this long after one, because each may cause an announcement."""
+OBSERVED_TIMEOUT_S = 5.0
 HANDSHAKES_MAX = 256
 """The limit on incoming connections whose handshake is still in progress. Addresses share it fairly."""
 HANDSHAKES_PER_ADDRESS_MAX = 64
@@ -306,6 +323,7 @@ class PeerLinkState:
         "dial_task",
         "failed_at",
         "forwarder",
+        "forwarder_first_at",
         "ip",
         "last_sent_at",
         "link",
@@ -313,7 +331,9 @@ class PeerLinkState:
         "negotiation",
         "node_id",
         "observed_address",
+        "observed_at",
         "queue",
+        "reported_address",
         "tracked",
     )
 
@@ -342,9 +362,15 @@ class PeerLinkState:
         """The event loop time at which a dial or a link to the peer was last active."""
         self.allowance = UntrustedAllowance()
         self.ip = ""
-        """The IP address that the link comes from, for the limits on untrusted peers."""
+        """The IP address that the link comes from, or "relay"."""
         self.observed_address = ""
-        """This node's `ip:port` as the peer observed it when it was last dialed."""
+        """This node's `ip:port` as the peer has last observed it."""
+        self.observed_at = -inf
+        """The event loop time at which the peer last reported that on a stream."""
+        self.reported_address = ""
+        """The peer's `ip:port` as this node has last reported it on the current link."""
+        self.forwarder_first_at = -inf
+        """The event loop time from which the peer's dials through public relays were last ignored."""
         self.accept_timer: asyncio.TimerHandle | None = None
         self.forwarder: NodeId | None = None
         """The neighbor through which packets for the loopback relay reach the peer, if one is known."""
@@ -399,146 +425,6 @@ class PeerLinkState:
             self.accept_timer = None
 
 
-# -- dialing -------------------------------------------------------------------------------------------------
-
-
-async def connect_any(
-    endpoint: iroh.Endpoint,
-    peer: NodeId,
-    addresses: Iterable[str],
-    alpn: bytes,
-    uses_relay: Callable[[str], bool],
-) -> iroh.Connection:
-    """Dial `peer` at all `addresses` concurrently and return the first connection that succeeds.
-
-    iroh tries all numeric addresses and one relay together. DNS names and further relays are tried in
-    parallel, so that a slow resolver or a dead relay causes no delay. The caller must set a timeout, because
-    iroh tries a dead address for 30 s.
-
-    Args:
-        uses_relay: Tells whether this node uses a relay. Other relays are tried only if they are on the
-            public Internet.
-
-    Raises:
-        LinkError: Every attempt failed.
-    """
-    targets = classify_addresses(addresses)
-    attempts: list[Coroutine[Any, Any, iroh.Connection]] = []
-    used = [relay for relay in targets.relays if uses_relay(relay)]
-    others = [relay for relay in targets.relays if not uses_relay(relay)][:OTHER_RELAYS_MAX]
-    if targets.numeric or used:
-        attempts.append(_connect(endpoint, peer, targets.numeric, used[0] if used else None, alpn))
-    attempts += [_connect(endpoint, peer, (), relay, alpn) for relay in used[1:]]
-    attempts += [_connect_by_other_relay(endpoint, peer, relay, alpn) for relay in others]
-    if targets.names:
-        attempts.append(_connect_by_name(endpoint, peer, targets.names, alpn))
-    if not attempts:
-        raise LinkError("no address is known for the peer")
-    return await _first_success(attempts)
-
-
-async def connect_known(
-    endpoint: iroh.Endpoint,
-    peer: NodeId,
-    addresses: Callable[[], Iterable[str]],
-    address_added: asyncio.Event,
-    alpn: bytes,
-    uses_relay: Callable[[str], bool],
-) -> iroh.Connection:
-    """Connect to `peer` at all of its known addresses at once, and start over when a new one is learned.
-
-    iroh cannot add addresses to an attempt in progress, and a wrong first guess costs seconds. The caller
-    must set a timeout.
-
-    Args:
-        addresses: Returns the peer's current addresses.
-        address_added: Set by the caller when there is a new address.
-        uses_relay: Tells whether this node uses a relay. Others are tried only if they are public.
-
-    Raises:
-        LinkError: Every address failed.
-    """
-    while True:
-        address_added.clear()
-        attempt = spawn_awaited(connect_any(endpoint, peer, addresses(), alpn, uses_relay))
-        more = spawn_awaited(address_added.wait())
-        try:
-            await asyncio.wait((attempt, more), return_when=asyncio.FIRST_COMPLETED)
-            if attempt.done():
-                return attempt.result()
-        except asyncio.CancelledError:
-            attempt.add_done_callback(_abandon)
-            raise
-        finally:
-            more.cancel()
-            attempt.cancel()
-        attempt.add_done_callback(_abandon)
-
-
-async def _connect(
-    endpoint: iroh.Endpoint, peer: NodeId, numeric: Iterable[str], relay: str | None, alpn: bytes
-) -> iroh.Connection:
-    target = iroh.EndpointAddr(iroh.EndpointId.from_bytes(peer), relay, list(numeric))
-    return await endpoint.connect(target, alpn)
-
-
-async def _connect_by_other_relay(
-    endpoint: iroh.Endpoint, peer: NodeId, relay: str, alpn: bytes
-) -> iroh.Connection:
-    url = await resolve_public_relay(relay)
-    if url is None:
-        raise LinkError(f"the relay {relay} is not on the public Internet")
-    return await _connect(endpoint, peer, (), url, alpn)
-
-
-async def _connect_by_name(
-    endpoint: iroh.Endpoint, peer: NodeId, names: Iterable[tuple[str, int]], alpn: bytes
-) -> iroh.Connection:
-    found = await asyncio.gather(*(resolve(host, port) for host, port in names))
-    numeric = tuple(address for addresses in found for address in addresses)[:ADDRESSES_MAX]
-    if not numeric:
-        raise LinkError("none of the peer's DNS names could be resolved")
-    return await _connect(endpoint, peer, numeric, None, alpn)
-
-
-async def _first_success(attempts: Iterable[Coroutine[Any, Any, iroh.Connection]]) -> iroh.Connection:
-    waiting = {spawn_awaited(attempt): None for attempt in attempts}
-    tasks = list(waiting)
-    failures: list[str] = []
-    chosen: iroh.Connection | None = None
-    try:
-        while waiting and chosen is None:
-            done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            for task in tasks:
-                if task in done and waiting.pop(task, 0) is None:
-                    chosen = _collect_attempt(task, chosen, failures)
-    finally:
-        for task in waiting:
-            task.cancel()
-            task.add_done_callback(_abandon)
-    if chosen is None:
-        raise LinkError("; ".join(dict.fromkeys(failures)))
-    return chosen
-
-
-def _collect_attempt(
-    task: asyncio.Future[iroh.Connection], chosen: iroh.Connection | None, failures: list[str]
-) -> iroh.Connection | None:
-    error = task.exception()
-    if isinstance(error, (iroh.IrohError, LinkError)):
-        failures.append(describe_error(error))
-        return chosen
-    if chosen is None:
-        return task.result()
-    _abandon(task)
-    return chosen
-
-
-def _abandon(task: asyncio.Future[iroh.Connection]) -> None:
-    if not task.cancelled() and task.exception() is None:
-        task.result().close(ABANDONED, b"another path was faster")
-
-
 # -- accepting connections -----------------------------------------------------------------------------------
 
 
@@ -553,16 +439,25 @@ HelloHandler = Callable[[iroh.Connection, iroh.BiStream, LinkHello, str], Awaita
 class LinkListener:
     """Accepts incoming QUIC connections and reads their first message (the hello), within limits.
 
-    The limits apply in total and per IP address. The callback `on_hello(connection, control, hello, origin)`
-    answers the hello and returns whether the connection is kept. `control` is the connection's first stream,
-    and `origin` is the peer's `ip:port` or "relay".
+    The limits apply in total, per IP address, and per key for connections that come through a relay. The
+    callback `on_hello(connection, control, hello, origin)` answers the hello and returns whether the
+    connection is kept. `control` is the connection's first stream, and `origin` is the peer's `ip:port` or
+    "relay". `choose_relayed_share(url, peer)` returns the share of the limits to which a relayed connection
+    is charged, or None to ignore it.
     """
 
-    def __init__(self, on_hello: HelloHandler, background: BackgroundTasks, counters: LinkCounters) -> None:
+    def __init__(
+        self,
+        on_hello: HelloHandler,
+        choose_relayed_share: Callable[[str, NodeId], SharePath | None],
+        background: BackgroundTasks,
+        counters: LinkCounters,
+    ) -> None:
         self._on_hello = on_hello
+        self._choose_relayed_share = choose_relayed_share
         self._background = background
         self._counters = counters
-        self._handshakes: Counter[str] = Counter()
+        self._handshakes: Counter[SharePath] = Counter()
         self._pool = FairPool(HANDSHAKES_MAX)
 
     async def accept_connections(self, endpoint: iroh.Endpoint) -> None:
@@ -570,25 +465,28 @@ class LinkListener:
         while (incoming := await endpoint.accept_next()) is not None:
             remote = await incoming.remote_addr()
             origin = remote.addr if isinstance(remote, iroh.IncomingAddr.IP) else RELAYED
-            ip = ip_of(origin)
-            if self._handshakes[ip] >= HANDSHAKES_PER_ADDRESS_MAX or not self._start_handshake(
-                incoming, origin
-            ):
+            share: SharePath | None = (ip_of(origin),)
+            if isinstance(remote, iroh.IncomingAddr.RELAY):
+                share = self._choose_relayed_share(remote.url, NodeId(remote.endpoint_id.to_bytes()))
+            if share is None:
+                await incoming.ignore()
+            elif not self._start_handshake(incoming, origin, share):
                 self._counters.count_drop("handshakes_full")
                 await incoming.refuse()
 
-    def _start_handshake(self, incoming: iroh.Incoming, origin: str) -> bool:
-        """Run the handshake in the background. Return False if its address has used up its share."""
-        ip = ip_of(origin)
-        slot = self._pool.acquire((ip,), lambda: task.cancel())
+    def _start_handshake(self, incoming: iroh.Incoming, origin: str, share: SharePath) -> bool:
+        """Run the handshake in the background. Return False if `share` is used up."""
+        if self._handshakes[share] >= HANDSHAKES_PER_ADDRESS_MAX:
+            return False
+        slot = self._pool.acquire(share, lambda: task.cancel())
         if slot is None:
             return False
 
         def end_handshake(_: object) -> None:
             slot.release()
-            self._handshakes -= Counter((ip,))
+            self._handshakes -= Counter((share,))
 
-        self._handshakes[ip] += 1
+        self._handshakes[share] += 1
         task: asyncio.Task[None] = self._background.spawn(self._receive(incoming, origin))
         task.add_done_callback(end_handshake)
         return True
@@ -620,23 +518,28 @@ class IrohLinks:
     """The node's network layer: at most one encrypted QUIC connection to each peer, opened on demand.
 
     It implements `Links` with the iroh library. Create it with `bind`.
+
+    Attributes:
+        is_member: Tells whether a key belongs to a node of the group. Such a peer is exempt from the limits
+            that strangers share, also before it is accepted.
     """
 
-    def __init__(
-        self,
-        endpoint: iroh.Endpoint,
-        secret: SecretKey,
-        port: int,
-        alpn: bytes,
-        events: LinkEvents,
-        host: str,
-    ) -> None:
+    def __init__(self, secret: SecretKey, alpn: bytes, events: LinkEvents, host: str) -> None:
         self.node_id = NodeId(secret.public)
-        self.port = port
-        self._endpoint: iroh.Endpoint | None = endpoint
+        self.port = 0
+        self.is_member: Callable[[NodeId], bool] = lambda _: False
+        self._secret = secret
+        self._host = host
+        self._endpoint: iroh.Endpoint | None = None
+        self._is_bound = asyncio.Event()
+        """Clear while the endpoint is being replaced."""
+        self._is_closed = False
         self._alpn = alpn
         self._events = events
-        self._reachability = Reachability(endpoint, host, port, events.on_addresses_changed)
+        self._relays = RelayClient(alpn, events.on_addresses_changed)
+        self._public_hosts: tuple[str, ...] = ()
+        """The hosts of all relays that are known to be public, whether or not this node may use them."""
+        self._reachability = Reachability(self._relays, host, events.on_addresses_changed)
         self._incarnation = secrets.token_bytes(INCARNATION_BYTES)
         self._next_serial = itertools.count(1).__next__
         self._peers: dict[NodeId, PeerLinkState] = {}
@@ -663,11 +566,18 @@ class IrohLinks:
         Raises:
             CollaError: `port_in_use`, `cannot_bind` or `wrong_iroh_version`.
         """
-        endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host)
-        links = cls(endpoint, secret, bound, group_alpn, events, bind_host)
-        listener = LinkListener(links._on_hello, links._background, links._counters)
-        links._background.spawn_restarting(partial(listener.accept_connections, endpoint))
+        links = cls(secret, group_alpn, events, bind_host)
+        await links._bind_endpoint(port)
         return links
+
+    async def _bind_endpoint(self, port: int) -> None:
+        endpoint, self.port = await bind_endpoint(self._secret, port, self._alpn, self._host)
+        self._endpoint = endpoint
+        self._relays.attach(endpoint)
+        self._reachability.attach(endpoint, self.port)
+        listener = LinkListener(self._on_hello, self._choose_relayed_share, self._background, self._counters)
+        self._background.spawn_restarting(partial(listener.accept_connections, endpoint))
+        self._is_bound.set()
 
     # -- the `Links` interface --------------------------------------------------------------------------
 
@@ -682,7 +592,7 @@ class IrohLinks:
             self._counters.count_drop("too_long")
             return
         peer_state = self._peers.get(peer)
-        if peer_state is None or self._endpoint is None:
+        if peer_state is None or self._is_closed:
             self._counters.count_drop("unreachable")
             return
         link = peer_state.link if peer_state.link is not None and not peer_state.link.peer_finished else None
@@ -720,7 +630,7 @@ class IrohLinks:
             return False
         peer_state.add_reported_addresses(addresses, self._loop.time())
         deadline = self._loop.time() + timeout_s
-        while self._endpoint is not None and (remaining := deadline - self._loop.time()) > 0:
+        while not self._is_closed and (remaining := deadline - self._loop.time()) > 0:
             if peer_state.link is not None and not peer_state.link.peer_finished:
                 return True
             task = peer_state.dial_task or self._start_dial(peer_state)
@@ -790,19 +700,36 @@ class IrohLinks:
 
     def my_addresses(self) -> tuple[str, ...]:
         """Return the addresses at which other nodes may reach this node, most promising first."""
-        return self._reachability.addresses()
+        return () if self._is_closed else self._reachability.addresses()
 
     def list_own_hosts(self) -> tuple[str, ...]:
         """Return the IP addresses and host names that may lead back to this node or to its router.
 
-        Only a few addresses are advertised, so one peer's false reports can displace all others there. Here,
-        a peer replaces only its own report.
+        Only a few addresses are advertised, so the false reports of several peers can displace a true one
+        there. Here, every peer's last report counts.
         """
         return host_names((*self.my_addresses(), *self._observed_by.values()))
 
     def is_reachable(self) -> bool:
         """Return whether this node is known to accept unsolicited connections from the Internet."""
         return self._reachability.is_reachable()
+
+    def describe_network(self) -> NetworkFacts:
+        """Return what is known about this node's connection to the Internet. No packet is sent."""
+        paths = (self.path(peer) for peer, state in self._peers.items() if state.link is not None)
+        direct = (path.address for path in paths if path is not None and path.direct)
+        has_public_link = any(
+            all(map(is_public_ip, host_names((address,)))) and not is_on_lan(address) for address in direct
+        )
+        relays = self._relays
+        return NetworkFacts(
+            has_internet_route(),
+            relays.public,
+            relays.state,
+            relays.home if relays.home in relays.public else "",
+            self._reachability.judge_udp(has_public_link=has_public_link),
+            self._reachability.judge_nat(),
+        )
 
     def unreachable_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that have no link and whose last dial failed."""
@@ -817,6 +744,8 @@ class IrohLinks:
         paths = peer_state.link.paths() if peer_state is not None and peer_state.link is not None else ()
         if peer_state is not None and paths and self._is_forwarded(paths[0]):
             return PathInfo(False, "", paths[0].rtt_ms, forwarded=True, forwarder=peer_state.forwarder)
+        if paths and paths[0].address.removeprefix(RELAY_PREFIX) in self._relays.public:
+            return msgspec.structs.replace(paths[0], public_relay=True)
         return paths[0] if paths else None
 
     def counters(self) -> LinkCounters:
@@ -846,36 +775,135 @@ class IrohLinks:
 
         Idempotent.
         """
-        endpoint, self._endpoint = self._endpoint, None
-        if endpoint is None:
+        if self._is_closed:
             return
-        self.close_all("the node has stopped")
+        self._is_closed = True
+        await self._close_endpoint("the node has stopped")
+        self._peers.clear()
+
+    async def _close_endpoint(self, reason: str) -> None:
+        endpoint = self._endpoint
+        self._endpoint = None
+        self._is_bound.clear()
+        self._reachability.release()
+        self._relays.release()
+        self.close_all(reason)
         await self._closing_links.wait()
         # iroh waits for dials to dead addresses to drain. That is unnecessary, because every link is closed
         # by now.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                await endpoint.close()
+                if endpoint is not None:
+                    await endpoint.close()
         await self._background.cancel_and_wait()
-        self._peers.clear()
-        self._reachability.release()
         # iroh keeps the socket open until the last Python object that holds one of its handles is freed.
         del endpoint
+
+    async def _replace_endpoint(self) -> None:
+        """Close all links, and listen with a new endpoint on the same port. Dials wait for it."""
+        await self._close_endpoint("the public relays have changed")
+        for peer_state in self._peers.values():
+            # A task that was canceled before its first step has not cleared this itself.
+            if peer_state.dial_task is not None and peer_state.dial_task.done():
+                peer_state.dial_task = None
+        deadline = self._loop.time() + REBIND_TIMEOUT_S
+        while self._endpoint is None and not self._is_closed:
+            gc.collect()  # The tracebacks of canceled dials hold handles of the old endpoint.
+            await asyncio.sleep(REBIND_PAUSE_S)
+            is_late = self._loop.time() > deadline
+            if is_late:
+                logger.warning("UDP port %d is still in use; using another until the next start", self.port)
+            try:
+                await self._bind_endpoint(0 if is_late else self.port)
+            except CollaError as error:
+                logger.debug("cannot listen again yet: %s", error)
 
     # -- relays and addresses of this node ---------------------------------------------------------------
 
     async def use_relay(self, url: str) -> bool:
-        """Register with the relay server at `url`, through which nodes can reach this one indirectly.
+        """Register with the member's relay at `url`, through which nodes can reach this one indirectly.
 
         Returns whether any relay, not necessarily this one, is connected within five seconds. Attempts
         continue until `drop_relay` is called. If the URL is invalid or eight relays are in use, nothing is
         added and the result is False.
         """
-        return await self._reachability.use_relay(url)
+        return await self._relays.use_member_relay(url)
 
     async def drop_relay(self, url: str) -> None:
-        """Stop using the relay at `url`."""
-        await self._reachability.drop_relay(url)
+        """Stop using the member's relay at `url`."""
+        await self._relays.drop_member_relay(url)
+
+    async def set_public_relays(self, urls: Sequence[str], known: Iterable[str] = ()) -> None:
+        """Register at one of these public relays, and look for peers at all of them.
+
+        If a relay is no longer among them, all links are closed and opened again. iroh stays connected to its
+        home relay, and keeps sending to every relay at which it has looked for a peer, so only a new endpoint
+        leaves a relay alone.
+
+        Args:
+            urls: The normalized URLs of the relays that this node may use.
+            known: The URLs of other public relays, which are not dialed even if a peer names them.
+        """
+        self._public_hosts = tuple(map(get_relay_host, known))
+        if tuple(urls) == self._relays.public:
+            return
+        if any(url not in urls for url in self._relays.public):
+            await self._replace_endpoint()
+        await self._relays.set_public_relays(urls)
+        for peer_state in self._peers.values():
+            peer_state.address_added.set()
+
+    @property
+    def has_public_relays(self) -> bool:
+        """Whether a dial also looks for the peer at public relays."""
+        return bool(self._relays.public)
+
+    async def check_relays(self) -> None:
+        """Find out whether the relays answer, and stay connected to them. Call this every few seconds."""
+        await self._relays.check()
+
+    def report_observed_addresses(self) -> None:
+        """Tell each directly linked peer its `ip:port`, if it has changed. Call this every few seconds.
+
+        A QUIC connection survives when a router gets a new address, so the node behind it would not notice.
+        """
+        for peer_state in self._peers.values():
+            link = peer_state.link
+            path = self.path(peer_state.node_id) if peer_state.accepted else None
+            if link is not None and path and path.direct and path.address != peer_state.reported_address:
+                peer_state.reported_address = path.address
+                self._background.spawn(self._send_observed_address(peer_state, link, path.address))
+
+    async def _send_observed_address(self, peer_state: PeerLinkState, link: IrohLink, address: str) -> None:
+        try:
+            async with asyncio.timeout(OBSERVED_TIMEOUT_S), contextlib.AsyncExitStack() as stack:
+                stream = await link.open_stream(OBSERVED_STREAM)
+                stack.push_async_callback(stream.abort)
+                await stream.write(address.encode() + b"\n")
+                await stream.read(1)
+        except (LinkError, TimeoutError):
+            # The peer may not have accepted this node yet, so the next round tries again.
+            peer_state.reported_address = ""
+
+    async def _receive_observed_address(self, peer_state: PeerLinkState, stream: IrohStream) -> None:
+        line = b""
+        try:
+            async with asyncio.timeout(OBSERVED_TIMEOUT_S):
+                while not line.endswith(b"\n"):
+                    part = await stream.read(OBSERVED_ADDRESS_BYTES_MAX)
+                    line += part
+                    if not part or len(line) > OBSERVED_ADDRESS_BYTES_MAX:
+                        self._counters.count_drop("malformed")
+                        return
+                if self._loop.time() - peer_state.observed_at >= OBSERVED_PAUSE_S:
+                    peer_state.observed_at = self._loop.time()
+                    peer_state.observed_address = line.decode(errors="replace").strip()
+                    self._learn_address(peer_state)
+                    await stream.finish()
+        except (LinkError, TimeoutError) as error:
+            logger.debug("%s did not report an address: %s", short_id(peer_state.node_id), error)
+        finally:
+            await stream.abort()
 
     async def add_external_address(self, address: str) -> None:
         """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it."""
@@ -903,19 +931,16 @@ class IrohLinks:
         """Make iroh connect to the relay at `url`, and wait for `connected`. The caller sets a timeout.
 
         Adding it to iroh's relays would make it the home relay, in place of one that other nodes can reach.
-        iroh also connects to any relay that a dial names, until a minute after the last packet, so this
-        dials a key that nobody has.
+        iroh also connects to any relay that a dial names, until a minute after the last packet.
         """
         if self._endpoint is None:
             return
         self._loopback_relay = url
-        nobody = NodeId(SecretKey(secrets.token_bytes(KEY_BYTES)).public)
-        attempt = spawn_awaited(_connect(self._endpoint, nobody, (), url, self._alpn))
+        attempt = self._background.spawn(dial_nobody(self._endpoint, url, self._alpn))
         try:
             await connected.wait()
         finally:
             attempt.cancel()
-            attempt.add_done_callback(_abandon)
 
     def set_forwarder(self, peer: NodeId, forwarder: NodeId | None) -> None:
         """Record the neighbor that leads to `peer`. While there is one, dials also try the loopback relay."""
@@ -938,30 +963,47 @@ class IrohLinks:
         }
 
     def replace_link(self, peer: NodeId, reason: str) -> None:
-        """Close the link to `peer` at once and dial again, keeping the queued frames."""
+        """Close the link to `peer` at once and dial again, keeping the queued frames.
+
+        A new address of this node may be why the link failed, so the public relays are asked for it.
+        """
         peer_state = self._peers.get(peer)
         if peer_state is not None and peer_state.link is not None:
             peer_state.link.fail(ABANDONED, reason)
+            self._background.spawn(self._relays.rediscover_address())
             if peer_state.dial_task is None:
                 self._start_dial(peer_state)
 
     def _is_forwarded(self, path: PathInfo) -> bool:
         return path.address == RELAY_PREFIX + self._loopback_relay
 
-    def _list_dial_addresses(self, peer_state: PeerLinkState) -> tuple[str, ...]:
-        forwarded = (RELAY_PREFIX + self._loopback_relay,) if peer_state.forwarder is not None else ()
-        return (*peer_state.addresses, *forwarded)
-
-    def _is_usable_relay(self, url: str) -> bool:
-        return url == self._loopback_relay or url in self._reachability.relays()
-
     # -- dialing ----------------------------------------------------------------------------------------
+
+    def _plan_dial(self, peer_state: PeerLinkState) -> DialPlan:
+        targets = classify_addresses(peer_state.addresses)
+        members = self._relays.member_relays
+        # A node that is registered at a public relay is also connected to all of the members' relays.
+        relays = [url for url in members if url in targets.relays or self.has_public_relays]
+        if peer_state.forwarder is not None:
+            relays.append(self._loopback_relay)
+        unused = (url for url in targets.relays if url not in members and url not in self._relays.public)
+        others = tuple(itertools.islice(filter(self._may_be_member_relay, unused), OTHER_RELAYS_MAX))
+        return DialPlan(targets.numeric, targets.names, tuple(relays), others, self._relays.public)
+
+    def _may_be_member_relay(self, url: str) -> bool:
+        """Return whether a relay that a peer has named runs on the host of a node, and is not a public one.
+
+        After a restart, such a relay may be the only way to the nodes that would announce it as theirs.
+        """
+        host = get_relay_host(url)
+        hosts = (name for peer in self._peers.values() for name in host_names(peer.addresses))
+        return host not in self._public_hosts and host in hosts
 
     def _dial_for_pending(self, peer_state: PeerLinkState) -> None:
         if peer_state.dial_task is not None:
             return
         pausing = self._loop.time() < peer_state.failed_at + REDIAL_PAUSE_S
-        if self._endpoint is None or not peer_state.addresses or pausing:
+        if self._is_closed or not (peer_state.addresses or self.has_public_relays) or pausing:
             self._counters.count_drop("unreachable", peer_state.drop_pending_frames())
             return
         self._start_dial(peer_state)
@@ -1013,16 +1055,13 @@ class IrohLinks:
 
     async def _connect_and_negotiate(self, peer_state: PeerLinkState, forced: bool) -> LinkVerdict:
         """Connect, send a hello, and adopt the connection as the link if the peer agrees."""
+        await self._is_bound.wait()
         endpoint = self._endpoint
         if endpoint is None:
             raise LinkError("the links are closed")
+        make_plan = partial(self._plan_dial, peer_state)
         connection = await connect_known(
-            endpoint,
-            peer_state.node_id,
-            lambda: self._list_dial_addresses(peer_state),
-            peer_state.address_added,
-            self._alpn,
-            self._is_usable_relay,
+            endpoint, peer_state.node_id, make_plan, peer_state.address_added, self._alpn
         )
         del endpoint
         used = False
@@ -1054,11 +1093,31 @@ class IrohLinks:
         if not peer_state.accepted:
             return
         for address in classify_addresses((peer_state.observed_address,)).numeric:
+            before = self._observed_by.get(peer_state.node_id, address)
             self._observed_by[peer_state.node_id] = address
-        if self._reachability.is_new_external_address(peer_state.observed_address):
-            self._background.spawn(self._reachability.add_external_address(peer_state.observed_address))
+            if before not in self._observed_by.values():
+                self._background.spawn(self._reachability.remove_external_address(before))
+            if self._reachability.is_new_external_address(address):
+                self._background.spawn(self._reachability.add_external_address(address))
 
     # -- accepting connections --------------------------------------------------------------------------
+
+    def _choose_relayed_share(self, url: str, peer: NodeId) -> SharePath | None:
+        """Return the share of the handshake limit for a relayed connection, or None to ignore it.
+
+        Only the relay vouches for `peer` so far. A dial sends its first packets on all paths, and the one
+        that is answered becomes the connection's, so ignoring the public relay selects the forwarder.
+        """
+        if not self.is_member(peer):
+            return (RELAYED, peer)
+        peer_state = self._peers.get(peer)
+        if url in self._relays.public and peer_state is not None and peer_state.forwarder is not None:
+            now = self._loop.time()
+            if now - peer_state.forwarder_first_at > FORWARDER_RETRY_S:
+                peer_state.forwarder_first_at = now
+            if now - peer_state.forwarder_first_at < FORWARDER_FIRST_S:
+                return None
+        return (MEMBERS, url, peer)
 
     async def _on_hello(
         self, connection: iroh.Connection, control: iroh.BiStream, hello: LinkHello, origin: str
@@ -1070,7 +1129,7 @@ class IrohLinks:
         peer_state = self._peers.get(peer)
         ip = ip_of(origin)
         if peer_state is None or not peer_state.accepted:
-            rejection = self._rejection_reason(ip)
+            rejection = self._rejection_reason(peer, ip)
             if rejection:
                 self._counters.count_drop(rejection)
                 await control.send().write_all(LinkReply(LinkVerdict.BUSY, self._incarnation, 0).encode())
@@ -1101,13 +1160,27 @@ class IrohLinks:
             return False
         peer_state.ip = ip
         self._adopt(peer_state, connection, control)
+        peer_state.reported_address = observed_address
         return True
 
-    def _rejection_reason(self, ip: str) -> str:
-        untrusted_count = sum(peer.link is not None and not peer.accepted for peer in self._peers.values())
-        if untrusted_count >= UNTRUSTED_LINKS_MAX or len(self._peers) >= PEERS_MAX:
-            return "too_many_untrusted"
-        return "" if self._quotas.allow_link(ip, self._loop.time()) else "address_busy"
+    def _rejection_reason(self, peer: NodeId, ip: str) -> str:
+        if not self.is_member(peer):
+            strangers = [
+                state.ip
+                for state in self._peers.values()
+                if state.link is not None and not state.accepted and not self.is_member(state.node_id)
+            ]
+            # Keys cost nothing at a public relay, so its clients must leave room for direct joiners.
+            is_relay_full = ip == RELAYED and 2 * strangers.count(RELAYED) >= UNTRUSTED_LINKS_MAX
+            if len(strangers) >= UNTRUSTED_LINKS_MAX or is_relay_full or len(self._peers) >= PEERS_MAX:
+                return "too_many_untrusted"
+        return (
+            "" if self._quotas.allow_link(self._name_quota(peer, ip), self._loop.time()) else "address_busy"
+        )
+
+    def _name_quota(self, peer: NodeId, ip: str) -> str:
+        """Return whose rate limits a peer uses until it is accepted. A node of the group has its own."""
+        return peer.hex() if self.is_member(peer) else ip
 
     # -- link lifecycle ---------------------------------------------------------------------------------
 
@@ -1117,6 +1190,7 @@ class IrohLinks:
         link.accepted = peer_state.accepted
         peer_state.link = link
         peer_state.dial_failed = False
+        peer_state.reported_address = ""
         peer_state.link_up.set()
         peer_state.cancel_accept_timer()
         if old is not None:
@@ -1183,7 +1257,8 @@ class IrohLinks:
             return
         if not peer_state.accepted:
             within = peer_state.allowance.take(len(frame))
-            if not within or not self._quotas.allow_bytes(peer_state.ip, len(frame), self._loop.time()):
+            quota = self._name_quota(link.peer, peer_state.ip)
+            if not within or not self._quotas.allow_bytes(quota, len(frame), self._loop.time()):
                 self._counters.count_drop("untrusted_limit")
                 link.fail(LIMIT_EXCEEDED, "traffic limit exceeded before the peer was accepted")
                 return
@@ -1191,7 +1266,10 @@ class IrohLinks:
 
     def on_stream(self, link: IrohLink, kind: str, stream: IrohStream) -> None:
         """Pass a stream of protocol `kind` that a peer in the group opened to this node's handler."""
-        self._events.on_stream_opened(link.peer, kind, stream)
+        if kind == OBSERVED_STREAM and link.peer in self._peers:
+            self._background.spawn(self._receive_observed_address(self._peers[link.peer], stream))
+        else:
+            self._events.on_stream_opened(link.peer, kind, stream)
 
     # -- helpers ----------------------------------------------------------------------------------------
 
@@ -1202,7 +1280,7 @@ class IrohLinks:
         """
         peer_state = self._peers.get(peer)
         if peer_state is None:
-            if peer == self.node_id or self._endpoint is None:
+            if peer == self.node_id or self._is_closed:
                 return None
             if len(self._peers) >= PEERS_MAX:
                 self._counters.count_drop("too_many_peers")

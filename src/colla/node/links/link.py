@@ -578,8 +578,13 @@ class IrohLink:
         return not self._streams and not len(self._queue)
 
     def count_received_packets(self) -> int:
-        """Return how many QUIC datagrams have arrived, including acknowledgments and keep-alives."""
-        return self._connection.stats().udp_rx_datagrams
+        """Return how many QUIC datagrams have arrived, including acknowledgments and keep-alives.
+
+        A direct link counts only its direct paths. iroh keeps a relayed path alive beside them, and would
+        itself take 15 s to give up a direct path that has failed.
+        """
+        direct = [path.stats.udp_rx_datagrams for path in self._connection.paths() if not path.is_relay]
+        return sum(direct) if direct else self._connection.stats().udp_rx_datagrams
 
     def paths(self) -> tuple[PathInfo, ...]:
         """Return the connection's network routes, the one in use first.

@@ -44,6 +44,8 @@ RETRY_DELAYS_S = (5.0, 15.0, 60.0, 300.0)
 """The delays after consecutive failed rounds. A machine often starts before its router."""
 ROUTE_POLL_S = 5.0
 """How often the default route is checked for changes. This is also the minimum interval between rounds."""
+REFRESH_PAUSE_S = 15.0
+"""The least time between two rounds if the second is made only because a peer did not answer."""
 ATTEMPT_TIMEOUTS_S = (0.25, 0.5, 1.0)
 HTTP_TIMEOUT_S = 5.0
 FIRST_ROUND_S = 4.0
@@ -126,6 +128,7 @@ class PortMapper:
         self._granted: dict[int, _MappingRequest] = {}
         """Maps the IP version, 4 or 6, to the request that last succeeded."""
         self._pause_s = 0.0
+        self._is_doubted = False
         self._first_round_done = asyncio.Event()
         self._background = BackgroundTasks()
 
@@ -149,6 +152,13 @@ class PortMapper:
             await _try_request(asyncio.wait_for, self._first_round_done.wait(), FIRST_ROUND_S)
         return self.mapping
 
+    def refresh(self) -> None:
+        """Ask the router again within seconds, because it may have restarted or got a new address.
+
+        This does nothing if the router has reported no address, so that a silent one is still left alone.
+        """
+        self._is_doubted = self.mapping != PortMapping()
+
     async def close(self) -> None:
         """Stop renewing and delete the mapping, waiting only briefly for the router."""
         await self._background.cancel_and_wait()
@@ -161,6 +171,7 @@ class PortMapper:
         failures = 0
         while True:
             routes = default_routes()
+            self._is_doubted = False
             self._pause_s = RETRY_DELAYS_S[-1]
             mapping, address6 = await asyncio.gather(self._map_ipv4(routes[0]), self._map_ipv6(routes[1]))
             mapping = msgspec.structs.replace(mapping, address6=address6)
@@ -172,10 +183,12 @@ class PortMapper:
             self._first_round_done.set()
             failures = 0 if mapping.address else min(failures + 1, len(RETRY_DELAYS_S))
             pause_s = min(self._pause_s, RETRY_DELAYS_S[failures - 1]) if failures else self._pause_s
-            for _ in range(max(1, int(pause_s / ROUTE_POLL_S))):
+            for polls in range(1, max(1, int(pause_s / ROUTE_POLL_S)) + 1):
                 await asyncio.sleep(ROUTE_POLL_S)
                 if default_routes() != routes:
                     failures = 0
+                    break
+                if self._is_doubted and polls * ROUTE_POLL_S >= REFRESH_PAUSE_S:
                     break
 
     async def _map_ipv4(self, route: DefaultRoute) -> PortMapping:

@@ -8,31 +8,28 @@ from the Internet.
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 from collections.abc import Callable
 
 import iroh
 
-from colla.node.links import RELAY_PREFIX
+from colla.node.links import RELAY_PREFIX, NatKind, UdpState
 from colla.node.links.addresses import (
     classify_addresses,
     format_address,
+    host_names,
     is_public_ip,
     local_ips,
-    normalize_relay_url,
     resolve,
     with_default_port,
 )
 from colla.node.links.port_mapping import PortMapping
-from colla.tasks import spawn
+from colla.node.links.relay_client import RelayClient
 
-RELAY_ONLINE_TIMEOUT_S = 5.0
-RELAYS_MAX = 8
 ADVERTISED_MAX = 16
 """The limit on advertised addresses.
 
-A slot is reserved for the relay, so that many interfaces cannot displace it.
+Slots are reserved for the relays, so that many interfaces cannot displace them.
 """
 EXTERNAL_MAX = 4
 """How many observed addresses are remembered.
@@ -42,15 +39,14 @@ The oldest is evicted, because some NATs pick a new port each time.
 
 
 class Reachability:
-    """Tracks this node's own addresses and relays, and whether it is reachable from the Internet.
+    """Tracks this node's own addresses, and whether it is reachable from the Internet.
 
-    It shares the iroh endpoint until `release` is called.
+    It shares the iroh endpoint from `attach` until `release`.
     """
 
-    def __init__(
-        self, endpoint: iroh.Endpoint, bind_host: str, port: int, on_changed: Callable[[], None]
-    ) -> None:
-        """`on_changed` is called when `addresses` or `is_reachable` changes, except by a local interface."""
+    def __init__(self, relays: RelayClient, bind_host: str, on_changed: Callable[[], None]) -> None:
+        """`on_changed` is called when `addresses` or `is_reachable` changes, unless only iroh sees that."""
+        self._relays = relays
         self._on_changed = on_changed
         self._configured_address = ""
         self._mapping = PortMapping()
@@ -59,51 +55,48 @@ class Reachability:
 
         The evidence holds only for that network.
         """
-        self._endpoint: iroh.Endpoint | None = endpoint
+        self._endpoint: iroh.Endpoint | None = None
         self._bind_host = bind_host
-        self._port = port
+        self._port = 0
         self._external: dict[str, None] = {}
+        self._hinted: dict[str, None] = {}
+        """The observed addresses that iroh was told for hole punching, because it had not discovered them."""
         self._candidates: tuple[str, ...] = ()
         """The configured and mapped addresses that iroh was last told to use for hole punching."""
-        self._relays: dict[str, None] = {}
-        self._online_task: asyncio.Task[None] | None = None
-        self._online = False
-        """Whether a relay has admitted this node. iroh reports a home relay before that happens."""
+
+    def attach(self, endpoint: iroh.Endpoint, port: int) -> None:
+        """Start to use a new endpoint that is bound to `port`. Peers will report its addresses again."""
+        self._endpoint = endpoint
+        self._port = port
+        self._external = {}
+        self._hinted = {}
+        self._candidates = ()
 
     def release(self) -> None:
         """Drop the reference to the endpoint, so that its port can be freed."""
         self._endpoint = None
-        if self._online_task is not None:
-            self._online_task.cancel()
 
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses at which other nodes may reach this node, most promising first.
 
-        The order is: configured by the owner, forwarded by the router, observed by peers, local, and through
-        a relay. The result is empty after `release` has been called at shutdown.
+        The order is: configured by the owner, forwarded by the router, observed by peers (the newest first),
+        observed by public relays, local, and through a relay.
         """
-        if self._endpoint is None:
-            return ()
-        endpoint_address = self._endpoint.addr()
         if self._bind_host == "0.0.0.0":
             advertised, virtual = local_ips()
             hidden = {format_address(ip, self._port) for ip in virtual}
-            seen = (address for address in endpoint_address.direct_addresses() if address not in hidden)
-            own = tuple(dict.fromkeys((*seen, *(format_address(ip, self._port) for ip in advertised))))
+            seen = (address for address in self._list_iroh_addresses() if address not in hidden)
+            local = (format_address(ip, self._port) for ip in advertised)
+            own = tuple(dict.fromkeys((*self._list_discovered(), *seen, *local)))
         else:
             own = (format_address(self._bind_host, self._port),)
-        home_relay = endpoint_address.relay_url()
-        relayed = (
-            (RELAY_PREFIX + home_relay,)
-            if home_relay is not None and self._online and home_relay in self._relays
-            else ()
-        )
+        relayed = tuple(RELAY_PREFIX + url for url in self._relays.list_advertised())
         mapping = self._mapping
         best = (
             self._configured_address,
             mapping.address,
             mapping.address6,
-            *self._external,
+            *reversed(self._external),
             mapping.guessed_address,
         )
         direct = tuple(dict.fromkeys((*filter(None, best), *own)))[: ADVERTISED_MAX - len(relayed)]
@@ -145,52 +138,40 @@ class Reachability:
         self._mapping = mapping
         self._on_changed()
 
-    def relays(self) -> tuple[str, ...]:
-        """Return the URLs of the relays in use."""
-        return tuple(self._relays)
+    def judge_udp(self, *, has_public_link: bool) -> UdpState:
+        """Return whether UDP gets out. `has_public_link` tells whether a direct link leaves the LAN."""
+        if has_public_link or self._list_discovered():
+            return UdpState.WORKS
+        # iroh does not say where an address came from, so a discovered one is hidden if it is known anyway.
+        may_be_hidden = self._candidates or any(map(is_public_ip, local_ips()[0]))
+        if self._relays.home in self._relays.public and self._relays.is_settled and not may_be_hidden:
+            return UdpState.BLOCKED
+        return UdpState.UNKNOWN
 
-    async def use_relay(self, url: str) -> bool:
-        """Register with the relay server at `url`, through which nodes can reach this one indirectly.
+    def judge_nat(self) -> NatKind:
+        """Return whether the public relays observe this node at one IPv4 port or at several.
 
-        Returns whether any relay, not necessarily this one, is connected within five seconds. Attempts
-        continue until `drop_relay` is called. If the URL is invalid or eight relays are in use, nothing is
-        added and the result is False.
+        If they disagree, iroh lists one of their reports, and the same address with the local port.
         """
-        wanted = normalize_relay_url(url)
-        endpoint = self._endpoint
-        if (
-            wanted is None
-            or endpoint is None
-            or (wanted not in self._relays and len(self._relays) >= RELAYS_MAX)
-        ):
-            return False
-        self._relays[wanted] = None
-        # Without `quic_port`, iroh does not wait for address discovery, which members' relays do not offer.
-        await endpoint.insert_relay(iroh.RelayConfig(url=wanted))
-        if self._online_task is None:
-            self._online_task = spawn(self._wait_online(endpoint))
-        await asyncio.wait((self._online_task,), timeout=RELAY_ONLINE_TIMEOUT_S)
-        return self._online
+        discovered = [address for address in self._list_discovered() if not address.startswith("[")]
+        if not discovered:
+            return NatKind.UNKNOWN
+        return NatKind.SYMMETRIC if len(host_names(discovered)) < len(discovered) else NatKind.STABLE
 
-    async def _wait_online(self, endpoint: iroh.Endpoint) -> None:
-        try:
-            await endpoint.online()
-            self._online = True
-            self._on_changed()
-        finally:
-            self._online_task = None
+    def _list_iroh_addresses(self) -> list[str]:
+        return self._endpoint.addr().direct_addresses() if self._endpoint is not None else []
 
-    async def drop_relay(self, url: str) -> None:
-        """Stop using the relay at `url`."""
-        wanted = normalize_relay_url(url)
-        if wanted is not None and self._endpoint is not None and wanted in self._relays:
-            del self._relays[wanted]
-            if not self._relays:
-                self._online = False
-                if self._online_task is not None:
-                    self._online_task.cancel()
-            await self._endpoint.remove_relay(wanted)
-            self._on_changed()
+    def _list_discovered(self) -> list[str]:
+        """Return the addresses that only the public relays' address discovery can have given to iroh."""
+        if not self._relays.public:
+            return []
+        advertised, virtual = local_ips()
+        return [
+            address
+            for address in self._list_iroh_addresses()
+            if address not in (*self._hinted, *self._candidates)
+            and all(is_public_ip(ip) and ip not in (*advertised, *virtual) for ip in host_names((address,)))
+        ]
 
     async def update_candidates(self) -> None:
         """Tell iroh the configured and mapped addresses, so that a forwarded link can move to them."""
@@ -203,7 +184,7 @@ class Reachability:
                 return
             if address in self._candidates:
                 await self._endpoint.add_external_addr(address)
-            elif address not in self._external:
+            elif address not in self._hinted:
                 await self._endpoint.remove_external_addr(address)
 
     def is_new_external_address(self, address: str) -> bool:
@@ -226,10 +207,21 @@ class Reachability:
         for numeric in classify_addresses((address,)).numeric:
             if self._endpoint is None or numeric in self._external:
                 continue
-            if len(self._external) >= EXTERNAL_MAX:
-                oldest = next(iter(self._external))
-                del self._external[oldest]
-                await self._endpoint.remove_external_addr(oldest)
+            evicted = list(self._external)[: max(0, len(self._external) + 1 - EXTERNAL_MAX)]
             self._external[numeric] = None
-            await self._endpoint.add_external_addr(numeric)
             self._on_changed()
+            for oldest in evicted:
+                await self.remove_external_address(oldest)
+            if self._endpoint is not None and numeric not in self._list_discovered():
+                self._hinted[numeric] = None
+                await self._endpoint.add_external_addr(numeric)
+
+    async def remove_external_address(self, address: str) -> None:
+        """Stop advertising an `ip:port` at which a peer had observed this node."""
+        if address in self._external:
+            del self._external[address]
+            self._on_changed()
+        if address in self._hinted:
+            del self._hinted[address]
+            if self._endpoint is not None and address not in self._candidates:
+                await self._endpoint.remove_external_addr(address)

@@ -1,11 +1,10 @@
-"""Runs this node's relay server and selects which relays of other members it uses.
+"""Runs this node's relay server, and selects the relays that the node uses.
 
 A relay forwards encrypted packets between nodes that cannot connect directly, like TURN or Tailscale's DERP.
 `contribution.relay` is the URL at which others reach this node's relay, such as `http://203.0.113.7:3340`.
-The
-relay listens on that port on all interfaces and serves only members. A node uses the relays that online
-members offer, except those inside its own networks, unless its own member offers them. The public relays that
-`relay_policy` allows are treated like another member's relays.
+The relay listens on that port on all interfaces and serves only members. A node uses the relays that online
+members offer, except those inside its own networks, unless its own member offers them. It also uses the
+public relays that `relay_policy` allows. A member cannot offer one of those as their own.
 
 The server speaks versions 1 and 2 of iroh's relay protocol over a WebSocket. A client signs a challenge with
 its node key, a callback admits it by that key, and its datagrams are then forwarded to the client that they
@@ -22,7 +21,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 from urllib.parse import urlsplit
 
@@ -36,18 +35,20 @@ from colla.http.server import RedactingAppRunner
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SIGNATURE_BYTES, verify
-from colla.node.links import RELAY_PREFIX
-from colla.node.links.addresses import resolve_public_relay
+from colla.node.links.addresses import normalize_relay_url, resolve_public_relay
 from colla.node.links.port_mapping import PortMapper
-from colla.node.links.relay_policy import find_public_relays
+from colla.node.links.relay_client import get_relay_host
+from colla.node.links.relay_policy import find_public_relays, list_known_public_relays
 from colla.node.storage.settings import SettingsStore
-from colla.tasks import spawn_linked, spawn_restarting
+from colla.tasks import BackgroundTasks, spawn_linked
 
 logger = logging.getLogger("colla.relay")
 
 RECONCILE_INTERVAL_S = 2.0
 RELAYS_MAX = 4
-"""How many relays are used at once. iroh keeps a connection to each."""
+"""How many relays of members are used at once."""
+LEAVE_PUBLIC_RELAY_S = 5.0
+"""How long a relay is still used after it has left the group's list, so that the change can pass through."""
 OFFERS_MAX = 16
 """How many offered relays are checked per `CHECK_CACHE_S`, no matter how often the offers change."""
 CHECK_CACHE_S = 60.0
@@ -354,10 +355,12 @@ class RelayUser(Protocol):
 
     async def use_relay(self, url: str) -> bool: ...
     async def drop_relay(self, url: str) -> None: ...
+    async def set_public_relays(self, urls: Sequence[str], known: Iterable[str]) -> None: ...
+    async def check_relays(self) -> None: ...
 
 
 class RelayManager:
-    """Runs this node's relay server, if any, and connects the node to the relays that members offer.
+    """Runs this node's relay server, if any, and connects the node to the members' and the public relays.
 
     A relay forwards encrypted packets between nodes that cannot connect directly, like TURN.
     """
@@ -370,7 +373,12 @@ class RelayManager:
         self._relay: RelayServer | None = None
         self._url = ""
         self._used: dict[str, None] = {}
-        self._reconcile_task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
+        self._public: dict[str, str | None] = {}
+        """Maps each allowed public relay to the URL at which it is contacted, or to None if there is none."""
+        self._public_checked_s = time.monotonic()
+        self._public_wanted_s: dict[str, float] = {}
+        """When each public relay in use was last allowed."""
         self._checked_urls: dict[str, str | None] = {}
         """Maps each offered relay to the URL at which it is contacted, or to None if it is not public."""
         self._checked_s = time.monotonic()
@@ -379,14 +387,8 @@ class RelayManager:
         self.problem = ""
         """Why this node's contributed relay is not running, or "" if there is no problem."""
 
-    @property
-    def public_relay_addresses(self) -> tuple[str, ...]:
-        """The `relay:URL` addresses of the public relays that this node may use, once they are checked."""
-        allowed = find_public_relays(self._core(), self._settings.current).urls
-        return tuple(RELAY_PREFIX + checked for url in allowed if (checked := self._checked_urls.get(url)))
-
     async def start(self, url: str) -> None:
-        """Start the background task that connects this node to the relay servers that members offer.
+        """Start the background tasks that connect this node to its relays.
 
         If `url` is not empty, this node also runs a relay server, on that URL's port. If the server cannot
         start, for example because the port is taken, no error is raised. It is retried periodically, and
@@ -394,7 +396,8 @@ class RelayManager:
         """
         self._url = url
         await self._ensure_server()
-        self._reconcile_task = spawn_restarting(self._reconcile_loop)
+        self._tasks.spawn_restarting(self._follow_public_relays)
+        self._tasks.spawn_restarting(self._reconcile_loop)
 
     async def set_relay_url(self, url: str) -> None:
         """Change the URL of this node's relay, starting or restarting it as needed. An empty URL stops it.
@@ -417,9 +420,7 @@ class RelayManager:
 
     async def close(self) -> None:
         """Stop looking for relays, remove the router's port mapping, and stop this node's relay."""
-        if self._reconcile_task is not None:
-            self._reconcile_task.cancel()
-            await asyncio.gather(self._reconcile_task, return_exceptions=True)
+        await self._tasks.cancel_and_wait()
         await self._map_port(0)
         if self._relay is not None:
             await self._relay.close()
@@ -471,6 +472,29 @@ class RelayManager:
                 await self._relay.disconnect_disallowed()
             await asyncio.sleep(RECONCILE_INTERVAL_S)
 
+    async def _follow_public_relays(self) -> None:
+        while True:
+            known = list_known_public_relays(self._core(), self._settings.current)
+            await self._links.set_public_relays(await self._select_public_relays(), known)
+            await self._links.check_relays()
+            await asyncio.sleep(RECONCILE_INTERVAL_S)
+
+    async def _select_public_relays(self) -> Sequence[str]:
+        allowed = find_public_relays(self._core(), self._settings.current)
+        before = self._public
+        is_stale = time.monotonic() - self._public_checked_s > CHECK_CACHE_S
+        # A node often starts before its network, so it checks again at once while it has no relay.
+        if tuple(before) != allowed.urls or is_stale or not any(before.values()):
+            found = await asyncio.gather(*map(resolve_public_relay, allowed.urls))
+            # A single DNS failure must not remove a relay.
+            self._public = {url: new or before.get(url) for url, new in zip(allowed.urls, found, strict=True)}
+            self._public_checked_s = time.monotonic()
+        now_s = time.monotonic()
+        grace_s = 0.0 if allowed.state == "refused" else LEAVE_PUBLIC_RELAY_S
+        leaving = {url: at_s for url, at_s in self._public_wanted_s.items() if now_s - at_s < grace_s}
+        self._public_wanted_s = leaving | dict.fromkeys(filter(None, self._public.values()), now_s)
+        return sorted(self._public_wanted_s)
+
     async def _select_relays(self) -> Sequence[str]:
         offered = self._offered_relays()
         before = self._checked_urls
@@ -487,20 +511,20 @@ class RelayManager:
         return list(dict.fromkeys(filter(None, resolved.values())))[:RELAYS_MAX]
 
     def _offered_relays(self) -> dict[str, bool]:
-        """Map online nodes' sorted relays, then the public ones, to whether this member offers each."""
+        """Map online nodes' sorted relays to whether this member offers each."""
         core = self._core()
         me, owner_of = core.identity.node, core.membership.owner_of
+        public_hosts = list(map(get_relay_host, list_known_public_relays(core, self._settings.current)))
         urls: dict[str, bool] = {}
         for node in core.presence.present():
             entry = core.presence.entry(node)
             url = entry.announcement.contribution.relay if entry is not None else ""
+            if url and get_relay_host(normalize_relay_url(url) or "") in public_hosts:
+                continue
             # If this node's relay is not running, another program may be listening on its port.
             if url and not (node == me and self.problem):
                 urls[url] = urls.get(url, False) or owner_of(node) == owner_of(me)
-        offered = dict(sorted(urls.items()))
-        for url in find_public_relays(core, self._settings.current).urls:
-            offered.setdefault(url, False)
-        return offered
+        return dict(sorted(urls.items()))
 
 
 def relay_port(url: str) -> int:

@@ -55,6 +55,7 @@ class MeshNode:
         self.replaced: list[NodeId] = []
         self.dialed: list[str] = []
         self.limit = 0
+        self.has_public_relays = False
         self.upload = UploadLimiter(lambda: self.limit)
         self.forwarding: Any = PacketForwarding(self, mesh, self.upload)
         self.forwarding._connect_relay = lambda: asyncio.sleep(0, True)
@@ -63,6 +64,8 @@ class MeshNode:
 
     def path(self, peer: NodeId) -> PathInfo | None:
         pair = frozenset((self.name, chr(peer[0])))
+        if pair in self.mesh.relayed_links:
+            return PathInfo(False, "relay:https://relay.example/", 1, public_relay=True)
         is_forwarded = pair in self.mesh.forwarded_links
         return PathInfo(not is_forwarded, "", 1, is_forwarded) if pair in self.mesh.links else None
 
@@ -120,6 +123,7 @@ class Mesh(dict[str, MeshNode]):
         super().__init__({name: MeshNode(self, name) for name in sorted(set(links) - {" "})})
         self.links = {frozenset(pair) for pair in links.split()}
         self.forwarded_links: set[frozenset[str]] = set()
+        self.relayed_links: set[frozenset[str]] = set()
         self.dialable: set[frozenset[str]] = set()
         self.forwarders, self.members = set(forwarders), set(self)
 
@@ -185,19 +189,39 @@ async def test_forwarder_that_passes_only_probes_is_replaced() -> None:
     assert await mesh["b"].seek(mesh["c"], 8) not in (first, None)
 
 
-@pytest.mark.parametrize(("forwarders", "is_replaced"), [("a", True), ("", False)])
+@pytest.mark.parametrize(
+    ("forwarders", "has_public_relays", "is_replaced"),
+    [("a", False, True), ("", True, True), ("", False, False)],
+)
 @in_virtual_time
 async def test_silent_link_is_replaced_only_if_there_is_another_path(
-    forwarders: str, is_replaced: bool
+    forwarders: str, has_public_relays: bool, is_replaced: bool
 ) -> None:
     mesh = Mesh("ab ac bc", forwarders)
     b, c = mesh["b"], mesh["c"]
+    b.has_public_relays = has_public_relays
     for keep_alives in range(4):
         b.packet_counts[c.node_id] = keep_alives
         await asyncio.sleep(5.0)
     assert not b.replaced and not b.forwarders
     await asyncio.sleep(4.0)
     assert bool(b.replaced) == is_replaced
+
+
+@pytest.mark.parametrize(("relayed", "replacements"), [(["bc"], 4), (["bc", "ac"], 0)])
+@in_virtual_time
+async def test_link_leaves_public_relay_for_a_forwarder_with_backoff(
+    relayed: list[str], replacements: int
+) -> None:
+    """The link stays at the relay here. A forwarder that itself needs the relay is no gain."""
+    mesh = Mesh("ab ac bc", forwarders="a")
+    mesh.relayed_links = set(map(frozenset, relayed))
+    b, c = mesh["b"], mesh["c"]
+    b.has_public_relays = c.has_public_relays = True
+    for second in range(100):
+        b.packet_counts[c.node_id] = c.packet_counts[b.node_id] = second
+        await asyncio.sleep(1.0)
+    assert len(b.replaced) == replacements and not c.replaced
 
 
 @pytest.mark.parametrize("change", ["withdrawn", "source removed", "target removed"])

@@ -162,7 +162,7 @@ async def test_member_cannot_displace_what_another_has_observed(bind, monkeypatc
         assert await a.dial(peer.node_id, (f"127.0.0.1:{peer.port}",))
         await eventually(lambda: claims[-1] in a.my_addresses(), "the claim is advertised")
         claims.append(f"198.51.100.{number}:4100")
-    assert claims[0] not in a.my_addresses()
+    await eventually(lambda: a.my_addresses()[:-1] == (claims[-2], claims[0]), "each peer has one claim")
     assert "192.0.2.77" in a.list_own_hosts()
 
 

@@ -125,3 +125,16 @@ async def test_malformed_response_maps_nothing(
 async def test_port_mapping_is_disabled_in_other_tests() -> None:
     async with running_mapper() as port:
         assert not port.enabled and await port.wait_for_mapping() == PortMapping()
+
+
+async def test_new_address_is_found_before_the_renewal_if_a_peer_is_silent(
+    router: FakeRouter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(port_mapping, "RENEW_S", 600.0)
+    monkeypatch.setattr(port_mapping, "REFRESH_PAUSE_S", 0.05)
+    router.words = ("PCP",)
+    async with running_mapper() as port:
+        await eventually(lambda: port.mapping.address)
+        router.outside = "192.88.99.2"
+        port.refresh()
+        await eventually(lambda: port.mapping.address == f"192.88.99.2:{PORT}")

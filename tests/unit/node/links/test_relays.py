@@ -53,15 +53,16 @@ async def test_relay_of_peer_is_dialed_only_if_external(relay, bind, monkeypatch
     (a, _), (b, b_heard) = await bind(1), await bind(2)
     relay.admitted.update({a.node_id: None, b.node_id: None})
     assert await b.use_relay(url)
-    assert not await a.dial(b.node_id, (f"relay:{url}",))
+    assert not await a.dial(b.node_id, ("127.0.0.1:9", f"relay:{url}"), timeout_s=0.5)
     assert relay.counters().clients == 1
     monkeypatch.setattr("colla.http.destinations.is_external_address", lambda ip, own: True)
-    assert await a.dial(b.node_id, (f"relay:{url}",))
+    a.close_link(b.node_id, "the next dial checks the relay again")
+    assert await a.dial(b.node_id, ())
     await b_heard.until(lambda: a.node_id in b_heard.up)
 
 
 async def test_non_member_is_not_admitted(relay, bind, monkeypatch) -> None:
-    monkeypatch.setattr("colla.node.links.reachability.RELAY_ONLINE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("colla.node.links.relay_client.ONLINE_TIMEOUT_S", 0.5)
     a, _ = await bind(1)
     assert not await a.use_relay(f"http://127.0.0.1:{relay.port}")
     assert relay.counters().refused > 0 and relay.counters().clients == 0
@@ -79,7 +80,7 @@ async def test_relay_can_be_dropped_and_reused(relay, bind) -> None:
 
 
 async def test_unreachable_relay_is_not_used(bind, monkeypatch) -> None:
-    monkeypatch.setattr("colla.node.links.reachability.RELAY_ONLINE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("colla.node.links.relay_client.ONLINE_TIMEOUT_S", 0.3)
     a, _ = await bind(1)
     assert not await a.use_relay("http://127.0.0.1:9")
     assert not await a.use_relay("no url")
@@ -206,6 +207,8 @@ class FakeGroupView:
         self.presence = SimpleNamespace(present=lambda: range(len(self.offered)), entry=self._entry)
         self.membership = SimpleNamespace(node=lambda node: None, owner_of=lambda node: max(node, 0))
         self.identity = SimpleNamespace(node=-1)
+        self.listed: tuple[str, ...] = ()
+        self.public_relays = SimpleNamespace(find_relays=lambda: self.listed)
 
     def _entry(self, number: int) -> Any:
         contribution = Contribution(relay=self.offered[number])
@@ -217,6 +220,7 @@ class FakeLinks:
 
     def __init__(self) -> None:
         self.used: list[str] = []
+        self.public: list[str] = []
 
     async def use_relay(self, url: str) -> bool:
         self.used.append(url)
@@ -224,6 +228,12 @@ class FakeLinks:
 
     async def drop_relay(self, url: str) -> None:
         self.used.remove(url)
+
+    async def set_public_relays(self, urls: list[str], known: object) -> None:
+        self.public = urls
+
+    async def check_relays(self) -> None:
+        pass
 
 
 @pytest.fixture
@@ -325,6 +335,28 @@ async def test_private_relay_address_is_accepted_only_from_own_member(made: Any)
     await relays.start("")
     await eventually(lambda: links.used == ["http://10.0.0.2:3340", "http://192.88.99.1:3340/"])
     assert relays.rejected_urls == inside
+
+
+async def test_public_relay_cannot_be_offered_to_a_node_that_refused_it(made: Any) -> None:
+    relays, group, links = made
+    group.listed = ("https://192.88.99.2/",)
+    group.offered = ["http://192.88.99.2:80", "http://192.88.99.2", "http://192.88.99.1:3340"]
+    await relays.start("")
+    await eventually(lambda: links.used == ["http://192.88.99.1:3340/"])
+    assert not links.public
+
+
+async def test_public_relays_are_checked_and_outlast_their_removal_briefly(made: Any, monkeypatch) -> None:
+    relays, group, links = made
+    monkeypatch.setattr(relay_module, "LEAVE_PUBLIC_RELAY_S", 600.0)
+    relays._settings.current.public_relays = True
+    group.listed = ("https://192.88.99.2/", "https://10.0.0.1/")
+    await relays.start("")
+    await eventually(lambda: links.public == ["https://192.88.99.2/"])
+    group.listed = ("https://192.88.99.3/",)
+    await eventually(lambda: links.public == ["https://192.88.99.2/", "https://192.88.99.3/"])
+    relays._settings.current.public_relays = False
+    await eventually(lambda: not links.public, "the owner's refusal takes effect at once")
 
 
 async def test_relay_is_contacted_at_validated_address(monkeypatch: pytest.MonkeyPatch) -> None:

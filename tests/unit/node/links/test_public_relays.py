@@ -1,0 +1,160 @@
+"""Links through public relays: finding a peer, leaving a relay, and strangers who dial through one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import iroh
+import pytest
+from waiting import eventually
+
+from colla.model.keys import SecretKey
+from colla.node.links import PathInfo, RelayState, iroh_links
+from colla.node.links.endpoint import bind_endpoint
+from colla.node.links.iroh_links import IrohLinks
+from colla.node.links.relays import RelayServer
+
+pytestmark = pytest.mark.extended
+"""iroh waits for address discovery, which these relays do not offer, before it chooses a home relay."""
+
+ALPN = b"colla/test"
+STALE = "127.0.0.1:9"
+
+
+@pytest.fixture
+async def relays() -> AsyncIterator[dict[str, RelayServer]]:
+    """Yield two relays that admit everybody, by URL."""
+    servers = [RelayServer(lambda _: True) for _ in range(2)]
+    for server in servers:
+        await server.start("127.0.0.1", 0)
+    yield {f"http://127.0.0.1:{server.port}/": server for server in servers}
+    for server in servers:
+        await server.close()
+
+
+async def wait_for_state(links: IrohLinks, state: RelayState) -> None:
+    async def has_state() -> bool:
+        await links.check_relays()
+        return links.describe_network().relay_state is state
+
+    await eventually(has_state, f"the relay state is {state}")
+
+
+async def register(links: IrohLinks, *urls: str) -> None:
+    await links.set_public_relays(urls)
+    await wait_for_state(links, RelayState.CONNECTED)
+
+
+async def test_peer_is_found_at_any_relay_although_its_addresses_are_stale(relays, bind) -> None:
+    first, second = relays
+    (a, _), (b, _) = await bind(1), await bind(2)
+    await asyncio.gather(register(b, second), a.set_public_relays((first, second)))
+    await eventually(lambda: a.dial(b.node_id, (STALE, f"relay:{first}")))
+
+
+async def test_state_follows_the_relay(relays, bind, monkeypatch) -> None:
+    monkeypatch.setattr("colla.node.links.relay_client.CONNECTING_S", 0.0)
+    url = next(iter(relays))
+    a, _ = await bind(1)
+    assert a.describe_network().relay_state is RelayState.UNUSED
+    await register(a, url)
+    assert a.describe_network().home_relay == url and f"relay:{url}" in a.my_addresses()
+    await relays[url].close()
+    await wait_for_state(a, RelayState.NO_ANSWER)
+    assert f"relay:{url}" not in a.my_addresses()
+    await relays[url].start("127.0.0.1", relays[url].port)
+    await wait_for_state(a, RelayState.CONNECTED)
+
+
+async def test_removed_relay_is_left_alone_and_the_port_is_kept(relays, bind) -> None:
+    url = next(iter(relays))
+    (a, _), (b, b_heard) = await bind(1), await bind(2)
+    await asyncio.gather(register(a, url), register(b, url))
+    a.set_accepted(b.node_id, True)
+    b.set_accepted(a.node_id, True)
+    await eventually(lambda: a.dial(b.node_id, (f"relay:{url}",)))
+    stream = await a.open_stream(b.node_id, "test")
+    await stream.write(b"an open stream must not keep the port")
+    port = a.port
+
+    await a.set_public_relays((), known=(url,))
+    await eventually(lambda: relays[url].counters().clients == 1, "only b is connected")
+    assert a.port == port
+    await eventually(lambda: a.dial(b.node_id, (f"127.0.0.1:{b.port}",)))
+    a.send(b.node_id, b"directly", datagram=False)
+    assert await b_heard.frames_from(a.node_id, 1) == [b"directly"]
+    assert relays[url].counters().clients == 1
+
+
+@pytest.mark.parametrize(("address", "is_known"), [("127.0.0.1:9", True), ("127.0.0.2:9", False)])
+async def test_node_without_public_relays_dials_none_that_a_peer_names(
+    relays, bind, monkeypatch, address: str, is_known: bool
+) -> None:
+    """The relay is either known to be public, or runs on no node's host."""
+    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda ip, own: True)
+    url = next(iter(relays))
+    (a, _), (b, _) = await bind(1), await bind(2)
+    assert await b.use_relay(url)
+    if is_known:
+        await a.set_public_relays((), known=(url,))
+    assert not await a.dial(b.node_id, (address, f"relay:{url}"), timeout_s=1.0)
+    assert relays[url].counters().clients == 1
+
+
+async def test_members_relay_stays_connected_beside_a_public_one(relays, bind) -> None:
+    public, contributed = relays
+    (a, _), (refusing, _) = await bind(1), await bind(2)
+    await register(a, public)
+    assert await a.use_relay(contributed) and await refusing.use_relay(contributed)
+    assert a.describe_network().home_relay == public
+    await eventually(lambda: refusing.dial(a.node_id, (f"relay:{contributed}",)))
+
+
+async def test_silent_strangers_at_a_relay_leave_handshakes_for_members(relays, bind, monkeypatch) -> None:
+    for name, value in (
+        ("HANDSHAKES_MAX", 2),
+        ("HANDSHAKES_PER_ADDRESS_MAX", 2),
+        ("HANDSHAKE_TIMEOUT_S", 600),
+    ):
+        monkeypatch.setattr(iroh_links, name, value)
+    url = next(iter(relays))
+    (target, _), (member, _) = await bind(1), await bind(2)
+    target.is_member = lambda node: node == member.node_id
+    assert await target.use_relay(url) and await member.use_relay(url)
+    address = iroh.EndpointAddr(iroh.EndpointId.from_bytes(target.node_id), url, [])
+    strangers = [
+        (await bind_endpoint(SecretKey(bytes([seed]) * 32), 0, ALPN, "127.0.0.1"))[0] for seed in (8, 9)
+    ]
+    held = [await stranger.connect(address, ALPN) for stranger in strangers]
+    assert await member.dial(target.node_id, (f"relay:{url}",))
+    assert any(connection.close_reason() is None for connection in held)
+    await asyncio.gather(*(stranger.close() for stranger in strangers))
+
+
+async def test_linked_strangers_leave_room_for_members_and_direct_joiners(relays, bind, monkeypatch) -> None:
+    monkeypatch.setattr(iroh_links, "UNTRUSTED_LINKS_MAX", 2)
+    monkeypatch.setattr(iroh_links, "UNTRUSTED_SECONDS_MAX", 600)
+    url = next(iter(relays))
+    target, member, joiner, *strangers = [(await bind(seed))[0] for seed in range(1, 6)]
+    target.is_member = lambda node: node == member.node_id
+    assert all(await asyncio.gather(*(links.use_relay(url) for links in (target, member, *strangers))))
+    assert [await links.dial(target.node_id, (f"relay:{url}",)) for links in strangers] == [True, False]
+    assert await joiner.dial(target.node_id, (f"127.0.0.1:{target.port}",))
+    assert await member.dial(target.node_id, (f"relay:{url}",))
+
+
+async def test_dialed_node_learns_its_address_and_each_change(bind, monkeypatch) -> None:
+    monkeypatch.setattr(iroh_links, "OBSERVED_PAUSE_S", 0.0)
+    (a, _), (b, _) = await bind(1), await bind(2)
+    a.set_accepted(b.node_id, True)
+    b.set_accepted(a.node_id, True)
+    assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
+    for address in ("192.0.2.7:4242", "192.0.2.8:4242"):
+        monkeypatch.setattr(a, "path", lambda _, address=address: PathInfo(True, address, 1))
+
+        def is_announced(address: str = address) -> bool:
+            a.report_observed_addresses()
+            return b.my_addresses() == (address, f"127.0.0.1:{b.port}")
+
+        await eventually(is_announced, f"b announces only {address}")
