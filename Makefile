@@ -26,11 +26,11 @@ demo: $(INSTALLED) ## run six nodes, fail them one by one, and watch the service
 	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) \
 		$(if $(filter-out 0 no false,$(VERBOSE)),--verbose) $(if $(SITE),--site "$(SITE)")
 
-test: $(INSTALLED) ## run the standard tests, in under ten minutes (ARGS="tests/unit -k presence")
-	@$(BIN)/python -m pytest -n 4 --dist loadscope $(or $(ARGS),--tier standard)
+test: $(INSTALLED) ## run the quick tests and a sample of the others, in a few minutes (ARGS="tests/unit -k presence")
+	@$(BIN)/python -m pytest -n logical --maxprocesses 4 --dist loadscope $(or $(ARGS),--tier standard)
 
-test-extended: $(INSTALLED) ## run the extended tests: more seeds, longer waits, a few real applications
-	@$(BIN)/python -m pytest -n 3 --dist loadscope --tier extended $(ARGS)
+test-extended: $(INSTALLED) ## run the extended tests: real nodes, sandboxes, all scenarios, more seeds
+	@$(BIN)/python -m pytest -n 4 --dist loadscope --tier extended $(ARGS)
 
 test-nightly: $(INSTALLED) ## run the nightly tests, for several hours; .ci/nightly also installs what they need
 	@$(BIN)/python -m pytest --tier nightly $(ARGS)

@@ -1,6 +1,6 @@
 """Shared pytest configuration: markers, tiers, Hypothesis profiles, timeouts and scheduling.
 
-Every test belongs to one tier (see tests/support/tiers.py). A test without a tier marker is `standard`.
+Every test belongs to one tier (see tests/support/tiers.py).
 
 - `cluster` tests start real nodes. Under pytest-xdist they use two workers. All tests that need the default
   ports or the container engine run one after another on the same worker.
@@ -29,13 +29,14 @@ import pytest
 import pytest_timeout
 from hypothesis import settings
 from nightly import PARTS, UnexpectedSkipCheck, part_of
-from tiers import TIERS, tier_of
+from tiers import TIERS, may_have_standard_tests, tier_of
 from waiting import POLL_S_MAX, LoadAwareDeadline
 
 MARKERS = (
     "cluster: starts real nodes",
     "partition: separates real processes with network namespaces; implies cluster",
     "nat: needs a NAT router in a network namespace; implies partition",
+    "standard: runs in `make test`, although the other tests in its directory do not",
     "extended: runs in `make test-extended` and .ci/run, but not in `make test`",
     "nightly: runs in `make test-nightly` and .ci/nightly only",
 )
@@ -99,10 +100,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """With `--part`, leave out the files that belong to other parts."""
-    part = config.getoption("--part")
-    if part and collection_path.suffix == ".py":
-        return part_of(collection_path.relative_to(config.rootpath).as_posix()) != part or None
+    """Leave out the files that have no test of the chosen part or tier, because every worker imports them."""
+    if collection_path.suffix != ".py":
+        return None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    if part := config.getoption("--part"):
+        return part_of(path) != part or None
+    if config.getoption("--tier") == "standard":
+        return not may_have_standard_tests(config.rootpath, path) or None
     return None
 
 

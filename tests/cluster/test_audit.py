@@ -18,7 +18,7 @@ from waiting import eventually
 
 from colla.api.invites import InviteRequest
 
-pytestmark = [pytest.mark.extended, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture

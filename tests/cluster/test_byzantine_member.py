@@ -139,7 +139,6 @@ async def test_only_allowed_nodes_get_a_service_and_its_secrets(
     assert "is a dispatcher" in await colla(owner, "deploy", str(directory))
 
 
-@pytest.mark.extended
 async def test_service_survives_a_forged_maximum_term(
     tmp_path: Path, pair: tuple[RealNode, RealNode]
 ) -> None:

@@ -17,7 +17,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.node.storage.settings import SettingsStore
 
-pytestmark = [pytest.mark.extended, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture

@@ -324,7 +324,6 @@ async def test_a_setting_that_refuses_an_app_is_changed_in_place(club: Dashboard
     await club.nodes["attic"].ask(lambda client: client.contribute(everything()))
 
 
-@pytest.mark.extended
 async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) -> None:
     attic, victim = club.nodes["attic"], "kitchen-pi"
 
@@ -358,7 +357,6 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
     await tab.locator(".forecast").wait_for(state="detached")
 
 
-@pytest.mark.extended
 async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Page, tmp_path: Path) -> None:
     attic, cellar = club.nodes["attic"], club.nodes["cellar"]
     release = write_failing_bundle(tmp_path / "release.sh", "9.1")

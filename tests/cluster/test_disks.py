@@ -15,7 +15,7 @@ from colla.api.invites import InviteRequest
 from colla.core.contract.config import CoreConfig
 from colla.model.errors import CollaError
 
-pytestmark = [pytest.mark.extended, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 FULL = "This node's disk is full"
 
 

@@ -18,7 +18,7 @@ from waiting import eventually
 
 pytest.importorskip("wasmtime", reason="wasmtime is not installed")
 
-pytestmark = [pytest.mark.extended, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 SERVICES = ("docs", "mandelbrot", "words")
 
 

@@ -42,6 +42,7 @@ def colla(node: RealNode, *words: str) -> str:
     return done.stderr
 
 
+@pytest.mark.standard
 async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path) -> None:
     (bwrap := tmp_path / "bwrap").write_text(FORBIDDEN)
     bwrap.chmod(0o755)

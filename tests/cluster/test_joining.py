@@ -85,7 +85,6 @@ async def test_a_join_token_admits_one_person_only(tmp_path: Path, founder: Real
         third.cut_power()
 
 
-@pytest.mark.extended
 async def test_join_survives_repeated_crashes(tmp_path: Path, founder: RealNode) -> None:
     """Whenever the power fails, the join token stays valid for this node, which joins exactly once."""
     join_token = (await founder.ask(lambda client: client.create_invite(InviteRequest()))).join_token
@@ -152,7 +151,6 @@ async def test_restart_keeps_the_port_and_everything_else(tmp_path: Path, founde
     assert (after.port, after.node, after.group) == (before.port, before.node, before.group)
 
 
-@pytest.mark.extended
 async def test_joining_node_retries_until_a_member_responds(tmp_path: Path, founder: RealNode) -> None:
     join_token = (await founder.ask(lambda client: client.create_invite(InviteRequest()))).join_token
     await founder.stop()

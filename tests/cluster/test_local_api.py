@@ -153,7 +153,6 @@ def test_excluded_operations_exist() -> None:
     assert set(EXCLUDED_OPERATIONS) < set(OPERATIONS)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
 @pytest.mark.parametrize("name", [name for name in OPERATIONS if name not in EXCLUDED_OPERATIONS])
 def test_api_conforms_to_openapi_document(

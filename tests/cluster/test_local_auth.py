@@ -121,7 +121,6 @@ async def test_gateway_admits_own_user_and_rejects_other_users(board: RealNode) 
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
-@pytest.mark.extended
 async def test_cross_origin_pages_cannot_read_or_write(board: RealNode) -> None:
     port = await port_of(board)
     own, neighbor = f"http://board.localhost:{port}/", f"http://neighbor.localhost:{port}/"
@@ -183,7 +182,6 @@ async def test_cross_origin_pages_cannot_read_or_write(board: RealNode) -> None:
     serving.close()
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run programs as somebody else")
 async def test_login_link_admits_another_users_browser_once(board: RealNode) -> None:

@@ -68,7 +68,6 @@ async def get_exec_error(host: RealNode, node: str) -> str:
     return raised.value.message
 
 
-@pytest.mark.extended
 async def test_logs_and_stats_of_all_replicas(group: list[RealNode], tmp_path: Path) -> None:
     directory = tmp_path / "app"
     directory.mkdir()

@@ -105,7 +105,6 @@ async def test_guest_node_runs_nothing_despite_its_contribution(tmp_path: Path) 
         guest.cut_power()
 
 
-@pytest.mark.extended
 @pytest.mark.partition
 async def test_removed_members_writes_during_partition_are_discarded(tmp_path: Path) -> None:
     with Network() as network:

@@ -15,7 +15,7 @@ from waiting import eventually
 
 from colla.api.invites import InviteRequest
 
-pytestmark = [pytest.mark.cluster, pytest.mark.extended]
+pytestmark = pytest.mark.cluster
 
 # The program reports what it found when it started.
 APP = """

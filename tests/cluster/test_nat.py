@@ -110,7 +110,6 @@ async def runs_on(node: RealNode, service: str, names: set[str]) -> bool:
     return set(await get_replica_locations(node, service)) == names
 
 
-@pytest.mark.extended
 async def test_hole_punched_links_survive_loss_of_public_node(tmp_path: Path) -> None:
     with Network(INTERNET) as network:
         home_a, home_b = network.add_nat_site("home-a"), network.add_nat_site("home-b")
@@ -155,7 +154,6 @@ async def test_hole_punched_links_survive_loss_of_public_node(tmp_path: Path) ->
             await wait_until_served(public, "web")
 
 
-@pytest.mark.extended
 async def test_members_relay_connects_symmetric_nat(tmp_path: Path) -> None:
     with Network(INTERNET) as network:
         home_a, home_b = network.add_nat_site("home-a"), network.add_nat_site("home-b", symmetric=True)

@@ -233,7 +233,6 @@ async def test_only_recipients_can_decrypt_an_object(trio: list[RealNode], tmp_p
     assert digest_of(tmp_path / "for-carl") == digest_of(secret)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "mebibytes", [64, pytest.param(1024, marks=pytest.mark.nightly)], ids=["64MiB", "1GiB"]
 )

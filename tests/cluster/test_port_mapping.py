@@ -180,6 +180,7 @@ async def test_port_mapped_node_relays_between_symmetric_nats(nat: NatNetwork) -
     await doctor(b, "links", "instead of directly: c")
 
 
+@pytest.mark.standard
 @pytest.mark.partition
 async def test_disabled_port_mapping_sends_nothing_to_router(nat: NatNetwork) -> None:
     a = await nat.founder("PCP NAT-PMP UPnP", os.environ["COLLA_PORT_MAPPING"])

@@ -13,7 +13,7 @@ from real_nodes import RealNode, deploy, make_group
 from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError
 
-pytestmark = [pytest.mark.cluster, pytest.mark.extended]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture

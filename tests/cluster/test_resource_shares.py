@@ -22,7 +22,7 @@ from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes, ResourceLimits
 from colla.node.storage.settings import read_settings
 
-pytestmark = [pytest.mark.extended, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 sandboxed = pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")
 
 NAMES = 3

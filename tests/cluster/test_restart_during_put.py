@@ -11,7 +11,7 @@ import pytest
 from real_nodes import make_group
 from waiting import eventually
 
-pytestmark = [pytest.mark.extended, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
 async def test_restarted_holder_is_asked_again(tmp_path: Path) -> None:

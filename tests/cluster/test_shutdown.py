@@ -59,7 +59,6 @@ http.server.test(http.server.SimpleHTTPRequestHandler, port=int(os.environ["PORT
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("hung", "expected_message"),
     [

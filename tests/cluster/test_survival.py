@@ -114,7 +114,6 @@ async def test_a_cold_start_of_all_brings_the_services_back(pair: list[RealNode]
     await eventually(lambda: full(right, "web", 2), "in full number")
 
 
-@pytest.mark.extended
 async def test_corrupt_database_is_set_aside_and_refilled_by_the_group(
     pair: list[RealNode], site: Path
 ) -> None:

@@ -107,7 +107,6 @@ async def test_non_member_learns_nothing_about_the_group(
     assert [(where, word) for where, heard in observed.items() for word in private if word in heard] == []
 
 
-@pytest.mark.extended
 async def test_join_refusals_redirect_to_a_bounded_number_of_addresses(
     two: tuple[RealNode, RealNode], mallory: Mallory
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
 
 MENTIONS = {
@@ -30,6 +31,7 @@ def find_problem(suggestion: Suggestion) -> str:
     return ""
 
 
+@pytest.mark.extended
 def test_suggested_commands_parse() -> None:
     suggestions = list_suggestions()
     assert len(suggestions) > 150

@@ -76,6 +76,7 @@ def count_lines(node: ast.AST, total: int) -> int:
     return total - sum((one.end_lineno or 0) - one.lineno + 1 for one in docstrings)
 
 
+@pytest.mark.extended
 def test_files_are_within_line_limit(all_sources: list[Any]) -> None:
     long = {
         s.path: lines
@@ -85,6 +86,7 @@ def test_files_are_within_line_limit(all_sources: list[Any]) -> None:
     assert not long
 
 
+@pytest.mark.extended
 def test_functions_are_short(all_sources: list[Any]) -> None:
     long = {
         f"{source.path}:{function.lineno} {function.name}": lines
@@ -96,6 +98,7 @@ def test_functions_are_short(all_sources: list[Any]) -> None:
     assert not long
 
 
+@pytest.mark.extended
 def test_every_module_has_a_docstring(all_sources: list[Any]) -> None:
     silent = [
         source.path for source in all_sources if source.text.strip() and not ast.get_docstring(source.tree)
@@ -103,6 +106,7 @@ def test_every_module_has_a_docstring(all_sources: list[Any]) -> None:
     assert not silent
 
 
+@pytest.mark.extended
 def test_there_are_no_unfinished_work_markers(root: Path) -> None:
     texts = sorted(
         path
@@ -131,6 +135,7 @@ def test_dashboard_sources_are_wrapped(root: Path) -> None:
     assert paths and not long
 
 
+@pytest.mark.extended
 def test_no_text_suggests_installing_colla_from_pypi(root: Path) -> None:
     """The name `colla` on PyPI does not belong to this project."""
     assert all(
@@ -143,6 +148,7 @@ def test_no_text_suggests_installing_colla_from_pypi(root: Path) -> None:
     assert not found, "say how to install from a checkout"
 
 
+@pytest.mark.extended
 def test_no_module_or_class_has_a_vague_name(product_sources: list[Any]) -> None:
     modules = [source.path for source in product_sources if is_vague_name(Path(source.path).stem)]
     classes = [
@@ -154,6 +160,7 @@ def test_no_module_or_class_has_a_vague_name(product_sources: list[Any]) -> None
     assert not modules + classes
 
 
+@pytest.mark.extended
 def test_class_matches_are_exhaustive(product_sources: list[Any]) -> None:
     found = [
         f"{source.path}:{line}"

@@ -22,10 +22,7 @@ SKIPPABLE_COMMAND = re.compile(
 )
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
 # The README's quick start downloads an application from PyPI and runs it in a sandbox.
-README_MARKS = (
-    pytest.mark.extended,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
-)
+README_MARKS = (pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),)
 
 
 def pages() -> list[Path]:
@@ -51,6 +48,7 @@ def sessions() -> Iterator[dict[str, Any]]:
 
 
 # The documents start nodes, so they must not run in parallel with other cluster tests.
+@pytest.mark.extended
 @pytest.mark.cluster
 @pytest.mark.parametrize(("document", "block"), list(blocks()))
 def test_block_runs(document: str, block: Any, sessions: dict[str, Any]) -> None:
@@ -153,11 +151,13 @@ def test_failing_block_is_reported_with_its_output(commands: str) -> None:
             session.run(block("true"))
 
 
+@pytest.mark.extended
 def test_hanging_block_times_out() -> None:
     with documents.ShellSession() as session, pytest.raises(documents.BlockFailedError, match="took over"):
         session.run(block("sleep 60"), timeout_s=0.3)
 
 
+@pytest.mark.extended
 def test_closing_session_ends_all_its_processes() -> None:
     with documents.ShellSession() as session:
         started = session.run(

@@ -32,6 +32,7 @@ def find_imports(tree: ast.Module, modules: dict[str, ast.Module]) -> list[str]:
     return [name for name in found if name in modules]
 
 
+@pytest.mark.extended
 def test_there_are_no_import_cycles(root: Path) -> None:
     """Without cycles, a reader can study every module after its dependencies."""
     files = [*(root / "src").rglob("*.py"), *(root / "lab").rglob("*.py")]

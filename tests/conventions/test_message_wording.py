@@ -85,6 +85,7 @@ def test_the_check_tells_wording_from_codes(source: str, is_found: bool) -> None
     assert bool(list(find_uses_of_wording(source))) == is_found
 
 
+@pytest.mark.extended
 def test_no_module_reads_the_wording_of_a_message() -> None:
     found = [
         f"{name}:{line}"

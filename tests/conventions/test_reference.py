@@ -24,6 +24,7 @@ def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return importlib.import_module("reference")
 
 
+@pytest.mark.extended
 def test_the_reference_is_up_to_date() -> None:
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
     result = subprocess.run(
@@ -32,6 +33,7 @@ def test_the_reference_is_up_to_date() -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.extended
 def test_added_or_removed_event_kind_is_detected(tool: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     page = "Before.\n<!-- generated: node events -->\nold\n<!-- end -->\nAfter.\n"
     new = tool.regenerate(page)
@@ -59,6 +61,7 @@ def test_every_command_has_a_section(tool: ModuleType) -> None:
 
 
 # It starts a node, so it must not run in parallel with other cluster tests.
+@pytest.mark.extended
 @pytest.mark.cluster
 def test_the_python_example_runs(tmp_path: Path) -> None:
     section = EXAMPLE.read_text("utf-8").partition("\n## Use the Python client\n")[2]

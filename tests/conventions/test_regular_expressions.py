@@ -125,6 +125,7 @@ def test_regular_expressions_take_linear_time(product_sources: list[Any]) -> Non
     assert count > 150 and not found, "\n".join(["(prefix, repeated text)", *found])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("pattern", "mode", "is_linear"),
     [

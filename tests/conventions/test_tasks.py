@@ -53,6 +53,7 @@ def find_unsupervised(tree: ast.Module) -> Iterator[tuple[int, str]]:
             yield call.lineno, name
 
 
+@pytest.mark.extended
 def test_background_work_starts_through_the_tasks_module(product_sources: list[Any]) -> None:
     found = [
         f"{source.path}:{line}: {name}"

@@ -50,6 +50,17 @@ def test_inherited():
 def test_override():
     pass
 """
+SAMPLED_MODULE = """
+import pytest
+
+def test_unmarked():
+    pass
+
+@pytest.mark.standard
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
+def test_sample(seed):
+    pass
+"""
 NIGHTLY_SKIP = """
 import pytest
 
@@ -103,6 +114,7 @@ def run_tests(project: Path, code: str, *arguments: str, **environment: str) -> 
     return ended.returncode, ended.stdout + ended.stderr
 
 
+@pytest.mark.extended
 def test_ci_fails_when_a_partition_test_was_skipped(project: Path) -> None:
     """The check also works when the tests run in xdist workers."""
     status, printed = run_tests(project, SKIPPED_PARTITION, "-n", "1", COLLA_REQUIRE_PARTITION="1")
@@ -111,6 +123,7 @@ def test_ci_fails_when_a_partition_test_was_skipped(project: Path) -> None:
     assert "1 skipped" in printed.splitlines()[-1], "pytest's counts end the output"
 
 
+@pytest.mark.extended
 def test_a_partition_test_may_be_slow_or_lack_a_program(project: Path) -> None:
     for program in ("unshare", "ip"):  # Make the namespace probe succeed on any machine.
         (project / program).symlink_to(shutil.which("true") or "true")
@@ -121,12 +134,14 @@ def test_a_partition_test_may_be_slow_or_lack_a_program(project: Path) -> None:
     assert "cc is not installed" in printed and "1 passed, 3 skipped" in printed
 
 
+@pytest.mark.extended
 def test_ci_fails_when_no_partition_test_ran(project: Path) -> None:
     status, printed = run_tests(project, NIGHTLY, "--tier=all", COLLA_REQUIRE_PARTITION="1")
     assert status == 1
     assert "no partition test ran" in printed and "1 passed" in printed
 
 
+@pytest.mark.extended
 def test_skipped_tests_are_listed_with_reasons(project: Path) -> None:
     status, printed = run_tests(project, SKIPPED_PARTITION + NIGHTLY, PATH="/nonexistent")
     assert status == 0
@@ -157,15 +172,20 @@ def test_ci_runs_both_tiers_and_fails_if_either_fails_once(
     assert re.findall(r"made (test.*)", ended.stdout) == ["test-extended", "test"]
 
 
+@pytest.mark.extended
 def test_each_test_is_in_exactly_one_tier(project: Path) -> None:
     def collect(tier: str) -> list[str]:
         _, printed = run_tests(project, MIXED_TIERS, "--collect-only", "-q", "--tier", tier)
         return re.findall(r"::test_(\S+)", printed)
 
     (project / "test_module.py").write_text(NIGHTLY_MODULE, "utf-8")
-    assert collect("standard") == ["cases[plain]"]
-    assert collect("extended") == ["cases[longer]", "override"]
-    assert collect("nightly") == ["cases[both]", "inherited"]
+    scenarios = project / "tests" / "scenarios"
+    scenarios.mkdir()
+    (scenarios / "test_sampled.py").write_text(SAMPLED_MODULE, "utf-8")
+    (scenarios / "test_unsampled.py").write_text("def test_other(): pass", "utf-8")
+    assert sorted(collect("standard")) == ["cases[plain]", "sample[0]"]
+    assert sorted(collect("extended")) == ["cases[longer]", "other", "override", "sample[1]", "unmarked"]
+    assert sorted(collect("nightly")) == ["cases[both]", "inherited"]
 
 
 @pytest.mark.extended
@@ -194,6 +214,7 @@ def test_the_script_and_the_workflow_run_every_nightly_part(root: Path) -> None:
     assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["part"] == [*PARTS, "chaos", "soak", "coverage"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("reason", "expected"), [("fossil is not installed", 1), (next(iter(PERMITTED_SKIPS)), 0)]
 )

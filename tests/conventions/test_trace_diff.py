@@ -143,6 +143,7 @@ def test_a_renamed_error_code_equals_only_its_old_spelling(
     assert len({hash_effects(old) for old in codes}) == len(codes)
 
 
+@pytest.mark.extended
 def test_a_run_has_the_same_hash_in_every_process(root: Path) -> None:
     results = [
         subprocess.run(

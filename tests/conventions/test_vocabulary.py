@@ -57,6 +57,7 @@ def list_project_files(root: Path) -> Iterator[Path]:
             yield from (Path(directory, name) for name in sorted(names))
 
 
+@pytest.mark.extended
 def test_no_file_uses_a_coined_word(root: Path) -> None:
     found, checked = [], 0
     for path in list_project_files(root):
@@ -91,6 +92,7 @@ def test_coined_words_are_found_in_names_and_strings(text: str, expected: list[s
     assert [word for _, word in find_violations(text)] == expected
 
 
+@pytest.mark.extended
 def test_class_names_are_unique(all_sources: list[Any]) -> None:
     paths = defaultdict(list)
     for source in all_sources:

@@ -106,6 +106,7 @@ def check_specifications(node: NodeDaemon) -> None:
     assert [node.core.member_name(member) for member in pod.delegates] == ["ben"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("age_s", [60.0, TEN_YEARS_S], ids=["a-minute-later", "ten-years-later"])
 async def test_a_node_reads_a_golden_data_directory(golden: GoldenDirectory, age_s: float) -> None:
     async with golden.run_node(age_s) as (node, client):
@@ -133,6 +134,7 @@ async def test_a_node_reads_a_golden_data_directory(golden: GoldenDirectory, age
     assert not list(golden.path.rglob("*.corrupt-*"))
 
 
+@pytest.mark.extended
 async def test_a_node_leaves_a_newer_volume_replica_alone(golden: GoldenDirectory) -> None:
     (path,) = golden.path.glob("volumes/*/store.db")
     with contextlib.closing(sqlite3.connect(path)) as database:

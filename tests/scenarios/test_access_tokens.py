@@ -34,6 +34,7 @@ from colla.node.ingress.service_access import build_identity_headers
 EARLY = Instant(0.0, 0.0)
 
 
+@pytest.mark.standard
 def test_token_proof_is_bound_to_gateway_and_service(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("colla.node.ingress.service_access.now", lambda: EARLY)
     group = start_sim_group(3, settle_s=3.0)

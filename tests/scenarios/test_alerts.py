@@ -195,6 +195,7 @@ def check_kill(seed: int) -> None:
     run_phase([UP.format("pinned"), BACK.format(victim.name)], bystanders)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     "seed",
     [
@@ -297,7 +298,6 @@ def test_largest_log_fits_in_a_record() -> None:
     )
 
 
-@pytest.mark.extended
 def test_sleeping_laptop_alerts_only_if_a_service_is_at_risk() -> None:
     group = start_group(4)
     laptop = group[3]
@@ -335,7 +335,6 @@ def test_dead_node_with_five_services_causes_one_message(seed: int) -> None:
     assert sum(len(host.alerts.delivered) for host in group.hosts) == 1
 
 
-@pytest.mark.extended
 def test_alert_about_an_offline_node_does_not_hide_a_later_loss_of_a_spare() -> None:
     group = start_group(3)
     deploy_on(group, "old", group[0], group[2])
@@ -360,7 +359,6 @@ def test_service_that_loses_its_spare_to_a_setting_is_reported() -> None:
     expect(group, SAFE.format("web"))
 
 
-@pytest.mark.extended
 def test_lost_quorum_is_reported_as_down() -> None:
     group = start_group(3)
     group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent"))
@@ -370,7 +368,6 @@ def test_lost_quorum_is_reported_as_down() -> None:
     expect(group, DOWN.format("wiki"))
 
 
-@pytest.mark.extended
 def test_writes_on_one_disk_are_reported() -> None:
     group = start_group(2)
     service = group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent"))
@@ -384,7 +381,6 @@ def test_writes_on_one_disk_are_reported() -> None:
     expect(group, "Resolved: The writes of wiki are on two disks again", BACK.format(standby.name))
 
 
-@pytest.mark.extended
 def test_crash_loop_is_reported_and_stopping_the_service_ends_the_alert() -> None:
     group = start_group(1)
     web = group.deploy("web", 1)
@@ -398,7 +394,6 @@ def test_crash_loop_is_reported_and_stopping_the_service_ends_the_alert() -> Non
     expect(group, 'Resolved: "web is down" no longer applies')
 
 
-@pytest.mark.extended
 def test_another_node_sends_if_the_first_cannot_and_failures_are_retried() -> None:
     group = start_group(5)
     web = deploy_with_job(group, "web", group[0])
@@ -412,7 +407,6 @@ def test_another_node_sends_if_the_first_cannot_and_failures_are_retried() -> No
     expect_silence(group)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
 def test_senders_that_are_due_at_once_send_one_message(seed: int) -> None:
     group = start_group(3, seed)
@@ -427,7 +421,6 @@ def test_senders_that_are_due_at_once_send_one_message(seed: int) -> None:
     expect_silence(group, 30.0)
 
 
-@pytest.mark.extended
 def test_last_message_is_true_after_a_partition_and_a_restart_repeats_nothing() -> None:
     group = start_group(3)
     deploy_on(group, "pinned", group[0])
@@ -444,7 +437,6 @@ def test_last_message_is_true_after_a_partition_and_a_restart_repeats_nothing() 
     expect_silence(group)
 
 
-@pytest.mark.extended
 def test_node_that_joins_later_takes_over_and_a_full_disk_is_reported() -> None:
     group = SimGroup(1, contribution=WITH_EGRESS)
     deploy_on(group, "pinned", group[0])
@@ -458,7 +450,6 @@ def test_node_that_joins_later_takes_over_and_a_full_disk_is_reported() -> None:
     expect(group, DOWN.format("pinned"))
 
 
-@pytest.mark.extended
 def test_heartbeat_continues_until_the_last_node_dies() -> None:
     group = start_group(3)
     subscription = subscribe(group, group[0], "https://example.org/ping", is_heartbeat=True)
@@ -471,7 +462,6 @@ def test_heartbeat_continues_until_the_last_node_dies() -> None:
     assert len(beats) <= 10
 
 
-@pytest.mark.extended
 def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> None:
     group = start_group(3)
     deploy_on(group, "pinned", group[2])
@@ -497,7 +487,6 @@ def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> N
     expect(group, DOWN.format("pinned"))
 
 
-@pytest.mark.extended
 def test_subscription_can_leave_out_the_services_of_others() -> None:
     group = start_group(2)
     mine, theirs = deploy_with_job(group, "mine", group[0]), deploy_with_job(group, "theirs", group[1])
@@ -508,7 +497,6 @@ def test_subscription_can_leave_out_the_services_of_others() -> None:
     expect_silence(group, 30.0)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["unconfirmed", "start"])
 def test_slowest_causes_are_reported_in_time_although_the_sender_dies(cause: str, monkeypatch) -> None:
     group = start_group(4)
@@ -527,7 +515,6 @@ def test_slowest_causes_are_reported_in_time_although_the_sender_dies(cause: str
     assert list_titles(group) == [DOWN.format("new") if cause == "start" else AT_RISK.format("pair")]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("count", [2, 5])
 def test_causes_that_end_while_deliveries_fail_are_reported_later(count: int) -> None:
     group = start_group(count)
@@ -552,7 +539,6 @@ def test_causes_that_end_while_deliveries_fail_are_reported_later(count: int) ->
     expect_silence(group)
 
 
-@pytest.mark.extended
 def test_long_failure_of_the_server_does_not_delay_the_next_message() -> None:
     group = start_group(1)
     subscribe(group, group[0])
@@ -565,7 +551,6 @@ def test_long_failure_of_the_server_does_not_delay_the_next_message() -> None:
     expect(group, "Alert: The disk of n0 is filling up")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("offline_s", [100, 103])
 def test_sender_that_was_without_a_network_reports_no_outage_afterward(offline_s: int) -> None:
     group = start_group(3)
@@ -585,7 +570,6 @@ def test_sender_that_was_without_a_network_reports_no_outage_afterward(offline_s
     expect_silence(group, 80.0)
 
 
-@pytest.mark.extended
 def test_job_that_succeeds_right_after_a_failure_is_reported() -> None:
     group = start_group(2)
     web = deploy_with_job(group, "web", group[1])
@@ -600,7 +584,6 @@ def test_job_that_succeeds_right_after_a_failure_is_reported() -> None:
     assert list_titles(group) == job * 3
 
 
-@pytest.mark.extended
 def test_alert_that_is_no_longer_watched_is_not_called_repaired() -> None:
     group = start_group(2)
     deploy_on(group, "theirs", group[1])
@@ -611,7 +594,6 @@ def test_alert_that_is_no_longer_watched_is_not_called_repaired() -> None:
     expect(group, 'Resolved: "theirs is down" no longer applies')
 
 
-@pytest.mark.extended
 def test_alerts_about_others_cannot_crowd_out_those_about_the_subscriber(monkeypatch) -> None:
     monkeypatch.setattr(logs, "FIRING_MAX", 8)
     group = start_group(2)
@@ -715,7 +697,6 @@ DISK_FULL, DISK_FINE = (
 FILLING = NodeInspected((("disk", "", "It is 95% full."),))
 
 
-@pytest.mark.extended
 def test_failure_that_begins_right_after_a_delayed_message_is_reported() -> None:
     group = start_group(2)
     deploy_on(group, "pinned", group[1])
@@ -732,7 +713,6 @@ def test_failure_that_begins_right_after_a_delayed_message_is_reported() -> None
     expect(group, DOWN.format("pinned"))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["death", "restart", "lost_response"])
 def test_failure_that_follows_an_unrecorded_resolution_is_reported(fault: str, monkeypatch) -> None:
     group = start_group(3)
@@ -756,7 +736,6 @@ def test_failure_that_follows_an_unrecorded_resolution_is_reported(fault: str, m
     expect_silence(group, 60.0)
 
 
-@pytest.mark.extended
 def test_alert_of_a_sender_that_is_no_longer_allowed_is_resolved() -> None:
     group = start_group(3)
     subscribe(group, group[0])
@@ -800,7 +779,6 @@ def is_shown_as_starting(group: SimGroup, service: ServiceId) -> bool:
     return is_starting(core.context, known, spans, group.get_master(service).clock.now().wall_ms)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("step", ["program", "volume", "release"])
 def test_slow_first_start_is_neither_an_alert_nor_an_incident(step: str) -> None:
     group = start_group(3)
@@ -813,7 +791,6 @@ def test_slow_first_start_is_neither_an_alert_nor_an_incident(step: str) -> None
     assert [one.state for one in group.get_master(new).core.dispatcher.list_observations(new)] == ["up"]
 
 
-@pytest.mark.extended
 def test_first_start_may_wait_for_its_volume_but_not_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     update = Executor.update_primary_wait
     monkeypatch.setattr(
@@ -827,7 +804,6 @@ def test_first_start_may_wait_for_its_volume_but_not_for_long(monkeypatch: pytes
     assert not is_shown_as_starting(group, new)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("release_s", range(6, 14))
 def test_end_of_the_first_release_command_is_no_incident(release_s: int) -> None:
     group = start_group(3)
@@ -838,7 +814,6 @@ def test_end_of_the_first_release_command_is_no_incident(release_s: int) -> None
     assert [one.state for one in group.get_master(new).core.dispatcher.list_observations(new)] == ["up"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("step", ["program", "release"])
 def test_slow_first_start_is_reported_when_it_fails(step: str) -> None:
     group = start_group(3)
@@ -852,7 +827,6 @@ def test_slow_first_start_is_reported_when_it_fails(step: str) -> None:
     assert not is_shown_as_starting(group, new)
 
 
-@pytest.mark.extended
 def test_first_start_that_never_ends_is_reported() -> None:
     group = start_group(1)
     subscribe(group, group[0])
@@ -862,7 +836,6 @@ def test_first_start_that_never_ends_is_reported() -> None:
     expect(group, DOWN.format("new"))
 
 
-@pytest.mark.extended
 def test_slow_start_after_a_failover_is_reported() -> None:
     group = start_group(3)
     new = start_slowly(group, "program")
@@ -880,7 +853,6 @@ def schedule_backup(host: SimHost, service: ServiceId, due_in_s: float | None, p
     host.post(BackupScheduled(service, plan_ms, due_s, 0 if due_in_s is None else 3600, 60))
 
 
-@pytest.mark.extended
 def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
     group = start_group(3)
     web = group.deploy("web", 1, at=group[2], active=False)
@@ -900,7 +872,6 @@ def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
     expect(group, "Resolved: The backup of web is no longer overdue")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("due_in_s", [3600.0, None], ids=["enabled", "disabled"])
 def test_backup_that_a_transfer_stopped_is_overdue_until_the_new_owner_decides(
     due_in_s: float | None,
@@ -937,7 +908,6 @@ def test_lasting_failure_to_publish_a_backup_schedule_is_reported_once(
     assert sum(event.kind == "alert_failed" for _, event in group[0].notices) == reports
 
 
-@pytest.mark.extended
 def test_latest_backup_schedule_holds_unless_a_wrong_clock_made_it() -> None:
     group = start_group(2)
     web, laptop = deploy_on(group, "web", group[0]), group.join_own_host(group[0])
@@ -952,7 +922,6 @@ def test_latest_backup_schedule_holds_unless_a_wrong_clock_made_it() -> None:
     expect(group, 'Resolved: "The backup of web is overdue" no longer applies')
 
 
-@pytest.mark.extended
 def test_jobs_whose_voters_are_all_gone_are_reported() -> None:
     group = start_group(3)
     runs_on = AllowedNodes(nodes=(group[2].node.hex(),))
@@ -966,7 +935,6 @@ def test_jobs_whose_voters_are_all_gone_are_reported() -> None:
     assert group.count_serving(web)
 
 
-@pytest.mark.extended
 def test_certificate_that_no_gateway_renews_is_reported() -> None:
     group = start_group(3)
     gateways, day_s = group.hosts[1:], 86400

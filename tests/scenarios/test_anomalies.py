@@ -19,6 +19,7 @@ def skewed_nodes(node):
     return list(node.core.clocks.find_skewed(node.clock.now()))
 
 
+@pytest.mark.standard
 def test_clock_that_differs_from_majority_is_reported_until_fixed(new_scenario):
     group = new_scenario(3, replicas=0).group
     group[2].clock.jump(7 * 86400.0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from colla.core.records.anti_entropy import AntiEntropySessions
 from colla.core.records.gossip import Multicast
@@ -18,6 +19,7 @@ def removed_everywhere(group, service):
     return all(node.core.catalog.is_removed(service) for node in group.get_up_hosts())
 
 
+@pytest.mark.standard
 def test_a_multicast_is_lost_then_repaired(new_scenario):
     scenario = new_scenario(5)
     group = scenario.group

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from sim_groups import start_sim_group
 
 from colla.core.contract.config import CoreConfig, GroupEventsConfig
@@ -13,6 +14,7 @@ from colla.model.service import AllowedNodes, SecretText
 from colla.node.api.audit import secret_rotation_warnings
 
 
+@pytest.mark.standard
 def test_node_retains_own_audit_events_longer_than_the_group() -> None:
     group = start_sim_group(
         2, config=CoreConfig(group_events=GroupEventsConfig(group_kept=2, audit_entries_kept=8)), settle_s=3.0

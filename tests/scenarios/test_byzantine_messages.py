@@ -283,6 +283,7 @@ def reactivations(group: SimGroup) -> list[str]:
     return [one.text for one in group.call(group[1], ListEvents()).events if one.kind == "reactivated"]
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("selector", ["dispatchers", "executors", "all, while the owner is away"])
 def test_reactivation_overrides_a_forged_maximum_term(election: ElectionKind, selector: str) -> None:
     group, web, honest, attacker = make_unrestricted_service(election)

@@ -114,7 +114,6 @@ def test_byzantine_node_cannot_access_or_disrupt_restricted_service(number: int)
         attack.require(group.world.now_s < until_s, "the service is repaired in time")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("number", range(SEEDS), ids="seed{:04}".format)
 def test_byzantine_node_cannot_take_a_name_or_domain(number: int) -> None:
     """The attacker is the senior member, and the administrator is absent in every other run."""

@@ -246,6 +246,7 @@ async def test_a_year_of_failures_stays_within_the_limits_and_lists_no_expired_c
     assert len(authority.issued) > 4 * names * 8 and "certificate_failed" in gateways.events
 
 
+@pytest.mark.standard
 async def test_a_gateway_that_keeps_losing_its_disk_leaves_room_for_the_others(tmp_path: Path) -> None:
     gateways = SimGateways(tmp_path, 3, 1)
     first, _, late = gateways.group.hosts
@@ -264,7 +265,6 @@ async def test_a_gateway_that_keeps_losing_its_disk_leaves_room_for_the_others(t
     assert gateways.count_valid(first) == 1
 
 
-@pytest.mark.extended
 async def test_many_new_names_are_spread_over_weeks(tmp_path: Path) -> None:
     gateways = SimGateways(tmp_path, 1, 55)
     await gateways.run(DAY_S)

@@ -21,6 +21,7 @@ def change(node, **changes):
     return node.contribute(msgspec.structs.replace(node.settings.contribution, **changes))
 
 
+@pytest.mark.standard
 def test_placement_respects_contributions(new_scenario):
     """Of six nodes, one is paused, one has no environment, one runs only own services, and one runs
     nothing.

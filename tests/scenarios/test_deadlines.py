@@ -18,8 +18,6 @@ from sim import scenario_actions as acts
 from sim.environment import ReplicaBehavior
 from sim.host import SimHost
 
-pytestmark = pytest.mark.extended
-
 DRAINING = acts.ContributionOverrides(draining=True)
 DEADLINE_S = 80.0
 """The minute without progress that a state may last, and the time for the next node to take over."""

@@ -125,7 +125,6 @@ def shop() -> KeyedService:
     return KeyedService()
 
 
-@pytest.mark.extended
 def test_deployment_runs_while_the_owner_is_offline_and_is_confirmed_later() -> None:
     shop = KeyedService(active=True)
     shop.stop_confirmers()
@@ -147,7 +146,6 @@ def test_deployment_runs_while_the_owner_is_offline_and_is_confirmed_later() -> 
     assert catalog.rollback_settings(shop.id).specification.object == shop.first
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("confirmed", [0, 1, 2, 3])
 def test_failed_release_falls_back_to_the_last_deployment_that_passed(confirmed: int) -> None:
     """The owner's and the administrator's nodes go offline after `confirmed` deployments."""
@@ -169,6 +167,7 @@ def test_failed_release_falls_back_to_the_last_deployment_that_passed(confirmed:
     assert shop.other.core.catalog.keyed_specification(shop.id).version == 4
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("is_confirmed", [True, False])
 def test_gateway_can_neither_replay_nor_retract(shop: KeyedService, is_confirmed: bool) -> None:
     if not is_confirmed:
@@ -233,7 +232,6 @@ def test_key_and_gateway_together_change_no_fixed_setting() -> None:
     assert shop.get_object() == name_object("good")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("end", ["owner", "administrator", "transfer", "there and back", "removal", "guest"])
 def test_key_loses_its_power_and_its_last_version_stays(shop: KeyedService, end: str) -> None:
     owner, other = (shop.group.get_owner(one).id for one in (shop.owner, shop.other))
@@ -271,7 +269,6 @@ def test_revocation_beats_a_later_confirmation_across_a_partition(shop: KeyedSer
     assert shop.get_object() == shop.first
 
 
-@pytest.mark.extended
 def test_concurrent_confirmations_keep_the_later_deployment(shop: KeyedService) -> None:
     for late, early in ((shop.admin, shop.owner), (shop.owner, shop.admin)):
         shop.group.partition([late], [early, shop.gateway, shop.other])
@@ -293,7 +290,6 @@ def test_only_the_owner_creates_keys_and_delegates_revoke_none(shop: KeyedServic
     assert shop.call(shop.owner, replace(create, name="ci")) == "name_taken"
 
 
-@pytest.mark.extended
 def test_another_encoding_of_a_deployment_does_not_repeat_its_release(shop: KeyedService) -> None:
     shop.stop_confirmers()
     data, catalog = shop.sign("good", release=("migrate",)), shop.other.core.catalog
@@ -306,7 +302,6 @@ def test_another_encoding_of_a_deployment_does_not_repeat_its_release(shop: Keye
         assert catalog.service(shop.id) == before
 
 
-@pytest.mark.extended
 def test_version_grows_although_the_gateway_lies_about_it(shop: KeyedService) -> None:
     """Replicas are replaced only if the version changes, and a volume refuses a lower one."""
     shop.stop_confirmers()
@@ -322,7 +317,6 @@ def test_version_grows_although_the_gateway_lies_about_it(shop: KeyedService) ->
     assert seen == [2, 3, 500, 501, 501]
 
 
-@pytest.mark.extended
 def test_withheld_deployment_loses_although_the_owner_confirms_it_first(shop: KeyedService) -> None:
     shop.stop_confirmers()
     withheld = shop.sign("withheld", version=500)
@@ -338,7 +332,6 @@ def test_withheld_deployment_loses_although_the_owner_confirms_it_first(shop: Ke
     assert shop.get_object() == name_object("new")
 
 
-@pytest.mark.extended
 def test_key_ends_with_the_node_that_created_it(shop: KeyedService) -> None:
     """Otherwise the thief of a laptop could create a key, and keep deploying after the laptop's removal."""
     shop.submit(shop.sign("good"))
@@ -350,7 +343,6 @@ def test_key_ends_with_the_node_that_created_it(shop: KeyedService) -> None:
     assert shop.get_object() == name_object("good")
 
 
-@pytest.mark.extended
 def test_node_that_may_not_run_the_service_cannot_revive_a_failed_release(shop: KeyedService) -> None:
     shop.call(shop.owner, SetAllowedNodes(shop.id, AllowedNodes(nodes=(shop.other.node.hex(),))))
     shop.stop_confirmers()
@@ -364,7 +356,6 @@ def test_node_that_may_not_run_the_service_cannot_revive_a_failed_release(shop: 
     assert shop.get_object() == name_object("good")
 
 
-@pytest.mark.extended
 def test_failed_release_does_not_restore_access_that_the_owner_has_withdrawn(shop: KeyedService) -> None:
     core, owner = shop.owner.core, shop.group.get_owner(shop.owner).id
     current = core.catalog.service(shop.id).specification
@@ -380,7 +371,6 @@ def test_failed_release_does_not_restore_access_that_the_owner_has_withdrawn(sho
     assert core.catalog.service(shop.id).specification.uses == ()
 
 
-@pytest.mark.extended
 def test_gateway_cannot_undo_a_rollback_even_after_all_nodes_restart(shop: KeyedService) -> None:
     shop.submit(data := shop.sign("bad"))
     withheld = shop.sign("withheld")
@@ -395,7 +385,6 @@ def test_gateway_cannot_undo_a_rollback_even_after_all_nodes_restart(shop: Keyed
         assert shop.get_object() == shop.first
 
 
-@pytest.mark.extended
 def test_service_with_unrecorded_options_gets_no_key(shop: KeyedService) -> None:
     """It is unknown which variables came from options, so a key would drop them."""
     blog = shop.group.deploy("blog", 1, shop.owner, active=False)

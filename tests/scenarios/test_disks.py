@@ -69,6 +69,7 @@ def test_a_crash_between_any_two_effects_of_a_claim(new_scenario, number):
     assert group.count_serving(web) == 2
 
 
+@pytest.mark.standard
 @ONE_SEED
 @pytest.mark.parametrize("number", [0, 2, 4])
 def test_a_crash_while_stopping(new_scenario, number):

@@ -60,6 +60,7 @@ def deploy(group: SimGroup, host: SimHost, name: str, *domains: str) -> ServiceI
     return service
 
 
+@pytest.mark.standard
 def test_only_administrators_add_domains_and_only_the_owner_changes_them() -> None:
     group = start_sim_group(3, settle_s=3.0)
     ada, bob, eve = group.hosts

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from colla.core.services.requests import ModifyService
@@ -19,6 +20,7 @@ def break_one_environment(scenario, behavior):
     return one
 
 
+@pytest.mark.standard
 def test_crash_loops_and_failing_starts_move_elsewhere(new_scenario):
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]

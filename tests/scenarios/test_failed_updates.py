@@ -20,8 +20,6 @@ from colla.model.service_settings import ServiceSettings
 from sim.environment import CRASHES, EXITS_AT_ONCE, SLOW_TO_START, WELL_BEHAVED
 from sim.group import DEFAULT_CONTRIBUTION
 
-pytestmark = pytest.mark.extended
-
 
 class UpdatedService:
     """A running service. In a group of several nodes, the owner's node runs nothing itself."""

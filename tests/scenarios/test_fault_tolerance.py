@@ -61,6 +61,7 @@ def with_agents(*agents: AgentKind) -> Contribution:
     return replace(DEFAULT_CONTRIBUTION, agents=(AgentKind.USER, *agents))
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("other", "expected"),
     [
@@ -75,12 +76,14 @@ def test_single_replica_needs_an_executor_and_a_dispatcher(other: Contribution, 
     assert forecast(group, group[1]) == ["survives"]
 
 
+@pytest.mark.standard
 def test_replicated_volume_does_not_survive_if_no_standby_can_run_the_program() -> None:
     storage = with_agents(AgentKind.REPOSITORY, AgentKind.DISPATCHER)
     group = make_group(storage, storage, volume=VolumeSpec())
     assert forecast(group, group[0]) == ["stops capacity"]
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("gateways", "dns_nodes", "is_own_zone", "expected"),
     [
@@ -103,7 +106,6 @@ def test_domain_needs_another_gateway_and_a_way_to_change_dns(gateways, dns_node
     assert forecast(group, group[0], observed) == ["survives"]
 
 
-@pytest.mark.extended
 async def test_service_that_needs_nodes_that_are_often_offline_is_found() -> None:
     group = make_group(DEFAULT_CONTRIBUTION, with_agents(AgentKind.REPOSITORY, AgentKind.DISPATCHER))
 
@@ -213,7 +215,6 @@ def test_intermediary_between_two_nodes_is_critical() -> None:
     assert forecast(group, group[1], observed) == ["survives"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "seed",
     [

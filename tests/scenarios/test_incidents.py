@@ -132,6 +132,7 @@ async def observed(new_scenario: Any, tmp_path: Path, request: pytest.FixtureReq
     return await observe_group(new_scenario(3, replicas=0), tmp_path, getattr(request, "param", None))
 
 
+@pytest.mark.standard
 async def test_crash_loop_is_one_incident_with_the_reason_of_the_crash(observed: ObservedGroup) -> None:
     group, events = observed.group, EffectRecorder(observed.group)
     observed.set_behavior(ReplicaBehavior(launch_error="no such file"))
@@ -154,7 +155,6 @@ async def test_crash_loop_is_one_incident_with_the_reason_of_the_crash(observed:
     assert (await observed.only_incident()).status == "resolved"
 
 
-@pytest.mark.extended
 async def test_replica_that_crashes_soon_after_each_start_makes_one_incident(observed: ObservedGroup) -> None:
     observed.set_behavior(CRASHES)
     observed.group.get_serving_hosts(observed.web)[0].environment.crash(observed.web)
@@ -189,7 +189,6 @@ async def test_incident_of_each_lost_node_survives_the_loss_of_the_next(observed
         assert incident.end_s > clocks_s[0] + 2  # No spare starts before two seconds of silence.
 
 
-@pytest.mark.extended
 async def test_deactivation_and_loss_of_only_the_master_are_no_incidents(observed: ObservedGroup) -> None:
     group = observed.group
     for _ in range(3):
@@ -205,7 +204,6 @@ async def test_deactivation_and_loss_of_only_the_master_are_no_incidents(observe
     assert report.incidents == () and sum(day.inactive_s for day in report.days) >= 12
 
 
-@pytest.mark.extended
 async def test_time_in_which_all_nodes_were_off_is_unknown(observed: ObservedGroup) -> None:
     group = observed.group
     for history in observed.histories.values():
@@ -221,7 +219,6 @@ async def test_time_in_which_all_nodes_were_off_is_unknown(observed: ObservedGro
     assert sum(day.down_s for day in report.days) == 0
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("nodes", [2, 3])
 @pytest.mark.parametrize("can_start", [False, True])
 async def test_isolated_node_does_not_add_an_incident(
@@ -242,7 +239,6 @@ async def test_isolated_node_does_not_add_an_incident(
     assert (await observed.report()).incidents == ()
 
 
-@pytest.mark.extended
 async def test_isolated_node_does_not_turn_a_gap_into_an_incident(observed: ObservedGroup) -> None:
     group = observed.group
     alone = next(host for host in group.hosts[1:] if host not in group.get_serving_hosts(observed.web))
@@ -256,7 +252,6 @@ async def test_isolated_node_does_not_turn_a_gap_into_an_incident(observed: Obse
     assert (await observed.report()).incidents == ()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("nodes", [2, 3])
 async def test_outage_of_a_node_that_reboots_is_recorded_in_full(
     new_scenario: Any, tmp_path: Path, nodes: int
@@ -274,7 +269,6 @@ async def test_outage_of_a_node_that_reboots_is_recorded_in_full(
     assert incident.status == "resolved" and 16 < incident.end_s - incident.start_s < 30
 
 
-@pytest.mark.extended
 async def test_time_in_which_all_nodes_slept_is_unknown(observed: ObservedGroup) -> None:
     group, master = observed.group, observed.group.get_master(observed.web)
     for host in group.hosts:
@@ -288,7 +282,6 @@ async def test_time_in_which_all_nodes_slept_is_unknown(observed: ObservedGroup)
     assert sum(day.up_s + day.down_s for day in report.days) < 40
 
 
-@pytest.mark.extended
 async def test_time_recorded_by_a_fast_clock_does_not_hide_a_later_incident(
     new_scenario: Any, tmp_path: Path
 ) -> None:
@@ -303,7 +296,6 @@ async def test_time_recorded_by_a_fast_clock_does_not_hide_a_later_incident(
     assert "it failed on n0" in (await observed.only_incident()).cause
 
 
-@pytest.mark.extended
 async def test_other_nodes_record_the_loss_of_the_only_allowed_one_but_cannot_overrule_it(
     observed: ObservedGroup,
 ) -> None:

@@ -17,8 +17,6 @@ from sim.group import SimGroup, populate_group
 from sim.host import SimHost
 from sim.network import DROP, PASS, NetworkRule, PacketVerdict, SimPacket
 
-pytestmark = pytest.mark.extended
-
 ITERATION_S = 20.0
 NOW = Instant(100.0, 1_000_000.0)
 BOTH = pytest.mark.parametrize("election", list(ElectionKind))

@@ -63,6 +63,7 @@ def list_voters(group: SimGroup, service: ServiceId, host: SimHost) -> list[SimH
     return list(map(group.get_host, host.core.jobs.replicas[service].ledger.voters))
 
 
+@pytest.mark.standard
 def test_jobs_continue_after_their_node_dies_and_nothing_runs_again() -> None:
     group, service = start_group(4)
     assert claim(group, service, group[0], 60)

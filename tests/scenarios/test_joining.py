@@ -14,6 +14,7 @@ from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost, SimRequest
 
 
+@pytest.mark.standard
 def test_join_through_another_node_while_inviter_is_offline(new_scenario):
     scenario = new_scenario(4, replicas=2)
     group = scenario.group

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from volume_scenarios import SimulatedWiki
 
 from colla.core.services.fault_tolerance import forecast_failure
@@ -11,8 +10,6 @@ from sim import scenario_actions as acts
 from sim.consistency import watch_active_services
 from sim.fault_tolerance import observe_group
 from sim.host import SimHost
-
-pytestmark = pytest.mark.extended
 
 
 def change(wiki: SimulatedWiki, host: SimHost, **settings: object) -> None:

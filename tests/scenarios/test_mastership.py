@@ -21,10 +21,11 @@ TRIMMED_S = 75.0
 
 @pytest.fixture(params=[election.value for election in ElectionKind])
 def election(request: pytest.FixtureRequest) -> ElectionKind:
-    """These tests are about elections, so the standard tier runs them with both election methods."""
+    """These tests are about elections, so both election methods are in the same tier."""
     return ElectionKind(request.param)
 
 
+@pytest.mark.standard
 def test_successor_takes_over_after_master_crash(new_scenario):
     scenario = new_scenario(5)
     group, web = scenario.group, scenario.services["web"]

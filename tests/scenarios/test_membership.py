@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.roles import Role
 from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode, SetMemberRole
@@ -22,6 +24,7 @@ def linked(node):
     return node.core.admission.accepted_peers()
 
 
+@pytest.mark.standard
 def test_removed_member_is_disconnected_and_services_await_transfer(new_scenario):
     scenario = new_scenario(4, replicas=2)
     group = scenario.group

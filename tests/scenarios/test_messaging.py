@@ -130,6 +130,7 @@ def test_offline_node_catches_up_within_seconds(new_scenario):
     assert len([text for text in texts if "renamed web to site" in text]) == 1
 
 
+@pytest.mark.standard
 def test_messages_and_events_cross_a_healed_partition(new_scenario):
     scenario = new_scenario(5, replicas=0)
     group = scenario.group
@@ -410,7 +411,6 @@ def test_node_that_goes_offline_and_returns_is_one_group_event_each(new_scenario
     assert gone_again[len(gone) :] == [f"{killed[0].name} shut down"]
 
 
-@pytest.mark.extended
 def test_node_without_a_network_does_not_flood_the_group_events(new_scenario):
     group = new_scenario(10, replicas=0).group
     group.partition(group.hosts[:1], group.hosts[1:])

@@ -20,6 +20,7 @@ EXTENDED = pytest.mark.extended
 ROLES = [pytest.param(*one, marks=[EXTENDED] * bool(n)) for n, one in enumerate(permutations(range(3), 2))]
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("writes", ["consistent", pytest.param("available", marks=EXTENDED)])
 @pytest.mark.parametrize("other", ["second", pytest.param("third", marks=EXTENDED)])
 def test_service_recovers_after_primary_with_a_missing_link_was_suspended(

@@ -10,8 +10,6 @@ from pathlib import Path
 import pytest
 from mutations import MUTATIONS, Mutation
 
-pytestmark = pytest.mark.extended
-
 SCENARIOS = {(mutation.run_scenario, seed): None for mutation in MUTATIONS for seed in mutation.seeds}
 
 

@@ -47,6 +47,7 @@ def list_running(group: SimGroup, service: Service) -> set[bytes]:
     return {one.node for one in group[0].core.user.locations(service.id)}
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("platforms", "newcomer", "runs"),
     [

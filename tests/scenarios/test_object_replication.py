@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import msgspec
+import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.config import CopiesConfig, CoreConfig
@@ -49,6 +50,7 @@ def of_nodes(group: SimGroup, nodes: Sequence[NodeId]) -> list[SimHost]:
     return [one for one in group.hosts if one.node in nodes]
 
 
+@pytest.mark.standard
 def test_acknowledged_object_survives_loss_of_two_holders(new_scenario):
     scenario = new_scenario(6, replicas=0, config=CoreConfig(copies=FAST_COPIES))
     group = scenario.group

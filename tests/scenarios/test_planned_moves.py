@@ -102,6 +102,7 @@ def test_successor_starts_with_the_last_writes(writes: Consistency, how: str) ->
     assert not wiki.first.core.volumes.controllers[wiki.service].has_abandoned_writes
 
 
+@pytest.mark.standard
 @both_modes
 def test_drain_right_after_an_update_waits_for_both_versions(writes: Consistency) -> None:
     wiki = SavingWiki(writes, 2 * UPLINK_BYTES_S)
@@ -113,7 +114,6 @@ def test_drain_right_after_an_update_waits_for_both_versions(writes: Consistency
     assert sum(note < 0 for note in wiki.wait_for_program(wiki.others)) == 2
 
 
-@pytest.mark.extended
 def test_no_deadline_ends_a_transfer_that_makes_progress() -> None:
     wiki = SavingWiki("consistent", 20_000)
     wiki.change(wiki.first, draining=True)

@@ -53,6 +53,7 @@ def is_inactive(held: ServiceCatalog, service: ServiceId, *_: Any) -> bool:
     return any(not decode_activation(one.body).active for one in held._versions(KIND_WANTED, service))
 
 
+@pytest.mark.standard
 def test_unreadable_service_does_not_affect_others(new_scenario: Any, monkeypatch: Any) -> None:
     scenario = new_scenario(3, replicas=2)
     scenario.checks.faults_expected = True

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from colla.core.contract.config import CoreConfig, QuotaConfig, RecordConfig
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import MessageReceived
@@ -60,6 +62,7 @@ def flood(attacker: SimHost, victims: list[SimHost], rng: Random) -> None:
             victim.post(MessageReceived(attacker.node, RecordsPush((record,), False)))
 
 
+@pytest.mark.standard
 def test_flood_is_dropped_consistently_and_others_keep_working() -> None:
     group = group_of(4)
     *honest, attacker = group.hosts

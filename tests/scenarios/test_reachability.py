@@ -14,6 +14,7 @@ WITHOUT_GROUP_AGENT = replace(
 )
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("one_way", [False, True])
 def test_all_nodes_learn_of_a_missing_link_and_of_its_repair(one_way: bool) -> None:
     group = start_sim_group(3)

@@ -81,6 +81,7 @@ def forge(group, host, service, body):
     group.run(3.0)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("election", list(ElectionKind))
 def test_command_runs_once_although_the_deploying_node_and_the_master_fail(election):
     group, service = start_shop(election, nodes=6)
@@ -188,7 +189,6 @@ def test_with_a_volume_a_pass_outranks_a_concurrent_cancellation():
     assert {one.core.catalog.service(service).specification.version for one in group.hosts} == {2}
 
 
-@pytest.mark.extended
 def test_change_that_a_failure_would_undo_is_refused_during_the_release():
     group, service = start_shop()
     owner = group[0]
@@ -206,7 +206,6 @@ def test_change_that_a_failure_would_undo_is_refused_during_the_release():
     assert isinstance(set_variable(), ServiceWritten)
 
 
-@pytest.mark.extended
 def test_long_migrations_do_not_keep_other_services_from_starting():
     group = SimGroup(3, ElectionKind.HASHING, replay_command="pytest tests/scenarios/test_release_phase.py")
     group.grow(1)
@@ -263,7 +262,6 @@ async def test_release_never_begins_without_the_secrets_of_its_deploy():
     assert not core.catalog.service(service).origins.secrets, "no command has set it"
 
 
-@pytest.mark.extended
 async def test_rollback_after_a_failed_release_does_not_claim_to_change_anything():
     group, service = start_shop()
     deploy(group, service, "false")
@@ -272,7 +270,6 @@ async def test_rollback_after_a_failed_release_does_not_claim_to_change_anything
         await volume_routes._rollback(make_api_call(group, service, RollbackRequest()))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("sequel", ["nothing", "restart", "failure", "cancellation"])
 async def test_rollback_skips_failed_releases(sequel):
     group, service = start_shop()
@@ -298,7 +295,6 @@ async def test_rollback_skips_failed_releases(sequel):
     assert [await roll_back(), await roll_back()] == [first, second]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("repair", "target"), [("deploy", "2"), ("release", "2"), ("variable", "2"), ("rollback", "1")]
 )
@@ -333,7 +329,6 @@ async def test_rollback_skips_a_version_that_never_replaced_the_one_before(repai
     assert catalog.service(service).specification.env == {"STEP": target}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["command", "refusal"])
 def test_group_gets_one_event_for_a_failed_release(cause):
     group, service = start_shop()
@@ -348,7 +343,6 @@ def test_group_gets_one_event_for_a_failed_release(cause):
     ]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("route", [job_routes._run_once, service_routes._exec])
 async def test_command_without_a_replica_says_what_to_do(route):
     group, service = start_shop()

@@ -60,6 +60,7 @@ def sign(group: SimGroup, author: SimHost, release: ReleaseBody, number: int = 1
     return sign_record(group.group, author.core.identity.secret, payload).signed
 
 
+@pytest.mark.standard
 def test_only_newer_releases_are_published_and_three_are_kept() -> None:
     group = start_sim_group(2, settle_s=3.0)
     ada, bob = group.hosts

@@ -113,6 +113,7 @@ def deliver(group: SimGroup, records: list[Record]) -> None:
     group.run(2.0)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("leaves_first", [False, True])
 def test_the_nodes_that_a_removed_member_added_for_others_are_removed(leaves_first: bool) -> None:
     group, anna, ben, eve = start_with_eve()
@@ -128,6 +129,7 @@ def test_the_nodes_that_a_removed_member_added_for_others_are_removed(leaves_fir
     assert anna.core.membership.member(group.get_owner(ben).id) is not None
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("trick", ["none", "leave", "retire"])
 def test_what_a_thief_added_is_removed_with_the_stolen_node(trick: str) -> None:
     group = start_sim_group(2, settle_s=3.0)
@@ -151,6 +153,7 @@ def test_what_a_thief_added_is_removed_with_the_stolen_node(trick: str) -> None:
     assert not any(anna.core.access_tokens.find_valid(key.public, EARLY) for key in keys)
 
 
+@pytest.mark.standard
 def test_a_member_without_the_role_still_removes_her_own_stolen_node() -> None:
     group, anna, ben, desktop = start_with_eve()
     laptop = group.join_own_host(desktop)

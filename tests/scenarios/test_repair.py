@@ -7,6 +7,7 @@ import pytest
 from sim.environment import ReplicaBehavior
 
 
+@pytest.mark.standard
 def test_crashed_replica_is_replaced(new_scenario):
     scenario = new_scenario(4)
     group, web = scenario.group, scenario.services["web"]

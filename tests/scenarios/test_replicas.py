@@ -50,6 +50,7 @@ def idle_runner(group, service):
     return next(one for one in group.get_serving_hosts(service) if one not in group.get_masters(service))
 
 
+@pytest.mark.standard
 def test_late_node_gets_one_spare_that_is_trimmed_later(new_scenario):
     scenario = new_scenario(6)
     group, web = scenario.group, scenario.services["web"]

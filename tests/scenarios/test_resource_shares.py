@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig, QuotaConfig
@@ -57,6 +58,7 @@ def contributed_bytes(node: SimHost) -> int:
     return node.core.repository._local_objects.bytes_given()
 
 
+@pytest.mark.standard
 def test_new_member_gets_own_share_later_and_reduction_applies_at_once() -> None:
     group, anna, otto, twin = trio()
     services = [group.deploy(f"s{nth}", 1, at, 1000) for nth, at in enumerate((anna, anna, otto, twin))]

@@ -9,8 +9,6 @@ import pytest
 
 from sim.scenario import load_scenario, run_scenario
 
-pytestmark = pytest.mark.extended
-
 FILES = sorted((Path(__file__).parent / "files").glob("*.toml"))
 SEEDS = {
     "admitting-node-clock-ahead": 9792,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import MessageReceived
@@ -62,6 +63,7 @@ def why(group, service, at=None):
     return " ".join([*(line.reason for line in explanation.lines), *explanation.history])
 
 
+@pytest.mark.standard
 def test_service_waits_for_secrets_and_fails_over_without_owner():
     group, service = shop(ElectionKind.HASHING)
     owner = group[0]

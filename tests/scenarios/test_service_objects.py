@@ -128,6 +128,7 @@ class ServiceObjectScenario:
         self.group.run_until(lambda: self.owner.core.record_set.find_stored(record.signed) is not None, 5.0)
 
 
+@pytest.mark.standard
 def test_only_allowed_nodes_get_keys_and_can_write() -> None:
     scenario = ServiceObjectScenario()
     scenario.allow_node(scenario.runner)

@@ -92,6 +92,7 @@ def get_member(group: SimGroup, host: SimHost) -> MemberId:
     return group.get_owner(host).id
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("held", "wanted"),
     [(DOMAIN, DOMAIN), (DOMAIN, "Books.Example.ORG."), ("bücher.example", "xn--bcher-kva.example")],

@@ -123,6 +123,7 @@ def test_no_join_order_leaves_a_quorum_in_one_home(seed: int, order: str) -> Non
     wiki.expect_all_writes(10.0)
 
 
+@pytest.mark.standard
 def test_copies_move_one_at_a_time_and_are_announced() -> None:
     wiki = SiteGroup("aaa", size_bytes=8 << 20)
     wiki.join("b"), wiki.join("c")
@@ -209,7 +210,6 @@ def test_another_site_takes_the_voter_of_a_silent_site_at_once() -> None:
     wiki.expect_voters("abd", 20.0)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("layout", "replicas", "copies_max"), [("aabcc", 3, 0), ("aaac", 3, 0), ("aac", 2, 1)]
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from volume_scenarios import SimulatedWiki
 
 from sim import scenario_actions as acts
@@ -23,6 +24,7 @@ def count_large_copies(wiki: SimulatedWiki) -> int:
     return sum(any(isinstance(note, LargeNote) for note in state.notes) for state in states)
 
 
+@pytest.mark.standard
 def test_large_write_takes_the_time_of_the_uplink_and_the_primary_keeps_its_lease() -> None:
     wiki = SimulatedWiki("consistent")
     ballots = list(wiki.clients.primary_ballots)

@@ -30,8 +30,6 @@ from sim.scenario_actions import ScenarioContext
 sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
 from diagrams import NO_STATE, StateMachine, find_state_machines
 
-pytestmark = pytest.mark.extended
-
 States = Mapping[Hashable, str]
 SEEDS = range(2)
 SCENARIOS = 4

@@ -76,6 +76,7 @@ class MovingWiki(SimulatedWiki):
         return host
 
 
+@pytest.mark.standard
 @both_modes
 def test_drill_visits_every_node_and_loses_no_write(writes: Consistency, election: ElectionKind) -> None:
     wiki = MovingWiki(writes, election, 4)  # One node has no volume replica yet.
@@ -124,7 +125,6 @@ def test_unfit_target_causes_no_pause(why: str) -> None:
     assert wiki.expect_to_stay() is wiki.source and wiki.source.environment.launches == launches
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("moment", ["offered", "stopped", "launched"])
 @pytest.mark.parametrize("victim", ["client", "master", "target", "source"])
 def test_interrupted_move_leaves_the_service_up_and_free(
@@ -240,7 +240,6 @@ def test_service_does_not_return_to_a_standby_that_is_not_ready() -> None:
     assert wiki.expect_to_stay() is wiki.target
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["start", "crash", "power"])
 def test_returns_that_do_not_last_become_rare(election: ElectionKind, fault: str) -> None:
     wiki = MovingWiki("consistent", election)

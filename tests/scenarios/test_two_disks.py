@@ -60,6 +60,7 @@ def test_large_write_during_a_reboot_survives_the_loss_of_the_primary() -> None:
     destroy_primary(wiki, 150.0)
 
 
+@pytest.mark.standard
 def test_writes_survive_the_loss_of_the_primary_while_both_standbys_drain() -> None:
     wiki = SimulatedWiki("consistent")
     for host in wiki.clients.rank_hosts()[1:]:

@@ -34,11 +34,13 @@ VOTED_OUT_S = 15.0
 # -- one fault at a time -------------------------------------------------------------------------------------
 
 
+@pytest.mark.standard
 @both_modes
 def test_standby_takes_over_after_primary_is_destroyed(writes: Consistency, seed: int) -> None:
     assert measure_failover_s(FailoverCase(writes, seed)) <= SUCCESSOR_S
 
 
+@pytest.mark.standard
 @both_modes_tiered
 @pytest.mark.parametrize("how", ["drain", "down", "update"])
 def test_planned_move_pauses_writes_only_briefly(writes: Consistency, how: str) -> None:
@@ -57,6 +59,7 @@ def test_planned_move_pauses_writes_only_briefly(writes: Consistency, how: str) 
     wiki.recover_without_loss()
 
 
+@pytest.mark.standard
 @both_modes_tiered
 def test_dead_standby_is_replaced(writes: Consistency) -> None:
     wiki = SimulatedWiki(writes, nodes=4)

@@ -58,6 +58,7 @@ class GrowingGroup:
         )
 
 
+@pytest.mark.standard
 def test_volume_becomes_consistent_when_third_node_joins() -> None:
     wiki = GrowingGroup()
     assert wiki.status().consistency == "available"
@@ -127,7 +128,6 @@ STEPS = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize(("fault", "victim"), [("crash", 0), ("partition", 0), ("partition", 2)])
 def test_fault_at_each_step_loses_no_write_after_the_report(step: str, fault: str, victim: int) -> None:

@@ -87,6 +87,7 @@ class StatefulService:
         }
 
 
+@pytest.mark.standard
 def test_initial_consistency_mode_depends_on_the_number_of_nodes() -> None:
     group = group_of(2)
     wiki = StatefulService(group)
@@ -98,6 +99,7 @@ def test_initial_consistency_mode_depends_on_the_number_of_nodes() -> None:
     assert group.call(group[0], DescribeVolume(other)).consistency == "consistent"
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("last", [0, 1, 2])
 def test_node_that_cannot_mount_becomes_primary_only_if_no_other_can(last: int) -> None:
     group = group_of(3)
@@ -119,6 +121,7 @@ def test_node_that_cannot_mount_becomes_primary_only_if_no_other_can(last: int) 
     assert wiki.primary(30.0) is untracked
 
 
+@pytest.mark.standard
 def test_node_that_missed_switch_to_consistent_cannot_undo_writes() -> None:
     group = group_of(3)
     wiki = StatefulService(group, consistency="available")

@@ -57,6 +57,7 @@ def test_the_bill_of_materials_lists_what_is_shipped() -> None:
     assert not names & {"pytest", "hatchling", "patchelf"}
 
 
+@pytest.mark.extended
 def test_the_wheel_has_the_version_and_the_files_of_its_sources(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", tmp_path]
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True)

@@ -13,6 +13,7 @@ from colla.environments.protocol import PROTOCOL_VERSION, EnvironmentCallError
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
+@pytest.mark.standard
 async def test_info_describes_the_environment(bench):
     info = bench.client.info
     assert info.kind == bench.kind.partition("-")[0]

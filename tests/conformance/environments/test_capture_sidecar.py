@@ -119,7 +119,6 @@ def test_successor_gets_all_file_types_unchanged(followed):
     assert followed.node.pages_bytes == sent
 
 
-@pytest.mark.extended
 @for_each_isolation
 def test_successor_gets_attributes_and_hard_links(followed):
     look = """
@@ -140,6 +139,7 @@ def test_successor_gets_attributes_and_hard_links(followed):
     assert followed.confirm(look) == before and not followed.node.status.error
 
 
+@pytest.mark.standard
 def test_restart_undoes_uncommitted_changes_without_following_links(followed, tmp_path):
     (outside := tmp_path / "outside").mkdir()
     followed.start(paths=("/var/db", "/data"))

@@ -100,7 +100,6 @@ async def test_container_is_removed_when_its_runner_is_killed(bench: ContainerHa
     )
 
 
-@pytest.mark.extended
 async def test_abandoned_container_is_removed_although_the_engine_is_busy(
     bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,7 +187,6 @@ async def test_exit_is_reported_after_engine_outage(tmp_path: Path) -> None:
             await bench.close()
 
 
-@pytest.mark.extended
 async def test_probe_container_runs_once_and_leaves_nothing(
     bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -124,6 +124,7 @@ async def test_restarted_environment_recovers_its_replicas(kind, launcher, bench
             await get(socket)
 
 
+@pytest.mark.standard
 async def test_exit_during_environment_downtime_is_reported(program_kind, launcher, bench_of, tmp_path):
     async with bench(bench_of, launcher, program_kind, tmp_path) as made:
         ending = """

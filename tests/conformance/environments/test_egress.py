@@ -121,7 +121,6 @@ async def run_in_bubblewrap(tmp_path: Path, program: str, workload_api: Workload
     return [line.text for line in driver.logs(paths, 0)]
 
 
-@pytest.mark.extended
 async def test_program_gets_the_proxy_if_its_network_cannot_be_set_up(tmp_path, workload_api, monkeypatch):
     monkeypatch.setattr(sandbox, "set_up_direct_egress", lambda channel: channel.close())
     note, output = await run_in_bubblewrap(tmp_path, PROGRAM, workload_api)
@@ -151,7 +150,6 @@ async def proxy() -> AsyncIterator[AcceptingProxy]:
             yield made
 
 
-@pytest.mark.extended
 async def test_udp_fails_at_once(tmp_path, proxy):
     program = """
         import socket
@@ -165,7 +163,6 @@ async def test_udp_fails_at_once(tmp_path, proxy):
     assert "UDP" in diagnose_failure("It exited with code 1.", lines, Specification("app", "process")).text
 
 
-@pytest.mark.extended
 async def test_data_sent_just_before_the_exit_arrives(tmp_path, proxy):
     program = """
         import os, socket
@@ -177,7 +174,6 @@ async def test_data_sent_just_before_the_exit_arrives(tmp_path, proxy):
     assert await proxy.received.get() == 8 << 20
 
 
-@pytest.mark.extended
 async def test_connection_beyond_the_limit_waits_and_is_explained(tmp_path, proxy):
     program = f"""
         import select, socket

@@ -253,6 +253,7 @@ async def found(contained, tmp_path_factory):
     return json.loads("".join(lines))
 
 
+@pytest.mark.standard
 async def test_all_undeclared_escapes_fail(contained, found):
     remaining = contained.client.info.not_contained
     assert remaining is not None and set(remaining) <= {"names", "fork_bomb", "memory_bomb"}

@@ -52,6 +52,7 @@ def count(programs, spec, kind):
     return sum(isinstance(event, kind) and event.replica == spec.replica for event in programs.events)
 
 
+@pytest.mark.standard
 async def test_health_command_runs_in_the_sandbox(programs):
     health = HealthCheck(command=CHECK, interval_s=0.1, retries=1)
     message = await cycle_health(programs, programs.make_spec(healthcheck=health), "sick")

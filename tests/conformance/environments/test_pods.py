@@ -267,7 +267,6 @@ async def test_limits_apply_to_the_whole_pod(bench: ContainerHarness) -> None:
     ).message == "Its containers together needed more memory than the service's limit allows."
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="this user cannot open /dev/fuse")
 async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(bench: ContainerHarness) -> None:
     await bench.driver.probe()

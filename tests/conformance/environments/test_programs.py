@@ -59,6 +59,7 @@ def alive(marker: str) -> list[int]:
 # --- bad programs ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.standard
 async def test_immediate_crash_is_reported(programs):
     crash = "import sys; print('about to fail'); print('because of this', file=sys.stderr); sys.exit(3)"
     spec = programs.make_spec(programs.artifact(app_py=crash))

@@ -107,6 +107,7 @@ async def found(sandboxed, tmp_path_factory):
     return json.loads(" ".join([line.text async for line in sandboxed.client.logs(spec.replica_id)]))
 
 
+@pytest.mark.standard
 async def test_host_files_are_unreadable(found):
     reads = {name: result for name, result in found.items() if name.startswith("read ")}
     assert len(reads) == 7

@@ -171,6 +171,7 @@ def test_random_operations_match_a_plain_directory_and_the_copy(program, points)
             program.reconnect()
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("rounds", [3, pytest.param(100, marks=pytest.mark.nightly)])
 def test_operations_that_race_with_a_comparison_reach_the_copy(program, rounds):
     """A new connection compares the files while the program changes them."""

@@ -33,7 +33,6 @@ def assert_conforms(nobody: UnprivilegedUser, *words: str, artifact: Path | None
     assert " 0 failed" in done.stdout
 
 
-@pytest.mark.extended
 def test_static(nobody: UnprivilegedUser) -> None:
     assert_conforms(nobody, "static")
 
@@ -97,7 +96,6 @@ def run_tracking_tests(nobody: UnprivilegedUser, method: str, *selection: str) -
         home.clear()
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("fusermount3"), reason="fuse3 is not installed")
 def test_tracking_without_user_namespaces(nobody: UnprivilegedUser) -> None:
     run_tracking_tests(nobody, "fusermount", "-m", "not extended")

@@ -299,7 +299,6 @@ async def test_workload_api_socket_reaches_the_agent(found: tuple[dict[str, str]
     writer.close()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("condition", ["completed", "healthy"])
 async def test_volume_subpath_cannot_be_swapped_for_a_link(
     bench: ContainerHarness, tmp_path: Path, condition: Condition

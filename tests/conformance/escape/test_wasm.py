@@ -179,6 +179,7 @@ def numbers(output: bytes) -> list[int]:
     return [int.from_bytes(output[at : at + 4], "little") for at in range(0, len(output), 4)]
 
 
+@pytest.mark.standard
 async def test_module_opens_only_bundle_files(call: Call, tmp_path: Path) -> None:
     bundle = tmp_path / "bundle"
     (bundle / "page").write_bytes(b"public")

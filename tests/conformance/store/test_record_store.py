@@ -49,6 +49,7 @@ def test_a_new_store_is_empty(store: Any) -> None:
     assert store.load() == DurableState()
 
 
+@pytest.mark.extended
 @given(lives=lives)
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=40)
 def test_persisted_state_survives_crash_and_restart(new_store: Callable[[], Any], lives: Any) -> None:

@@ -31,6 +31,7 @@ async def opened(node) -> tuple:
     return await node.heard.streams.get()
 
 
+@pytest.mark.extended
 async def test_bulk_arrives_whole_in_both_directions(pair) -> None:
     a, b = pair
     there = bytes(range(256)) * 4096
@@ -61,6 +62,7 @@ async def test_bulk_transfer_does_not_block_frames(pair) -> None:
     await writing
 
 
+@pytest.mark.extended
 async def test_a_slow_reader_slows_the_writer(pair) -> None:
     a, b = pair
     mine = await a.links.open_stream(b.id, "object")
@@ -151,6 +153,7 @@ async def test_a_kind_must_be_short(pair) -> None:
         await a.links.open_stream(b.id, "k" * 65)
 
 
+@pytest.mark.extended
 async def test_aborted_streams_free_their_slots(pair) -> None:
     a, b = pair
     for _ in range(250):

@@ -85,6 +85,7 @@ async def test_a_peer_no_longer_accepted_loses_its_streams(pair) -> None:
         await theirs.read(1)
 
 
+@pytest.mark.extended
 async def test_untrusted_link_times_out(bind, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.iroh_links.UNTRUSTED_SECONDS_MAX", 1.0)
     a, b = await bind(1), await bind(2)

@@ -29,7 +29,6 @@ from colla.api.protocol import (
 from colla.cli.app import build_cli
 from colla.node.storage.settings import write_directory_version
 
-app = build_cli()
 TOKEN = "the-token"
 Responder = Callable[[bytes], Any]
 
@@ -153,6 +152,7 @@ def colla(home: Path) -> Callable[..., Result]:
             "COLUMNS": str(columns),
             "TERM": "xterm",
         }
-        return CliRunner().invoke(app, [str(word) for word in words], env=env, **options)
+        arguments = [str(word) for word in words]
+        return CliRunner().invoke(build_cli(*arguments[:3]), arguments, env=env, **options)
 
     return run

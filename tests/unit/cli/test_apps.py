@@ -67,6 +67,7 @@ def test_unsupported_keys_are_reported_in_one_list(colla: Any, node: Any, catalo
     assert result.exit_code == 1 and lines[1:3] == ["- app.network_mode", "- app.privileged"]
 
 
+@pytest.mark.extended
 def test_install_prompts_for_required_settings(
     colla: Any, node: Any, catalog: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

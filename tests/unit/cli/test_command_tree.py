@@ -69,6 +69,7 @@ def without_colors(text: str) -> str:
     return re.sub(r"\x1b\[[0-9;]*m", "", text)
 
 
+@pytest.mark.extended
 def test_every_command_has_examples_that_parse() -> None:
     for path in COMMANDS:
         examples = re.findall(r"\bcolla ([^|<)\n]*)", resolve(path.split())[0].epilog)

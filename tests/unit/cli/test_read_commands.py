@@ -268,6 +268,7 @@ def test_help_prints_the_description_and_the_commands() -> None:
     )
 
 
+@pytest.mark.extended
 def test_the_first_help_fits_a_screen_and_names_only_real_commands(colla: RunColla) -> None:
     text = subprocess.check_output([sys.executable, "-m", "colla", "--help"], text=True)
     assert len(text.splitlines()) < 24 and max(map(len, text.splitlines())) <= 80

@@ -96,6 +96,7 @@ def test_image_names_its_service_and_an_existing_path_wins(
         assert (source.path, source.image) == (Path("site:v2"), "")
 
 
+@pytest.mark.extended
 def test_branch_tag_commit_and_directory(repository: Path) -> None:
     url, first = repository.as_uri(), git(repository, "rev-parse", "HEAD")
     commit(repository, {"index.html": "two"})
@@ -259,6 +260,7 @@ def contexts(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     return found
 
 
+@pytest.mark.extended
 def test_remote_build_context_runs_nothing_and_gets_no_submodule(
     repository: Path, tmp_path: Path, contexts: list[list[str]]
 ) -> None:

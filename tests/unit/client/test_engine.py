@@ -27,6 +27,7 @@ def test_short_image_names_expand_as_in_docker() -> None:
     )
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 def test_fetching_and_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []

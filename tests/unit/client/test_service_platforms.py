@@ -88,6 +88,7 @@ def stage_wheels(index: Path, *group: NodePlatform) -> tuple[tuple[str, ...], in
         return ready.platforms, len(list(ready.directory.glob("wheelhouse/*.whl"))), ready.notes[-1]
 
 
+@pytest.mark.extended
 def test_wheels_are_bundled_for_each_platform_of_the_group(index: Path) -> None:
     make_wheel(index, "fast", {}, "2.0", tag="py3-none-manylinux_2_28_aarch64")
     older = NodePlatform(PI.name, "3.10")

@@ -52,6 +52,7 @@ def staged(
     return stage_plan(plan, tell, may_build=wanted.may_build)
 
 
+@pytest.mark.extended
 def test_wheels_are_bundled_with_the_service(service: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     progress: list[str] = []
     monkeypatch.chdir(service.parent)
@@ -79,6 +80,7 @@ def test_wheels_are_bundled_with_the_service(service: Path, monkeypatch: pytest.
     assert (service / ".venv" / "large").exists() and not (service / "wheelhouse").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not sys.version_info.micro, reason="this is the first patch release of Python")
 def test_packages_are_resolved_for_the_full_python_version(service: Path) -> None:
     local, index = wheels._local_target(), service.parent / "index"
@@ -178,6 +180,7 @@ def test_targets_map_to_lock_file_names() -> None:
     assert not compiled.is_universal
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("line", ["old", "./old-1.0"])
 def test_source_distribution_is_built_only_if_allowed(service: Path, tmp_path: Path, line: str) -> None:
     source = service / "old-1.0"
@@ -198,6 +201,7 @@ def test_source_distribution_is_built_only_if_allowed(service: Path, tmp_path: P
         assert [wheel.name for wheel in lock] == ["old", "words"]
 
 
+@pytest.mark.extended
 def test_wheel_that_is_built_again_is_identical(service: Path) -> None:
     """Otherwise every deploy would restart the service. Like setuptools, this backend stores the time."""
     source = service / "old-1.0"
@@ -244,6 +248,7 @@ def bundle_words(service: Path, *grants: str) -> tuple[str, str]:
     return read_lock((destination / "wheelhouse" / TARGETS[0].lock).read_text())[-1].version, message
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_metadata", [False, True])
 def test_a_newer_version_without_a_wheel_is_built_or_named(service: Path, has_metadata: bool) -> None:
     builds = publish_source(service.parent, has_metadata=has_metadata)
@@ -254,12 +259,14 @@ def test_a_newer_version_without_a_wheel_is_built_or_named(service: Path, has_me
     assert version == "2.0" and "is used" not in message
 
 
+@pytest.mark.extended
 def test_a_failed_build_of_a_newer_version_is_reported(service: Path) -> None:
     publish_source(service.parent, has_metadata=True, step="exit('no compiler')")
     version, message = bundle_words(service, "build")
     assert version == "1.0" and "words 1.0 is used" in message and "no compiler" in message
 
 
+@pytest.mark.extended
 def test_a_source_package_is_built_again_only_after_a_change(service: Path) -> None:
     (service / "requirements.txt").write_text("words==2.0")
     builds = publish_source(service.parent, has_metadata=True)

@@ -311,6 +311,7 @@ async def gateway_stub() -> AsyncIterator[tuple[str, list[str]]]:
     await runner.cleanup()
 
 
+@pytest.mark.extended
 async def test_the_load_generator_logs_every_request(
     tmp_path: Path, gateway_stub: tuple[str, list[str]]
 ) -> None:

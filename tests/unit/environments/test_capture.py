@@ -56,6 +56,7 @@ def test_mmap_write_is_captured_after_any_delay(captured):
             assert capture.capture_batch() and protocol.PageWrite(b"data/note", 0, content) in sent
 
 
+@pytest.mark.extended
 @only_fallback
 def test_repeatedly_failing_freezes_are_reported(captured):
     capture, _, freezing, note = captured

@@ -140,6 +140,7 @@ def test_size_in_pax_header_is_counted(tmp_path):
         measure_layer(written(tmp_path, data), 4 * MIB, 1)
 
 
+@pytest.mark.extended
 def test_a_bomb_is_noticed_without_being_unpacked(tmp_path):
     bomb = gzip.compress(tar(file("zeros", 64 * MIB)))
     assert len(bomb) < 100_000

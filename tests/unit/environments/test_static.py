@@ -315,6 +315,7 @@ def test_ranges_follow_rfc_9110(size, first, last):
         assert part is not None and whole[part.first : part.end] == whole[-last:]
 
 
+@pytest.mark.extended
 @given(st.text(max_size=30))
 def test_no_header_breaks_the_parser(text):
     try:

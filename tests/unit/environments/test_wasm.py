@@ -131,6 +131,7 @@ async def http_request(place: ReplicaPaths, path: str = "/", **more: Any) -> tup
         return answer.status, await answer.read()
 
 
+@pytest.mark.extended
 async def test_a_request_reaches_the_module(start: Any) -> None:
     _, place = await start(module(MODULES["variables"]), env={"COLOUR": "green"}, secrets={"TASTE": "sour"})
     status, body = await http_request(place, "/some%20path?q=1", headers={"X-A": "b"})
@@ -145,6 +146,7 @@ async def test_a_request_reaches_the_module(start: Any) -> None:
     assert await http_request(place, method="HEAD") == (200, b"")
 
 
+@pytest.mark.extended
 async def test_bodies_go_in_and_out(start: Any) -> None:
     _, place = await start(module(MODULES["echo"]))
     assert await http_request(place, method="POST", data=b"hello") == (200, b"hello")
@@ -152,6 +154,7 @@ async def test_bodies_go_in_and_out(start: Any) -> None:
     assert status == 413
 
 
+@pytest.mark.extended
 async def test_trap_fails_only_its_request(start: Any) -> None:
     replica, place = await start(module(MODULES["traps"]))
     assert (await http_request(place))[0] == 500
@@ -159,12 +162,14 @@ async def test_trap_fails_only_its_request(start: Any) -> None:
     assert replica.stats().processes
 
 
+@pytest.mark.extended
 async def test_stderr_is_logged(start: Any, driver: WasmDriver) -> None:
     _, place = await start(module(MODULES["complains"]))
     assert (await http_request(place))[0] == 200
     await eventually(lambda: any("Content-Type" in line.text for line in driver.logs(place, 0)))
 
 
+@pytest.mark.extended
 async def test_running_replica_is_adopted(start: Any, driver: WasmDriver) -> None:
     replica, place = await start(module(MODULES["echo"]))
     record = place.read_record()
@@ -204,6 +209,7 @@ def instances(driver: WasmDriver, tmp_path: Path) -> Callable[..., Awaitable[Was
     return load
 
 
+@pytest.mark.extended
 async def test_memory_is_bounded_exactly(instances: Any) -> None:
     made = await instances(module(MODULES["greedy"]), 64 << 20)
     output, problem = made.call({}, b"")
@@ -214,12 +220,14 @@ async def test_memory_is_bounded_exactly(instances: Any) -> None:
     assert (32 << 20) - 16 * 65536 < pages * 65536 <= 32 << 20
 
 
+@pytest.mark.extended
 async def test_time_is_bounded(instances: Any) -> None:
     made = await instances(module(MODULES["loops"]), request_s=0.3)
     _, problem = await asyncio.to_thread(made.call, {}, b"")
     assert "interrupt" in problem
 
 
+@pytest.mark.extended
 async def test_the_bundle_cannot_be_written_to(instances: Any, tmp_path: Path) -> None:
     made = await instances(module(MODULES["writes"]))
     output, _ = made.call({}, b"")
@@ -227,6 +235,7 @@ async def test_the_bundle_cannot_be_written_to(instances: Any, tmp_path: Path) -
     assert [path.name for path in tmp_path.rglob("x")] == []  # noqa: ASYNC240
 
 
+@pytest.mark.extended
 async def test_response_size_is_bounded(driver: WasmDriver, tmp_path: Path) -> None:
     """This needs a subprocess, because the limit applies to every file that the process writes."""
     path = tmp_path / "app.wasm"
@@ -260,6 +269,7 @@ print(len(output), problem)
     assert "interrupt" in problem
 
 
+@pytest.mark.extended
 async def test_exit_codes(instances: Any) -> None:
     made = await instances(module(MODULES["fails"]))
     output, problem = made.call({}, b"")
@@ -267,6 +277,7 @@ async def test_exit_codes(instances: Any) -> None:
     assert (await instances(module(MODULES["silent"]))).call({}, b"") == (b"", "")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("data", "code"),
     [
@@ -291,6 +302,7 @@ async def test_invalid_module_is_rejected(
     assert not list((directory.path / "compiled").iterdir())
 
 
+@pytest.mark.extended
 async def test_a_module_is_compiled_once(driver: WasmDriver, tmp_path: Path) -> None:
     artifact = tmp_path / "bundle"
     artifact.mkdir()

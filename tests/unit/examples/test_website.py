@@ -56,6 +56,7 @@ def links(pages: dict[str, PageParser]) -> Iterator[tuple[str, str, str, str]]:
             yield name, link, path.lstrip("/") if path.startswith("/") else target, anchor
 
 
+@pytest.mark.extended
 def test_all_pages_exist_and_all_links_resolve(site: Path, pages: dict[str, PageParser]) -> None:
     for page in (ROOT / "docs").rglob("*.md"):
         assert page.relative_to(ROOT).with_suffix(".html").as_posix() in pages

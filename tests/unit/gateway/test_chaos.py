@@ -43,6 +43,7 @@ class FlakyReplica:
             await web.UnixSite(self.replica.runner, self.replica.endpoint.path).start()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 async def test_no_request_fails_while_a_replica_lives(access, group, seed):
     rng = Random(seed)

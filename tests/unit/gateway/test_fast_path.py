@@ -294,6 +294,7 @@ def normalize(message: bytes) -> tuple[object, ...]:
     return start, sorted(((name.lower(), value) for name, value in headers), key=lambda one: one[0]), rest
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "seed", [*range(2), *(pytest.param(one, marks=pytest.mark.extended) for one in range(2, 12))]
 )

@@ -59,6 +59,7 @@ async def read_answer(pieces: list[bytes], method: str = "GET") -> tuple[int, by
     return head.status, body, conversation
 
 
+@pytest.mark.extended
 @given(
     st.lists(st.binary(max_size=50), max_size=5), st.lists(st.integers(0, 10_000), max_size=12), st.booleans()
 )
@@ -82,6 +83,7 @@ def test_content_length_response_parses_at_any_split(body, at):
             asyncio.run(read_answer(split_at(data[:-1], at)))
 
 
+@pytest.mark.extended
 @given(st.binary(max_size=300), st.lists(st.integers(0, 10_000), max_size=8))
 def test_arbitrary_bytes_parse_or_are_rejected(data, at):
     for begin in (b"", b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"):

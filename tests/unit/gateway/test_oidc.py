@@ -59,6 +59,7 @@ def redeem(
     )
 
 
+@pytest.mark.extended
 def test_a_code_yields_a_signed_identity_once(provider: OidcProvider) -> None:
     described = json.loads(get(provider, "/.well-known/openid-configuration").body)
     assert described["authorization_endpoint"] == f"{ORIGIN}/.colla/oidc/authorize"
@@ -143,6 +144,7 @@ def test_an_anonymous_visitor_is_sent_to_sign_in(provider: OidcProvider) -> None
     assert authorize(provider, anonymous, prompt="none")["error"] == "login_required"
 
 
+@pytest.mark.extended
 def test_a_failover_or_restart_cannot_redeem_a_code_again(provider: OidcProvider, key: str) -> None:
     code, replicated = authorize(provider)["code"], CONTEXT._replace(has_other_replicas=True)
     assert "error" in redeem(OidcProvider(key, NOW_S - 1), code)

@@ -353,6 +353,7 @@ async def test_closing_the_gateway_ends_everything(open_access, group):
         await _read(access)
 
 
+@pytest.mark.extended
 async def test_general_slowness_limits_hedging_and_reports_no_failure(access, group, monkeypatch):
     monkeypatch.setattr(balancer, "HEDGE_MIN_S", 0.05)
     monkeypatch.setattr(balancer, "HEDGE_MAX_S", 0.05)

@@ -68,6 +68,7 @@ def read_back(built: BuiltObject, chunks: dict[ChunkId, bytes]) -> dict[str, tup
     return files
 
 
+@pytest.mark.extended
 @given(directories)
 def test_directory_round_trips_or_has_invalid_names(
     files: dict[str, tuple[bytes, bool]],
@@ -85,6 +86,7 @@ def test_directory_round_trips_or_has_invalid_names(
     assert built.files == len(files)
 
 
+@pytest.mark.extended
 @given(directories, st.randoms())
 def test_file_order_does_not_affect_object(files, random) -> None:  # type: ignore[no-untyped-def]
     shuffled = list(files.items())
@@ -96,6 +98,7 @@ def test_file_order_does_not_affect_object(files, random) -> None:  # type: igno
     assert build_directory(dict(shuffled)) == expected
 
 
+@pytest.mark.extended
 @given(directories)
 def test_slices_cover_bytes_of_each_file(files: dict[str, tuple[bytes, bool]]) -> None:
     try:
@@ -122,6 +125,7 @@ def test_arbitrary_bytes_are_rejected_or_canonical(data: bytes) -> None:
     assert encode_manifest(manifest) == data
 
 
+@pytest.mark.extended
 @given(directories, st.data())
 def test_changed_manifest_byte_changes_object_or_is_rejected(files, data) -> None:  # type: ignore[no-untyped-def]
     try:

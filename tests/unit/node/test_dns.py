@@ -228,6 +228,7 @@ def test_name_server_answers_only_for_its_zone(responder, name: str, kind: str, 
     assert not response.flags & dns.flags.RA
 
 
+@pytest.mark.extended
 def test_name_server_amplifies_no_flood_and_survives_garbage(responder, monkeypatch) -> None:
     monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
     query, rng = dns.message.make_query("club.org", "SOA", use_edns=0).to_wire(), Random(1)

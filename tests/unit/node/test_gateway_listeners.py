@@ -90,6 +90,7 @@ async def get(port: int, host: str) -> tuple[int, str]:
         return response.status, await response.text()
 
 
+@pytest.mark.extended
 async def test_contributed_listener_follows_setting_and_hides_private_services() -> None:
     resolver, port = FakeResolver(), free_port()
     listeners = GatewayListeners(resolver, resolver, print, None, NO_TOKENS)

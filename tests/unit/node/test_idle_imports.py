@@ -16,6 +16,7 @@ ON_DEMAND = (
 )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("package", ["node", "environments"])
 def test_start_loads_no_optional_library(package: str) -> None:
     code = f"import sys, colla.{package}.__main__; print(*sys.modules)"
@@ -23,6 +24,7 @@ def test_start_loads_no_optional_library(package: str) -> None:
     assert [name for name in ON_DEMAND if name in modules] == []
 
 
+@pytest.mark.extended
 def test_node_imports_nothing_from_the_working_directory(tmp_path: Path) -> None:
     (tmp_path / "argparse.py").write_text("raise SystemExit(9)")
     subprocess.run([sys.executable, *NODE_MODULE_ARGUMENTS, "--help"], cwd=tmp_path, check=True)

@@ -344,6 +344,7 @@ async def test_intact_entries_are_salvaged_from_corrupt_database(
     assert len(opener.notices) == 1
 
 
+@pytest.mark.extended
 async def test_corruption_is_never_silent(opener: StoreOpener) -> None:
     # After any single-byte change, the data is intact or the loss is reported. Wrong data is never returned.
     await opener.populate()
@@ -440,6 +441,7 @@ class CrashImage:
         self.log.write_bytes(log)
 
 
+@pytest.mark.extended
 async def test_wal_bit_flip_loses_at_most_one_page_and_is_reported(
     opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ async def get_error_code(node: NodeDaemon, *paths: Path) -> str:
     return refusal.value.code
 
 
+@pytest.mark.extended
 async def test_bad_files_are_not_published(node: NodeDaemon, tmp_path: Path) -> None:
     good, other = write_failing_bundle(tmp_path / "a", "9.1"), write_failing_bundle(tmp_path / "b", "9.1")
     (text := tmp_path / "notes.txt").write_text("text")
@@ -116,6 +117,7 @@ async def test_the_programs_of_a_withdrawn_release_are_no_longer_used(
         assert (await client.get_audit_log())[-1].kind == "release_withdrawn"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("policy", ["ask", "automatic"])
 async def test_a_release_that_ran_but_was_not_installed_is_reported(
     node: NodeDaemon, tmp_path: Path, policy: UpgradePolicy

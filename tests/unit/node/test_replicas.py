@@ -168,6 +168,7 @@ async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) ->
         await store.close()
 
 
+@pytest.mark.extended
 async def test_idle_environment_is_stopped_and_restarted_on_demand(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -87,6 +87,7 @@ def test_fixed_chaos_seeds_pass() -> None:
     assert not make_failures_table(outcomes).rows
 
 
+@pytest.mark.extended
 def test_run_is_independent_of_hash_seed() -> None:
     program = (
         "from lab.chaos import SeedCase, run_seed; import msgspec;"

@@ -63,6 +63,7 @@ def test_randomness_depends_on_seed_and_name_only() -> None:
     assert SimWorld(4).random("network").random() != first
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("election", ["hashing", "contention"])
 def test_trace_is_independent_of_hash_seed(election: str) -> None:
     traces = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -140,6 +141,7 @@ def test_corrupt_entries_are_dropped_and_records_redelivered(lab: ModuleType) ->
     assert "journal/test/nonsense" not in reader.durable.local_entries
 
 
+@pytest.mark.extended
 @given(data=st.data())
 @settings(max_examples=60)
 def test_any_arrival_order_gives_unique_positions_in_author_order(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -156,6 +157,7 @@ def test_unrelated_and_duplicate_responses_are_ignored() -> None:
     assert len(placing.placed) == 1
 
 
+@pytest.mark.extended
 @given(st.lists(st.sampled_from(["kept", "refused", "silent"]), min_size=6, max_size=6), st.integers(1, 5))
 def test_placement_completes_once_with_as_many_copies_as_possible(fates: list[str], wanted: int) -> None:
     outbox = Outbox(1)

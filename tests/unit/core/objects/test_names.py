@@ -267,6 +267,7 @@ def test_invalid_record_body_is_rejected(lab: ModuleType, nodes: list[NamesNode]
     assert nodes[1].book.receive([later.signed]).rejected == 0
 
 
+@pytest.mark.extended
 @settings(max_examples=40, deadline=None)
 @given(
     acts=st.lists(st.tuples(st.integers(0, 2), st.sampled_from("ab"), st.integers(0, 5)), max_size=8),

@@ -65,6 +65,7 @@ def detection_delay_s(group: SimGroup, gone: SimHost, phase: PresencePhase, sinc
     return max(found.values()) - since_s
 
 
+@pytest.mark.extended
 def test_crashes_and_shutdowns_are_detected_by_all_nodes() -> None:
     group = make_lossy_group(30, seed=11)
     assert views_agree(group)
@@ -82,6 +83,7 @@ def test_crashes_and_shutdowns_are_detected_by_all_nodes() -> None:
         group.run_until(lambda: views_agree(group), 8.0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("size", "crashed"), [(2, 1), (3, 1), (5, 3), (30, 15)])
 def test_simultaneous_crashes_are_all_detected(size: int, crashed: int) -> None:
     group = make_lossy_group(size)
@@ -111,6 +113,7 @@ def test_stalled_node_does_not_blame_peers_for_silence() -> None:
     assert not slow.core.presence.is_present(victim.node)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("size", "cut_off"), [(2, 1), (20, 1), (20, 10)])
 def test_partition_marks_other_side_absent_and_heals(size: int, cut_off: int) -> None:
     group = make_lossy_group(size)
@@ -133,6 +136,7 @@ def test_partition_marks_other_side_absent_and_heals(size: int, cut_off: int) ->
     assert views_agree(group) and not first_reports(group, OFFLINE, healed_s)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("both_ways", [False, True])
 def test_nodes_without_direct_path_stay_online_through_others(both_ways: bool) -> None:
     group = make_lossy_group(6)
@@ -150,6 +154,7 @@ def test_nodes_without_direct_path_stay_online_through_others(both_ways: bool) -
     )
 
 
+@pytest.mark.extended
 def test_node_rejoins_after_sleep_without_false_absences() -> None:
     group = make_lossy_group(10)
     sleeper = group[3]
@@ -210,6 +215,7 @@ def test_restarted_node_dials_persisted_addresses() -> None:
     group.run_until(lambda: views_agree(group), 3.0)
 
 
+@pytest.mark.extended
 def test_contribution_change_spreads_by_gossip_or_anti_entropy() -> None:
     group = make_lossy_group(12)
     node = group[0]
@@ -263,6 +269,7 @@ def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
     assert ((payload + UDP_AND_QUIC_BYTES * len(messages)) / each + 48 * links) * 8 <= 8000
 
 
+@pytest.mark.extended
 def test_partners_exchange_liveness_proofs_every_second() -> None:
     group = make_lossy_group(12, settle_s=30.0)
     master, executor = group[2], group[9]
@@ -299,6 +306,7 @@ def test_partners_exchange_liveness_proofs_every_second() -> None:
     )
 
 
+@pytest.mark.extended
 def test_suspect_ratio_reveals_local_partition() -> None:
     group = make_lossy_group(12)
     lonely = group[0]
@@ -364,6 +372,7 @@ def test_conflicting_announcement_with_reused_number_is_superseded(told_by: str)
         assert (now.revision, now.contribution) == (former.revision + 1, former.contribution)
 
 
+@pytest.mark.extended
 def test_absent_node_is_dialed_about_every_ten_seconds_group_wide() -> None:
     group = make_lossy_group(5)
     gone = group[0]
@@ -385,6 +394,7 @@ FAULT = st.tuples(
 )
 
 
+@pytest.mark.extended
 @given(faults=st.lists(FAULT, max_size=10), seed=st.integers(0, 1000))
 @settings(max_examples=15, deadline=None)
 def test_views_converge_after_any_fault_sequence(

@@ -7,6 +7,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -91,6 +92,7 @@ def negotiate(waits: list[float], deaf: set[int], seed: int) -> list[int]:
     raise AssertionError("they talk without end")
 
 
+@pytest.mark.extended
 @given(st.lists(st.sampled_from([0.1, 0.2, 0.3, 0.4]), min_size=1, max_size=6), st.integers(0, 99))
 def test_only_shortest_wait_wins(waits: list[float], seed: int) -> None:
     winner = min(range(len(waits)), key=lambda number: (waits[number], number))

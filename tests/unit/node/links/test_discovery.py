@@ -22,6 +22,7 @@ class DiscoveryRecorder:
         self.nodes.put_nowait((node_id, addresses))
 
 
+@pytest.mark.extended
 async def test_nodes_discover_only_their_own_group() -> None:
     recorders = DiscoveryRecorder(), DiscoveryRecorder(), DiscoveryRecorder()
     a = LanDiscovery(GROUP, A, 4101, recorders[0], only_ip="127.0.0.1")

@@ -109,6 +109,7 @@ async def test_connection_from_dialed_address_does_not_prove_reachability(bind, 
     assert not a.is_reachable()
 
 
+@pytest.mark.extended
 async def test_slow_dial_is_reported(bind, silent) -> None:
     (a, a_heard), (b, _) = await bind(1), await bind(2)
     dialing = asyncio.create_task(a.dial(b.node_id, (silent,), timeout_s=1.0))

@@ -382,6 +382,7 @@ async def test_full_disk_loses_nothing_and_leaves_no_partial_files(
         assert names(tmp_path) == ["site", "store"]
 
 
+@pytest.mark.extended
 async def test_concurrent_puts_and_deletes_do_not_interfere(stores: Any, tmp_path: Path, noise: Any) -> None:
     store = await stores.open()
     data = noise(1_500_000)
@@ -524,6 +525,7 @@ async def test_offline_corruption_is_reported_at_startup(
     assert again.has(stored.object)
 
 
+@pytest.mark.extended
 async def test_multi_manifest_directory_survives_restart(stores: Any, tmp_path: Path) -> None:
     files = {f"{'long-name' * 20}/{number:05}-{'x' * 200}": (b"%d" % number, False) for number in range(4000)}
     built, chunks = build_directory(files)
@@ -596,6 +598,7 @@ def put_until_killed(directory: Path, acknowledged: int) -> list[str]:
         return lines + process.stdout.read().split()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("acknowledged", [1, 5, 12])
 async def test_killed_process_loses_no_acknowledged_object(
     stores: Any, tmp_path: Path, acknowledged: int, monkeypatch: pytest.MonkeyPatch
@@ -759,6 +762,7 @@ async def test_concurrent_identical_puts_yield_one_object(stores: Any, large: Pa
     assert chunks_of(store) == []
 
 
+@pytest.mark.extended
 async def test_cancelled_put_resumes(stores: Any, large: Path, noise: Any, write: Any) -> None:
     write(large, noise(30_000_000))
     store = await stores.open()

@@ -100,6 +100,7 @@ async def test_shared_chunks_are_not_fetched_again(
     assert fetched.received_bytes < 2_000
 
 
+@pytest.mark.extended
 async def test_multi_manifest_directory_is_fetched(
     stores: Any, net: Any, here: Any, tmp_path: Path, write: Any
 ) -> None:
@@ -137,6 +138,7 @@ async def test_unreachable_and_empty_holders_are_skipped(
     ]
 
 
+@pytest.mark.extended
 async def test_holder_that_fails_midway_is_replaced(
     stores: Any, net: Any, here: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +163,7 @@ async def test_holder_that_fails_midway_is_replaced(
     assert second.size + first.size == here.total_bytes()
 
 
+@pytest.mark.extended
 async def test_holder_sending_bad_data_is_dropped_and_reported(
     stores: Any, net: Any, here: Any, large: Path, tmp_path: Path
 ) -> None:
@@ -434,6 +437,7 @@ def one_file(tmp_path: Path, noise: Any, write: Any) -> Path:
     return source
 
 
+@pytest.mark.extended
 async def test_concurrent_callers_share_fetch_and_progress(stores: Any, net: Any, one_file: Path) -> None:
     net.stores[HOLDER] = await stores.open("holder")
     stored = await net.stores[HOLDER].put(one_file)
@@ -451,6 +455,7 @@ async def test_concurrent_callers_share_fetch_and_progress(stores: Any, net: Any
     assert one.received_bytes < 21_000_000
 
 
+@pytest.mark.extended
 async def test_shared_fetch_is_cancelled_with_last_waiter(stores: Any, net: Any, one_file: Path) -> None:
     net.stores[HOLDER] = await stores.open("holder")
     stored = await net.stores[HOLDER].put(one_file)
@@ -479,6 +484,7 @@ async def test_shared_fetch_is_cancelled_with_last_waiter(stores: Any, net: Any,
     assert here.chunks() == []
 
 
+@pytest.mark.extended
 async def test_shared_fetch_fails_for_all_waiters_and_can_be_retried(
     stores: Any, net: Any, one_file: Path
 ) -> None:
@@ -547,6 +553,7 @@ async def test_oversized_request_is_rejected_from_length_prefix(
     assert str(length) in served.violation
 
 
+@pytest.mark.extended
 @given(data=st.binary(max_size=200))
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_server_handles_arbitrary_bytes(streams: Any, data: bytes) -> None:

@@ -230,6 +230,7 @@ def test_generated_trees_survive_a_failover_of_the_real_sidecar(tmp_path, method
     asyncio.run(run())
 
 
+@pytest.mark.extended
 @for_each_method
 def test_a_restart_keeps_hard_links_and_undoes_an_unacknowledged_one(service):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
@@ -243,6 +244,7 @@ def test_a_restart_keeps_hard_links_and_undoes_an_unacknowledged_one(service):
     assert describe(service.data) == before
 
 
+@pytest.mark.extended
 @for_each_method
 @pytest.mark.parametrize("program", ["colla", "tar"])
 async def test_an_archive_restores_everything(service, tmp_path, program):
@@ -290,6 +292,7 @@ UNREPLICATED = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "make", "text"),
     [
@@ -338,6 +341,7 @@ def test_sqlite_journals_cause_no_batch(service):
     assert stat.S_IMODE((service.data / "db").stat().st_mode) == 0o660
 
 
+@pytest.mark.extended
 @for_each_method
 def test_attributes_outlast_a_node_that_cannot_store_them(service, monkeypatch):
     def refuse(*_: object) -> None:
@@ -367,6 +371,7 @@ def test_an_upgrade_keeps_and_replicates_the_attributes_on_disk(service):
     assert os.getxattr(service.data / "f", "user.id") == b"\0\xff" and not service.commit()
 
 
+@pytest.mark.extended
 @for_each_method
 def test_records_without_their_marker_lose_no_data(service):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
@@ -380,6 +385,7 @@ def test_records_without_their_marker_lose_no_data(service):
     assert "has a hard link" in service.commit()
 
 
+@pytest.mark.extended
 @for_each_method
 def test_a_program_that_deletes_the_attribute_files_loses_nothing(service):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING)])

@@ -64,6 +64,7 @@ async def survives_power_loss(base: Path, seed: int, commits: int, *more: str) -
     return all(number >= int(said) for number, said in zip(has, told, strict=True))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("failures", [2, pytest.param(30, marks=pytest.mark.nightly)])
 async def test_acknowledged_writes_survive_power_loss(tmp_path: Path, failures: int) -> None:
     for seed in range(failures):

@@ -155,6 +155,7 @@ async def test_snapshot_without_a_standby_is_retained_and_sent_later(group: Snap
     await group.check(a, b, c)
 
 
+@pytest.mark.extended
 async def test_snapshot_of_a_standby_outlives_the_next_primary(group: SnapshotGroup) -> None:
     a, b, c = group.hosts
     await b.do(FenceVolume, b"")

@@ -140,6 +140,7 @@ def overwrite(path: Path) -> None:
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
+@pytest.mark.extended
 @for_each_method
 def test_restart_after_a_crash_or_a_reboot_reads_nothing(volume: CapturedDirectory) -> None:
     volume.save()
@@ -223,6 +224,7 @@ RULES = [
 ]
 
 
+@pytest.mark.extended
 @for_each_method
 @pytest.mark.parametrize("fault", [rule[0] for rule in RULES])
 def test_write_that_keeps_its_stamp_is_undone(volume, monkeypatch, fault) -> None:

@@ -83,6 +83,7 @@ def read_inventory(store: VolumeStore, version: VolumeVersion) -> VolumeInventor
     return inventory
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
 def test_retained_versions_are_readable_and_diffable(
     store: VolumeStore, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -217,6 +218,7 @@ def count_chunk_rows(store: VolumeStore) -> int:
     return store._query_value("SELECT count(*) FROM items WHERE page >= 0 AND length(value) = 32")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(2))
 def test_digest_ignores_the_form_of_the_rows(store: VolumeStore, tmp_path: Path, seed: int) -> None:
     rng, tree, versions, path = Random(seed), {}, {}, tmp_path / "pages" / "store.db"

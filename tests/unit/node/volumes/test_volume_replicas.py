@@ -65,6 +65,7 @@ async def restart(host: VolumeHost, damaged: bytes = b"") -> VolumeContents:
     return (await host.do(FenceVolume, b"")).contents
 
 
+@pytest.mark.extended
 async def test_commit_to_a_write_ahead_log_sends_few_bytes(group: Group, tmp_path: Path) -> None:
     a, b, c, program = group
     with closing(sqlite3.connect(tmp_path / "notes", isolation_level=None)) as notes:
@@ -90,6 +91,7 @@ async def test_small_commits_and_renames_send_few_bytes(group: Group, tmp_path: 
     assert await b.tree() == await c.tree() == program.tree
 
 
+@pytest.mark.extended
 async def test_ack_waits_for_sync_and_syncs_are_batched(group: Group) -> None:
     a, b, c, program = group
     go, syncs = threading.Event(), []
@@ -123,6 +125,7 @@ async def test_slow_standby_blocks_nobody_and_catches_up_in_few_segments(group: 
     assert len(pieces) <= 3 and await c.tree() == program.tree
 
 
+@pytest.mark.extended
 async def test_initial_sync_resumes_during_concurrent_writes(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,6 +153,7 @@ async def test_initial_sync_resumes_during_concurrent_writes(
     assert await c.tree() == program.tree and a.sent_bytes < 4_300_000
 
 
+@pytest.mark.extended
 async def test_large_batch_uses_little_memory_and_space_is_reclaimed(group: Group) -> None:
     a, b, _, program = group
     await a.feed(b)
@@ -293,6 +297,7 @@ async def test_live_files_are_preserved_when_only_store_is_corrupt(group: Group)
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("full", ["what is given", "the disk"])
 async def test_full_volume_replica_reports_keeps_state_and_recovers(group: Group, full: str) -> None:
     a, b, c, program = group
@@ -348,6 +353,7 @@ async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group)
     )
 
 
+@pytest.mark.extended
 async def test_writes_during_a_commit_share_the_next_barrier(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
