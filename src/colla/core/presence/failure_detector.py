@@ -200,6 +200,7 @@ class FailureDetector:
             self._watched |= dict.fromkeys(self._watchers)
         for node in self._watched:
             if node not in before:
+                # A healthy node would be suspected while the first link to it is still being opened.
                 grace_s = 0.0 if self._links.is_accepted(node) else self._config.link_grace_s
                 peer_state = self._heartbeats.track(node, now.boot_s)
                 peer_state.baseline_s = max(peer_state.baseline_s, now.boot_s + grace_s)
@@ -400,6 +401,7 @@ class FailureDetector:
         """
         subject = message.subject
         row, peer_state = self._table.row(subject), self._heartbeats.get(subject)
+        # A delayed report about an earlier run would count against a node that has restarted.
         if row is None or not row.is_online or row.version[0] != message.start or peer_state is None:
             return
         has_contact = peer_state.last_message_s > NEVER and not self._is_silent(subject, now.boot_s)
@@ -411,6 +413,7 @@ class FailureDetector:
             # The subject was not polled recently. Poll it now, and respond once the result is known.
             self._heartbeats.poll(subject, now, self._links.is_accepted(subject))
             has_contact = False
+        # Without an objection, one broken link between two nodes would remove a healthy node.
         if has_contact:
             ago_ms = int((now.boot_s - peer_state.last_message_s) * 1000)
             self._outbox.send(peer, ContactReport(subject, ago_ms), unbarriered=True)
@@ -437,6 +440,7 @@ class FailureDetector:
             row = self._table.row(subject)
             if row is None or not row.is_online or not self._is_silent(subject, now.boot_s):
                 continue
+            # A link that stays broken would make this node suspect the subject again after each refutation.
             if self._is_muted(subject, now.boot_s):
                 continue
             vote = self._vote_for(subject, now)
@@ -482,13 +486,16 @@ class FailureDetector:
                 self._outbox.send(node, SilenceReport(subject, start), unbarriered=True)
 
     def _have_agreement(self, vote: _SilenceVote, others: list[NodeId], now_s: float) -> bool:
+        # Reports from separate short outages must not add up to an agreement.
         since_s = now_s - self._config.vote_s
         silent = [node for node, at_s in vote.silent.items() if at_s >= since_s]
         needed = min(self._config.silent_watchers, len(others) + 1)
         if len(silent) + 1 >= needed:
             return True
+        # An objection may still be on its way.
         if now_s - vote.started_s < self._config.answer_wait_s:
             return False
+        # Watchers that do not respond count as agreeing, or nodes that fail together would go unnoticed.
         unresponsive: list[NodeId] = []
         for node in others:
             if now_s - vote.contact_s.get(node, NEVER) < self._config.silence_s:

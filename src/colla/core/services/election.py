@@ -307,6 +307,7 @@ class MasterCandidacies:
         """
         if mastership.phase is MastershipPhase.CLAIMING:
             return inf
+        # A master that is known only from gossip may be alive, and would be replaced without being asked.
         unconfirmed = self._masterships.take_unconfirmed_master(mastership, now)
         if unconfirmed:
             self._query_witness(mastership, unconfirmed, now)
@@ -317,6 +318,7 @@ class MasterCandidacies:
             return self._masterships.next_check_s(mastership, now)
         if mastership.phase is MastershipPhase.FOLLOWING:
             due_s = self._rule().claim_at_s(mastership.service, vacancy, now.boot_s)
+            # A node that has just started or woken has not heard from the master yet, and would depose it.
             due_s = max(due_s, mastership.hold_until_s, self.listen_until_s)
             if now.boot_s < due_s:
                 return due_s
@@ -333,6 +335,7 @@ class MasterCandidacies:
             return inf
         seen_masters = self._recently_seen_masters(survey, now)
         is_new = self._masterships.record_unconfirmed(mastership.service, survey.highest_ballot(), now)
+        # If only this node's link to the master is broken, a claim would create a second master.
         if seen_masters:
             hold_s = self._config.master_timeout_s - min(age_s for age_s, _ in seen_masters)
             self._notify_outranked_master(mastership, max(ballot for _, ballot in seen_masters))
@@ -375,6 +378,7 @@ class MasterCandidacies:
     def _claim(self, mastership: Mastership) -> None:
         named = mastership.survey.highest_ballot() if mastership.survey is not None else mastership.ballot
         mastership.phase, mastership.contending = MastershipPhase.CLAIMING, None
+        # Executors refuse the orders of a master whose ballot is below one that they have obeyed.
         if not self.claim_above(mastership, max(mastership.ballot, named)):
             mastership.become_observer()
 
@@ -391,9 +395,11 @@ class MasterCandidacies:
         service, me = mastership.service, self._context.me
         self._floors.discard_from(service, mastership.next_epoch_ballot)
         highest = max(self._floors.promised(service), mastership.ballot, above)
+        # A malicious node could otherwise drive the term to its limit, after which no ballot is higher.
         if highest.is_excessive:
             return False
         ballot = highest.next(proximity(service, me), me)
+        # A ballot that is not on disk could be used a second time after a restart.
         write = self._floors.raise_to(service, ballot)
         if write is not None:
             self._context.outbox.persist(write, then=partial(self._on_persisted, mastership, ballot))
@@ -402,6 +408,7 @@ class MasterCandidacies:
     def _on_persisted(
         self, mastership: Mastership, ballot: Ballot, outcome: EffectOutcome, now: Instant
     ) -> None:
+        # The service was deactivated during the write, and a claim would give it a master again.
         if self._masterships.get(mastership.service) is not mastership:
             return
         if ballot > mastership.ballot:
@@ -429,6 +436,7 @@ class MasterCandidacies:
         for entry in answer.entries:
             mastership = self._masterships.get(entry.service)
             survey = mastership.survey if mastership is not None else None
+            # A node that is still starting may not list all its replicas yet, which would then be doubled.
             if mastership is not None and survey is not None and answer.ready and peer in survey.executors:
                 survey.entries[peer] = entry
                 touched.append(mastership)
@@ -492,6 +500,7 @@ class MasterCandidacies:
             if asked and now.boot_s < survey.began_s + self._config.witness_s:
                 # That node's own response, which is still expected, takes precedence.
                 continue
+            # Contact with this node itself, or with a master that has resigned, would only delay the repair.
             asked_about_me = ballot.node == self._context.me
             known_lost = vacancy.kind is VacancyKind.RELEASED and ballot.node == vacancy.master
             if contact_age_s <= self._config.master_timeout_s and not asked_about_me and not known_lost:
@@ -548,6 +557,7 @@ class MasterCandidacies:
         self, peer: NodeId, message: ContentionBid, mastership: Mastership, now: Instant
     ) -> bool:
         """Return whether the other candidate has priority. If not, send it this node's delay."""
+        # A delayed bid of a dead rival would make this node withdraw, and leave no candidate.
         is_valid, mine = self._context.has_liveness_proof(peer, now), mastership.contending
         if mine is None:
             return is_valid and mastership.phase is not MastershipPhase.CLAIMING

@@ -102,6 +102,7 @@ class PrimaryElection:
         self._answers = {}
 
     def _restart(self, now: Instant) -> None:
+        # The pause is random, or two candidates could outbid each other forever.
         self._begin(None, now, self._config.prepare_interval_s * (1 + 2 * self._context.rng.random()))
 
     def on_promise(self, peer: NodeId, promise: Promise, now: Instant) -> None:
@@ -109,6 +110,7 @@ class PrimaryElection:
 
         It is ignored if it belongs to an earlier attempt, or if the election is already won.
         """
+        # A late response to an earlier attempt would count as a vote for a ballot that it never saw.
         if promise.attempt == self._attempt and self.result is None:
             self._answers[peer] = (promise, now.boot_s)
 
@@ -141,6 +143,7 @@ class PrimaryElection:
             self._evaluate(service, runs, now)
 
     def _is_ballot_lost(self, ballot: VolumeBallot, service: Service, now: Instant) -> bool:
+        # After a promise to a rival or a forced failover, this node's own copy rejects the ballot.
         if self._voter.state.promised != ballot or ballot.epoch != service.origin.epoch:
             return True
         higher = any(one.status.promised > ballot for one, _ in self._answers.values())
@@ -182,6 +185,7 @@ class PrimaryElection:
                 self._context.outbox.send(node, prepare)
 
     def _collect_statuses(self, now: Instant) -> dict[NodeId, VoterStatus]:
+        # A voter that responded long ago may have granted a lease to another node since.
         since_s = now.boot_s - self._config.lease_s
         online = eligible_online_nodes(self._context, self._voter.service)
         found = {
@@ -219,6 +223,7 @@ class PrimaryElection:
         ):
             return
         version = NO_POSITION if configuration is None else configuration.version
+        # A quorum of an outdated configuration might not overlap the one that stored the last writes.
         if self.ballot is not None and version < self._seen_version:
             return
         if self.ballot is None:
@@ -245,6 +250,7 @@ class PrimaryElection:
             bootstrapped = VolumeConfiguration(self.ballot, 0, voter_set, None, non_voters, switch, 1, full)
             self.result = ElectionResult(bootstrapped, me, supporters[me], True)
         else:
+            # The newest state has every acknowledged write, unless a voter was restored from an old disk.
             source = branches.select_winning_node(supporters, me)
             newest = quorum.node_with_newest_state(supporters, me)
             if configuration.consistent and not branches.was_wrongly_superseded(
@@ -272,14 +278,17 @@ class PrimaryElection:
         """Return why no node on this side of a partition could become primary now, or "" if one could."""
         context = self._context
         for node, one in statuses.items() if self.ballot is None else ():
+            # A higher ballot would depose a primary that is healthy.
             if node != context.me and one.bound_to == node:
                 received_mib = (self._voter.contents.disk_bytes - self._began_bytes) >> 20
                 progress = f" while it sends its writes ({received_mib} MiB so far)" * (received_mib > 0)
                 return f"waiting for the primary lease, which {context.node_name(node)} holds{progress}"
+        # Without a quorum rule, a missing link alone would create a second primary.
         if self.ballot is None and configuration is not None and not configuration.consistent:
             for ballot in list_announced_primaries(context, service):
                 if ballot.node not in statuses:
                     return f"waiting for a link to {context.node_name(ballot.node)}, which is the primary"
+        # An empty new volume would replace the data if this node had only lost its disk.
         if configuration is None and quorum.may_bootstrap(service.origin, context.me):
             unconfirmed = self.ballot is None and quorum.unconfirmed_before_bootstrap(
                 context, service, statuses
@@ -311,6 +320,7 @@ class PrimaryElection:
             node in online and node not in self._answers for node in self._recipients
         ):
             return False
+        # A node that has just started or woken has no links yet, and would elect itself on stale data.
         is_alone = len(statuses) == 1 and len(context.membership.nodes()) > 1
         if is_alone and now.boot_s - self._awake_s < config.start_bound_s:
             return False
@@ -321,12 +331,14 @@ class PrimaryElection:
             return self.ballot is not None or not quorum.unconfirmed_before_bootstrap(
                 context, service, statuses
             )
+        # A voter that has lost data may have lost the only copy of a write within this quorum.
         trusted = [node for node in quorum.trusted_voters(statuses) if node in supporters]
         if configuration.consistent:
             promising = {node: statuses[node] for node in supporters}
             return quorum.has_joint_quorum(configuration, trusted) or quorum.can_recover_corrupt_primary(
                 configuration, promising
             )
+        # `available` mode has no quorum, so any node that is left out could have newer writes or a primary.
         needed = [node for node, one in statuses.items() if one.configuration is not None]
         needed += configuration.data_nodes if waited_s < config.lease_s else [configuration.ballot.node]
         # A volume replica that reaches the last primary would be bound to it if that were still writing.
@@ -338,6 +350,7 @@ class PrimaryElection:
             )
             if node in online and node not in supporters and not context.disk_full(node) and not excused:
                 return False
+        # Nodes without data would serve an empty volume while a voter that has the data is offline.
         has_state = any(statuses[node].contents.position != NO_POSITION for node in supporters)
         return has_state or all(node in trusted for node in configuration.voter_set.voters)
 
@@ -357,6 +370,7 @@ class PrimaryElection:
         write under the new ballot. Nothing happens while a storage operation is in progress.
         """
         voter, wanted = self._voter, result.status.contents.position
+        # Data that can still change would no longer be the state that the election compared.
         if voter.busy or not voter.fenced:
             return
 

@@ -58,6 +58,7 @@ def unconfirmed_before_bootstrap(
         context.presence.entry(service.origin.bootstrap_node),
         statuses.get(service.origin.bootstrap_node),
     )
+    # A node that has run without a break, or that still knows the volume, has forgotten nothing.
     if (entry and entry.announcement.began_ms == service.origin.began_ms) or (first and first.configuration):
         return []
     nodes = (one.id for one in context.membership.nodes())
@@ -77,6 +78,7 @@ def has_quorum(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
     Source: dynamic-linear voting (Jajodia and Mutchler, 1990).
     """
     twice, voter_count = 2 * sum(node in acks for node in voter_set.voting), len(voter_set.voting)
+    # If either half counted, both sides of an even split would elect a primary.
     return twice > voter_count or (twice == voter_count and includes_tie_breaker(voter_set, acks))
 
 
@@ -204,6 +206,7 @@ def viable_voter_set(proposed: VoterSet, responsive: Collection[NodeId]) -> Vote
     """
     if proposed.consistency != "consistent":
         return proposed
+    # With a dead tie-breaker, the surviving half of the voters would have no quorum.
     tie_breaker = next((node for node in proposed.voters if node in responsive), proposed.voters[0])
     viable = replace(proposed, voters=tuple(dict.fromkeys((tie_breaker, *proposed.voters))))
     return viable if is_durable(viable, responsive) else None
