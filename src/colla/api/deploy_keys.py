@@ -124,6 +124,7 @@ class DeployState(msgspec.Struct, frozen=True):
         ready: How many replicas of the current version serve. It is 0 unless the request has `?rollout`.
         outdated: How many replicas of other versions still serve.
         failure: How a replica of the current version failed recently, or "".
+        starting: How many replicas of the current version have been launched and are not ready yet.
     """
 
     specification: SignedSpecification
@@ -135,6 +136,7 @@ class DeployState(msgspec.Struct, frozen=True):
     ready: int = 0
     outdated: int = 0
     failure: str = ""
+    starting: int = 0
 
 
 class DeploymentProgress(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import math
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
@@ -41,6 +42,7 @@ from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
 from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.errors import CollaError
+from colla.model.service import BUSY_START_S_MAX
 from colla.platforms.process_identity import ProcessIdentity
 
 if TYPE_CHECKING:
@@ -332,6 +334,8 @@ class RolloutMonitor:
         self._client, self._report, self._directory, self._release = client, report, directory, release
         self._started_s = self._checked_s = self._last_viable_s = time.monotonic()
         self.was_ready = False
+        self._starting_s = 0.0
+        """For how many seconds a replica has been seen starting. Its own node decides when its time is up."""
         self.on_preparing: Callable[[str], None] = lambda text: None
         """Receives what a replica is waiting for, such as the last writes of its predecessor."""
 
@@ -350,7 +354,10 @@ class RolloutMonitor:
         phase = await self.fetch_unfinished_phase()
         if (why := await self._explain()) is None:
             return
-        now = self._checked_s = time.monotonic()
+        now = time.monotonic()
+        if any(line.code == "starting" for line in why.nodes):
+            self._starting_s += now - self._checked_s
+        self._checked_s = now
         version, refusing = (
             self._report.version,
             [line.node for line in why.nodes if line.status == "refused"],
@@ -379,6 +386,14 @@ class RolloutMonitor:
             raise self._build_start_error((exited or failures)[0], why)
         elif now - self._last_viable_s >= REFUSAL_GRACE_S:
             await self._check_capacity(why, now - self._last_viable_s)
+
+    def extend_timeout(self, timeout_s: float) -> float:
+        """Return a timeout that the user chose, or the default plus the time that the start has needed."""
+        if timeout_s != WAIT_S:
+            return timeout_s
+        report = self._report
+        starting_s = min(self._starting_s, report.desired_replicas * BUSY_START_S_MAX)
+        return timeout_s + report.specification.start_timeout_s(report.object_bytes) + starting_s
 
     async def fetch_unfinished_phase(self) -> ReleasePhaseInfo | None:
         """Return the deploy's release phase if the group has not seen the version serve yet.
@@ -454,6 +469,7 @@ async def wait_for_replicas(
     nothing has changed for `STALL_TIMEOUT_S`. The caller must therefore inspect the result.
 
     Args:
+        timeout_s: The default, `WAIT_S`, is extended while a replica is starting.
         on_progress: Receives the number of new replicas whenever the ready replicas change.
         old_replicas: The IDs of the replicas that are being replaced.
         monitor: Detects that the replicas cannot start.
@@ -481,7 +497,12 @@ async def wait_for_replicas(
         await monitor.check()
         return await client.get_service(name)
 
-    return await poll_until(fetch, is_done, timeout_s)
+    began_s = time.monotonic()
+
+    def is_over(report: ServiceInfo) -> bool:
+        return is_done(report) or time.monotonic() - began_s >= monitor.extend_timeout(timeout_s)
+
+    return await poll_until(fetch, is_over, math.inf)
 
 
 async def wait_for_exit(process: ProcessIdentity | None, timeout_s: float) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import time
 from collections.abc import Mapping
@@ -463,15 +464,15 @@ async def _wait_for_rollout(
 
     changed = before is not None and report.version != before.version
     old_replicas = {item.replica for item in before.locations} if before and changed else set()
-    # Extend the default timeout by the time that the service's first start may take.
-    wait_s += report.specification.start_timeout_s(report.object_bytes) if wait_s == WAIT_S else 0.0
 
     def show_status(text: str) -> None:
         progress.update(f"{report.name}: {text}")
 
     monitor = RolloutMonitor(client, report, directory, change.release)
     try:
-        await wait_for_release(client, change, wait_s, context.out.note_verbatim, show_status)
+        await wait_for_release(
+            client, change, monitor.extend_timeout(wait_s), context.out.note_verbatim, show_status
+        )
         return await wait_until_ready(
             context, client, report, progress, wait_s, old_replicas, watch_s, monitor
         )
@@ -666,9 +667,10 @@ async def wait_until_ready(
         monitor.fetch_unfinished_phase, lambda one: one is None, wait_s * bool(running)
     )
     if running == 0 or unfinished is not None:
+        waited_s = monitor.extend_timeout(wait_s)
         raise CollaError(
             "timeout",
-            f"No {'new ' * bool(old_replicas)}replica of {report.name} is ready after {wait_s:.0f} s.",
+            f"No {'new ' * bool(old_replicas)}replica of {report.name} is ready after {waited_s:.0f} s.",
             f"The group keeps trying. Run `colla why {report.name}` or `colla logs {report.name}` "
             "for details.",
         )
@@ -806,9 +808,15 @@ async def _wait_until_restored(
         found = await client.get_service(name)
         return format_node_names(found) if report.version in versions and found.locations else ""
 
+    began_s = time.monotonic()
+
+    def is_over(nodes: str) -> bool:
+        return bool(nodes) or time.monotonic() - began_s >= monitor.extend_timeout(wait_s)
+
     try:
-        nodes = await poll_until(find_nodes, bool, wait_s, FAILURE_CHECK_INTERVAL_S)
-        outcome = f"is serving on {nodes}." if nodes else f"is not serving after {wait_s:.0f} s."
+        nodes = await poll_until(find_nodes, is_over, math.inf, FAILURE_CHECK_INTERVAL_S)
+        waited_s = monitor.extend_timeout(wait_s)
+        outcome = f"is serving on {nodes}." if nodes else f"is not serving after {waited_s:.0f} s."
     except CollaError as cause:
         nodes, outcome = "", f"is not known to be serving: {cause.message}"
     advice = "" if nodes else f"\nThe group keeps trying. Run `colla why {name}` for details."

@@ -20,7 +20,7 @@ from colla.cli.command import WAIT_S, ServiceArgument, print_remarks
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_replicas, format_size, format_stored_on, format_time
 from colla.model.errors import CollaError
-from colla.model.service import SignedSpecification
+from colla.model.service import BUSY_START_S_MAX, SignedSpecification
 from colla.model.service_settings import format_setting
 
 if TYPE_CHECKING:
@@ -177,11 +177,13 @@ async def deploy_with_key(
             )
         ready = 0
         if wait_s is not None:
+            extension_s_max = 0.0
             if wait_s == WAIT_S:
+                extension_s_max = BUSY_START_S_MAX
                 wait_s += wanted.start_timeout_s(wanted.object_bytes)
                 wait_s += wanted.release_timeout_s if wanted.release_command else 0.0
             with out.show_progress(f"{name}: waiting for its replicas"):
-                state = await _wait_for_rollout(client, wanted, wait_s, watch_s)
+                state = await _wait_for_rollout(client, wanted, wait_s, watch_s, extension_s_max)
             if state.blocker:
                 out.warn(f"{name} does not start, because {state.blocker}.")
             ready = state.ready
@@ -190,18 +192,28 @@ async def deploy_with_key(
 
 
 async def _wait_for_rollout(
-    client: DeployGatewayClient, wanted: SignedSpecification, wait_s: float, watch_s: float
+    client: DeployGatewayClient,
+    wanted: SignedSpecification,
+    wait_s: float,
+    watch_s: float,
+    extension_s_max: float,
 ) -> DeployState:
     """Wait until only replicas of `wanted` have served for `watch_s` seconds, and return the last state.
+
+    Up to `extension_s_max` seconds in which a replica is starting do not count toward `wait_s`.
 
     Raises:
         CollaError: `release_failed`, `does_not_start` or `timeout`.
     """
     name, started_s = wanted.name, time.monotonic()
-    unready_s = healthy_s = started_s
+    unready_s = healthy_s = polled_s = started_s
+    wait_s_max = wait_s + extension_s_max
     hint = f"A member can run `colla logs {name}` for details, and its owner `colla rollback {name}`."
     while True:
         state, now_s = await client.fetch_state(rollout=True), time.monotonic()
+        if state.starting:
+            wait_s = min(wait_s + now_s - polled_s, wait_s_max)
+        polled_s = now_s
         if state.release_failure:
             is_restored = state.specification != wanted
             outcome = "The previous version stays in effect." if is_restored else "It has no earlier version."

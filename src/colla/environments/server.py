@@ -14,8 +14,6 @@ running where their kind allows it. Only the `shut_down` call stops them.
 from __future__ import annotations
 
 import asyncio
-import itertools
-import math
 import os
 import re
 import signal
@@ -87,6 +85,7 @@ from colla.environments.runtime import (
     remove_stale_socket_directories,
     remove_tree,
 )
+from colla.environments.start_period import WorkCounters, wait_out_start_period
 from colla.files.atomic_file import write_atomically
 from colla.http.head import probe
 from colla.http.server import RedactingAppRunner
@@ -95,7 +94,6 @@ from colla.platforms.files import lock_exclusively, open_descriptor
 from colla.platforms.local_http import LocalSocketSite
 from colla.platforms.local_sockets import open_local_connection
 from colla.platforms.processes import handle_signal
-from colla.progress_deadline import BUSY_CPU_SHARE, EXTENSION_FACTOR_MAX
 from colla.tasks import TaskFailureLog, describe_failure, spawn, spawn_awaited, spawn_restarting
 
 # -- interfaces that each kind of environment implements --
@@ -209,6 +207,14 @@ class SupportsCapture(Protocol):
 
         The replica's startup timeout begins only afterward, because a large volume can take long to write.
         """
+
+
+@runtime_checkable
+class SupportsWorkCounters(Protocol):
+    """A `RunningReplica` whose start period does not run out while its program works."""
+
+    def measure_work(self) -> WorkCounters:
+        """Read the counters of the program's processes, without those of colla and of health checks."""
 
 
 @runtime_checkable
@@ -376,10 +382,9 @@ NEVER_LISTENED_GRACE_S: Final = 2.0
 """The stop grace period for a program that did not become ready within its start period."""
 STARTUP_CHECK_INTERVAL_S, STARTUP_CHECK_GROWTH, STARTUP_CHECK_INTERVAL_S_MAX = 0.02, 1.1, 1.0
 """The interval between health checks until one passes. It grows, so that they do not keep a program busy."""
-WORK_SAMPLE_S: Final = 1.0
-SAMPLES_PER_STARTING_EVENT: Final = 15
-BUSY_START_S_MAX: Final = 600.0
-"""The most time that a program gains by being busy, so that one in an endless loop is ended too."""
+OVERDUE_CHECK_REST_FACTOR: Final = 50
+"""After the start period, the pause after a failed HTTP check is this many times its duration."""
+OVERDUE_CHECK_INTERVAL_S_MAX: Final = 8.0
 EXIT_LINE_CHARS_MAX: Final = 1000
 UNMONITORED_STOP_S: Final = 10.0
 """How long a replica whose monitoring has failed may take to stop, before its processes are killed."""
@@ -458,8 +463,8 @@ class ManagedReplica:
         """The reason to report if the server itself stopped the replica."""
         self._monitor_task: asyncio.Task[None] | None = None
         self._monitoring_failed = False
-        self._busy_s = 0.0
-        """By how much the start period has been extended."""
+        self._start_problem: HealthProblem | None = None
+        """The result of the last failed health check before the replica was ready."""
 
     def start_monitoring(self, recovered: bool) -> None:
         """Emit a `ReplicaStartedEvent`, and start a task that watches the replica's health and exit.
@@ -582,26 +587,7 @@ class ManagedReplica:
                 await running.wait_materialized()
             if (wait_until_created := getattr(running, "wait_until_created", None)) is not None:
                 await wait_until_created()
-            problem, pause_s = HealthProblem(""), STARTUP_CHECK_INTERVAL_S
-            try:
-                async with asyncio.timeout(check.start_period_s) as deadline:
-                    extending = spawn(self._extend_while_busy(running, deadline), self._on_monitoring_failed)
-                    try:
-                        await running.wait_until_listening()
-                        while (problem := await self._run_health_check(running, check)).text:
-                            self._unhealthy_reason = problem.text
-                            await asyncio.sleep(pause_s)
-                            if not check.command:
-                                pause_s = min(pause_s * STARTUP_CHECK_GROWTH, STARTUP_CHECK_INTERVAL_S_MAX)
-                    finally:
-                        extending.cancel()
-            except TimeoutError:
-                reason, cause = problem if problem.text else running.explain_not_listening()
-                busy = f", plus {self._busy_s:.0f} s in which it was busy" if self._busy_s else ""
-                message = f"It was not ready within {check.start_period_s:g} s{busy}: {reason}."
-                self._exit_override = ReplicaExit(reason="never_listened", message=message, cause=cause)
-                # Use a separate task, because this one is canceled as soon as the program exits.
-                spawn(running.stop("SIGTERM", NEVER_LISTENED_GRACE_S), self._on_monitoring_failed)
+            if not await self._wait_until_ready(running, check):
                 return
             self._unhealthy_reason = ""
             self._update_record(ready_at=time.time())
@@ -609,23 +595,48 @@ class ManagedReplica:
         while check.path or check.tcp or check.command or self.record.spec.specification.containers:
             await self._check_until_health_changes(running, check)
 
-    async def _extend_while_busy(self, running: RunningReplica, deadline: asyncio.Timeout) -> None:
-        """Move the end of the start period by the time in which the program uses the processor."""
-        check, due_s = self.record.spec.specification.healthcheck, deadline.when() or 0.0
-        busy_s_max = min(BUSY_START_S_MAX, (EXTENSION_FACTOR_MAX - 1) * check.start_period_s)
-        before_s = math.inf
-        for sample in itertools.count(1):
-            await asyncio.sleep(WORK_SAMPLE_S)
-            if sample % SAMPLES_PER_STARTING_EVENT == 0:
-                self._emit(ReplicaStartingEvent)
-            # The work of a health check command cannot be told from the program's.
-            if "stats" not in self._driver.info.capabilities or (check.command and self._unhealthy_reason):
-                continue
-            cpu_s = (await asyncio.to_thread(running.stats)).cpu_seconds or 0.0
-            if cpu_s - before_s >= BUSY_CPU_SHARE * WORK_SAMPLE_S and not deadline.expired():
-                self._busy_s = min(self._busy_s + WORK_SAMPLE_S, busy_s_max)
-                deadline.reschedule(due_s + self._busy_s)
-            before_s = cpu_s
+    async def _wait_until_ready(self, running: RunningReplica, check: HealthCheck) -> bool:
+        """Return True once the replica is ready, or stop it and return False when its time is up."""
+        measure = running.measure_work if isinstance(running, SupportsWorkCounters) else WorkCounters
+        report = partial(self._emit, ReplicaStartingEvent)
+        period = spawn_awaited(wait_out_start_period(check.start_period_s, measure, report))
+        checking = spawn_awaited(self._check_until_ready(running, check))
+        try:
+            await asyncio.wait([period, checking], return_when=asyncio.FIRST_COMPLETED)
+            if checking.done():
+                checking.result()
+                return True
+            busy_s = period.result()
+        finally:
+            period.cancel()
+            checking.cancel()
+        reason, cause = self._start_problem or running.explain_not_listening()
+        busy = f", plus {busy_s:.0f} s in which it was busy" if busy_s else ""
+        message = f"It was not ready within {check.start_period_s:g} s{busy}: {reason}."
+        self._exit_override = ReplicaExit(reason="never_listened", message=message, cause=cause)
+        # Use a separate task, because this one is canceled as soon as the program exits.
+        spawn(running.stop("SIGTERM", NEVER_LISTENED_GRACE_S), self._on_monitoring_failed)
+        return False
+
+    async def _check_until_ready(self, running: RunningReplica, check: HealthCheck) -> None:
+        clock = asyncio.get_running_loop().time
+        overdue_s = clock() + check.start_period_s
+        pause_s = STARTUP_CHECK_INTERVAL_S
+        await running.wait_until_listening()
+        while True:
+            asked_s = clock()
+            problem = await self._run_health_check(running, check)
+            if not problem.text:
+                return
+            self._start_problem = problem
+            self._unhealthy_reason = problem.text
+            if check.path and clock() >= overdue_s:
+                # A program must not count as busy because it renders an error page for each check.
+                rest_s = min(OVERDUE_CHECK_REST_FACTOR * (clock() - asked_s), OVERDUE_CHECK_INTERVAL_S_MAX)
+                pause_s = max(pause_s, rest_s)
+            await asyncio.sleep(pause_s)
+            if not check.command:
+                pause_s = min(pause_s * STARTUP_CHECK_GROWTH, STARTUP_CHECK_INTERVAL_S_MAX)
 
     async def _check_until_health_changes(self, running: RunningReplica, check: HealthCheck) -> None:
         """Run health checks periodically, and return after emitting one change of health."""

@@ -34,6 +34,8 @@ PROCESSES_MAX = 2**22
 """Upper limits for resource values. No node can provide more, and sums over a whole group cannot overflow."""
 UNPACKED_BYTES_PER_S = 200_000
 """The slowest expected rate, in bytes per second, of installing and compiling wheels or loading images."""
+BUSY_START_S_MAX = 1800.0
+"""The most time that a starting program gains by working, so that one in an endless loop is ended too."""
 DRAIN_TIMEOUT_S = 30.0
 RELEASE_TIMEOUT_S, RELEASE_TIMEOUT_S_MAX = 900.0, 3600.0
 """The default and the highest time limit of a release command."""

@@ -343,3 +343,21 @@ async def test_the_services_own_url_leads_to_the_node(bench: ContainerHarness) -
             own = {"own_hosts": ("garden.localhost",), "own_ports": (8642,), "workload_api": access}
             _, place = await bench.start_until_ready(bench.pod_spec(image(), client, **own))
             await bench.wait_for_log(place, "tok colla:self")
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(300)
+async def test_container_may_fail_for_as_long_as_its_database_is_busy_starting(
+    bench: ContainerHarness,
+) -> None:
+    recover = (
+        "end=$(($(date +%s) + 85)); while [ $(date +%s) -lt $end ]; do "
+        "dd if=/dev/zero of=/dev/null bs=65536 count=8 2>/dev/null; sleep 0.3; done"
+    )
+    programs = (
+        ContainerSpec("web", entrypoint=shell(f"wget -qO- http://db || exit 1; {SERVE}"), restart="always"),
+        ContainerSpec("db", entrypoint=shell(f"{recover}; {SERVE}")),
+    )
+    spec = bench.pod_spec(image(), *programs, ports=(ContainerPort("web"),))
+    replica, _ = await bench.start_until_ready(spec)
+    assert replica.measure_work().io_bytes > 10_000_000

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -114,6 +115,31 @@ def test_deploy_times_out_without_any_replica(
     prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog"))
     result = colla("deploy", site, "--name", "blog", "--timeout", "0")
     assert result.exit_code == 5 and "colla why blog" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("phase", "options", "exit_code"),
+    [("starting", (), 0), ("preparing", (), 5), ("starting", ("--timeout", "90"), 5)],
+)
+def test_default_timeout_of_a_deploy_is_extended_while_a_program_starts(
+    colla: RunColla,
+    prepared: Any,
+    samples: Any,
+    site: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    phase: str,
+    options: tuple[str, ...],
+    exit_code: int,
+) -> None:
+    def read_clock() -> float:
+        return 50.0 * len(prepared.bodies("GET services/blog"))
+
+    monkeypatch.setattr(command, "time", SimpleNamespace(monotonic=read_clock))
+    line = NodePlacementInfo("aa", phase, "", 0, code=phase)
+    prepared.respond("GET services/blog/why", WhyResponse("blog", "aa", 1, 1, 0, (line,), ()))
+    starting = [samples.service("blog")] * 6
+    prepared.respond("GET services/blog", NOT_FOUND, *starting, samples.service("blog", "aa", "bb", "cc"))
+    assert colla("deploy", site, "--name", "blog", *options).exit_code == exit_code
 
 
 @pytest.mark.parametrize("returns", [True, False])

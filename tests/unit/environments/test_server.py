@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import io
-import itertools
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import redirect_stdout
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,8 +15,9 @@ from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
+import virtual_time
 from aiohttp import test_utils, web
-from virtual_time import VirtualTimeLoop
+from virtual_time import VirtualTimeLoop, now_s
 
 from colla.environments import server
 from colla.environments.__main__ import probe_driver
@@ -28,10 +28,10 @@ from colla.environments.protocol import (
     ReplicaExitedEvent,
     ReplicaLogLine,
     ReplicaStartingEvent,
-    ReplicaStats,
 )
 from colla.environments.runtime import ReplicaPaths, ReplicaRecord, RuntimeDirectory
 from colla.environments.server import EnvironmentDriver, HealthProblem, ManagedReplica, ReplicaEventLog
+from colla.environments.start_period import WorkCounters
 from colla.model.service import HealthCheck
 
 
@@ -169,30 +169,59 @@ async def test_stream_that_fails_midway_ends_for_its_client() -> None:
             await asyncio.wait_for(response.content.readline(), 30)
 
 
+def work_with_pauses(second: float) -> WorkCounters:
+    """Work for four seconds of every eight."""
+    cycles, rest_s = divmod(second, 8)
+    return WorkCounters(cpu_s=4 * cycles + min(rest_s, 4))
+
+
 @pytest.mark.parametrize(
-    ("cpu_share", "needed_s", "message"),
-    [(0.5, 25, ""), (0.01, 25, "within 10 s:"), (1.0, 9999, "within 10 s, plus 140 s in which it was busy:")],
+    ("work", "needed_s", "ended_s", "message"),
+    [
+        pytest.param(lambda second: WorkCounters(cpu_s=second / 2), 900, 900, "", id="computes"),
+        pytest.param(lambda second: WorkCounters(io_bytes=int(second * 1e6)), 200, 200, "", id="writes"),
+        pytest.param(lambda second: WorkCounters(second / 50, is_runnable=True), 200, 200, "", id="starves"),
+        pytest.param(work_with_pauses, 200, 200, "", id="pauses"),
+        pytest.param(
+            lambda second: WorkCounters(second / 100, int(second * 5000)), 25, 10, "10 s:", id="idles"
+        ),
+        pytest.param(lambda second: WorkCounters(cpu_s=second // 5), 25, 12, "10 s, plus 2 s", id="retries"),
+        pytest.param(
+            lambda second: WorkCounters(cpu_s=min(second, 30)), 99, 39, "plus 29 s", id="gets stuck"
+        ),
+        pytest.param(
+            lambda second: WorkCounters(cpu_s=second), 9999, 1810, "in which it was busy", id="loops"
+        ),
+    ],
 )
 def test_start_period_is_extended_while_the_program_works(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cpu_share: float, needed_s: float, message: str
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    work: Callable[[float], WorkCounters],
+    needed_s: float,
+    ended_s: float,
+    message: str,
 ) -> None:
-    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work: work()))
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda call: call()))
+    monkeypatch.setattr(virtual_time, "ARRIVAL_S", 0.0)
     place = RuntimeDirectory(tmp_path / "runtime").replica_paths(SPEC.replica_id)
     place.create(record := ReplicaRecord(spec=SPEC, started_at=1.0, handle="h"))
-    events, cpu_seconds = ReplicaEventLog("ef" * 16), itertools.count(0.0, cpu_share)
+    events = ReplicaEventLog("ef" * 16)
 
     async def start() -> ManagedReplica:
-        driver, program = cast(Any, FakeDriver()), cast(Any, FakeProgram())
-        driver.info = SimpleNamespace(capabilities=("stats",))
+        program = cast(Any, FakeProgram())
         program.wait_until_listening = lambda: asyncio.sleep(needed_s)
-        program.stats = lambda: ReplicaStats(replica=SPEC.replica, cpu_seconds=next(cpu_seconds))
-        replica = ManagedReplica(driver, place, record, program, events)
+        program.measure_work = lambda: work(now_s())
+        replica = ManagedReplica(cast(Any, FakeDriver()), place, record, program, events)
         replica.start_monitoring(recovered=False)
-        await replica.wait_until_exited(200.0)
+        await replica.wait_until_exited(ended_s - 0.5)
+        assert replica.phase == "starting"
+        await replica.wait_until_exited(1.0)
         await replica.detach()
         return replica
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         status = runner.run(start()).status
     assert (status.exit and message in status.exit.message) if message else status.phase == "ready"
-    assert any(isinstance(one, ReplicaStartingEvent) for one in events.after(0)) == (cpu_share > 0.1)
+    reports = sum(isinstance(event, ReplicaStartingEvent) for event in events.after(0))
+    assert reports >= ended_s // 15 - 1

@@ -92,6 +92,7 @@ from colla.environments.runtime import (
 )
 from colla.environments.sandbox import list_exhaustion_threats
 from colla.environments.server import HealthProblem, make_builtin_info
+from colla.environments.start_period import WorkCounters, read_work_counters
 from colla.files.atomic_file import write_atomically
 from colla.host.engine_images import build_image_name
 from colla.model.contribution import HOST_ROOT_ISOLATION
@@ -298,6 +299,11 @@ class ContainerReplica:
 
     def explain_not_listening(self) -> HealthProblem:
         return HealthProblem(read_report(self._paths.path).problem)
+
+    def measure_work(self) -> WorkCounters:
+        # The engine starts health checks, so they are not descendants of a container's init process.
+        inits = read_report(self._paths.path).init_processes.values()
+        return read_work_counters([process for init in inits for process in list_process_tree(init)])
 
     def stats(self) -> ReplicaStats:
         running = [one for one in read_report(self._paths.path).init_processes.values() if one.is_alive()]

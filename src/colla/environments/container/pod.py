@@ -57,6 +57,7 @@ from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import EnvironmentCallError, ReplicaExit
 from colla.environments.runtime import (
     ReplicaPaths,
+    list_process_tree,
     log_warning,
     make_error,
     make_private_directory,
@@ -65,8 +66,17 @@ from colla.environments.runtime import (
     wait_for_process_exit,
 )
 from colla.environments.shim.direct_egress import describe_fallback
+from colla.environments.start_period import SAMPLE_INTERVAL_S, WorkCounters, read_work_counters
 from colla.files.atomic_file import write_atomically
-from colla.model.service import VOLUMES, Condition, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
+from colla.model.service import (
+    BUSY_START_S_MAX,
+    VOLUMES,
+    Condition,
+    ContainerPort,
+    ContainerSpec,
+    HealthCheck,
+    VolumeSpec,
+)
 from colla.model.volume import add_reserve
 from colla.platforms.local_sockets import listen_on
 from colla.platforms.process_identity import ProcessIdentity
@@ -149,6 +159,9 @@ class PodContainer:
         self.pod, self.program, self.image = pod, program, image
         self.name = container_name(pod.spec.replica, program.name)
         self.init_process: ProcessIdentity | None = None
+        self._work = WorkCounters()
+        self._work_sampled_s = time.monotonic()
+        self._is_busy = False
         """The container's init process, from the creation of its namespaces until it exits."""
         self.network: network.ContainerNetwork | None = None
         self.cgroups: processes.ContainerCgroups | None = None
@@ -353,13 +366,24 @@ class PodContainer:
     def is_starting_up(self) -> bool:
         """Return whether this container is probably still starting, so that others may fail for lack of it.
 
-        That is the case if it has not finished, was first started less than a minute ago or not at all, and
+        That is the case if it has not finished, is busy or was first started less than a minute ago, and
         is either not healthy yet or not listening although its image exposes ports. Meanwhile, the exits of
         containers that may need it do not count toward their limit of failures.
         """
-        young = not self.first_started_s or time.monotonic() - self.first_started_s < STARTUP_WINDOW_S
+        age_s = time.monotonic() - self.first_started_s if self.first_started_s else 0.0
+        young = age_s < BUSY_START_S_MAX and (self._has_worked_lately() or age_s < STARTUP_WINDOW_S)
         silent = bool(self.image.ports) and not (self.network and self.network.list_listening_ports(False))
         return young and not self.finished and (bool(self.problem) or silent)
+
+    def _has_worked_lately(self) -> bool:
+        """Return whether the container has been busy since the previous sample."""
+        elapsed_s = time.monotonic() - self._work_sampled_s
+        if elapsed_s >= SAMPLE_INTERVAL_S:
+            work = read_work_counters(list_process_tree(self.init_process) if self.init_process else [])
+            self._is_busy = work.shows_work_since(self._work, elapsed_s)
+            self._work = work
+            self._work_sampled_s = time.monotonic()
+        return self._is_busy
 
     async def _run(self) -> ReplicaExit:
         if self._output is None:

@@ -49,6 +49,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from colla.capture.freezer import Freezer
 
+from . import HEALTH_CHECK_VARIABLE
 from .port_finder import PortFinder
 
 if TYPE_CHECKING:
@@ -614,7 +615,7 @@ class HealthCheckRunner:
         self.pid = os.fork()
         if not self.pid:
             command = {"command": self.config["check"], "listen": "port"}
-            exec_program(self.config | command, self.shim.env, [nowhere] * 3)
+            exec_program(self.config | command, self.shim.env | {HEALTH_CHECK_VARIABLE: "1"}, [nowhere] * 3)
         os.close(nowhere)
 
     def on_exit(self, status: int) -> None:

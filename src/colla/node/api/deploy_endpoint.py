@@ -45,6 +45,7 @@ from colla.model.deploy_keys import DEPLOYMENT_BYTES_MAX
 from colla.model.errors import CollaError
 from colla.model.findings import warn_about_service
 from colla.model.ids import MemberId, ObjectId, ServiceId, digest
+from colla.model.location import ReplicaPhase
 from colla.model.manifest import CHUNK_BYTES_MAX, ChunkData, ChunkId, FileManifest, content_size
 from colla.model.record import encode_body
 from colla.model.service import AllowedNodes, Service, SignedSpecification, unset_secrets_message
@@ -165,8 +166,16 @@ class DeployEndpoint:
             for one, _ in found.failed
             if one.version == failed and not phase.has_fallback
         ]
+        starting = sum(
+            replica.phase is ReplicaPhase.STARTING and replica.version == version
+            for replica in found.replicas
+        )
         return msgspec.structs.replace(
-            state, ready=sum(serving), outdated=serving.count(False), failure="".join(failures[-1:])
+            state,
+            ready=sum(serving),
+            outdated=serving.count(False),
+            failure="".join(failures[-1:]),
+            starting=starting,
         )
 
     async def _submit(self, service: Service, data: bytes) -> DeploymentProgress:

@@ -41,7 +41,7 @@ from colla.model.ids import RANDOM_ID_BYTES, ReplicaId, ServiceId
 from colla.model.kubernetes import choose_environment
 from colla.model.processes import get_main_worker
 from colla.model.release_phase import WORKER_WATCH_S, ReleaseState
-from colla.model.service import HealthCheck, Service, SignedSpecification
+from colla.model.service import BUSY_START_S_MAX, HealthCheck, Service, SignedSpecification
 from colla.node.objects.service import ObjectService
 from colla.node.replicas.failures import classify_exit
 from colla.node.replicas.manager import ReplicaManager
@@ -283,7 +283,8 @@ class ReleasePhaseRunner:
     async def _report_progress(self, launch: LaunchReplica) -> None:
         """Keep the core from abandoning the launch, for as long as a trial that is not stuck may take."""
         wanted = launch.specification
-        for _ in range(int(wanted.release_timeout_s + wanted.healthcheck.start_period_s + TRIAL_MARGIN_S)):
+        start_s = wanted.healthcheck.start_period_s + BUSY_START_S_MAX
+        for _ in range(int(wanted.release_timeout_s + start_s + TRIAL_MARGIN_S)):
             self._post(ReplicaProgressed(launch.replica))
             await asyncio.sleep(1.0)
 
