@@ -73,6 +73,9 @@ class OneService:
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
         return LOCATED
 
+    def expects_replica(self, service: ServiceId) -> bool:
+        return False
+
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         print("a request failed", file=sys.stderr)
 

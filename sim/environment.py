@@ -51,6 +51,8 @@ class ReplicaBehavior(msgspec.Struct, frozen=True):
     stop_s: float = 0.05
     materialize_s: float = 0.0
     """The extra time before a replica is ready, during which it reports progress once per second."""
+    busy_s: float = 0.0
+    """The extra time in which the program works on its start, which its environment reports every 15 s."""
     jitter: float = 0.5
     """Preparation, startup and stop times are extended by a random fraction of at most this value."""
     never_materializes: bool = False
@@ -175,9 +177,9 @@ class SimEnvironment:
                 start_period_s = running.specification.healthcheck.start_period_s
                 self._world.after(start_period_s, self._fail_if_not_ready, running)
             else:
-                ready_s = behavior.materialize_s + self._add_jitter(behavior.ready_s)
+                ready_s = behavior.materialize_s + behavior.busy_s + self._add_jitter(behavior.ready_s)
                 self._world.after(ready_s, self._start_listening, running)
-                for second in range(int(behavior.materialize_s)):
+                for second in (*range(int(behavior.materialize_s)), *range(15, int(behavior.busy_s), 15)):
                     self._world.after(second, self._post_if_attached, ReplicaProgressed(running.replica))
         running.launched = True
         done(ReplicaLaunched(effect.id, effect.replica))

@@ -214,6 +214,13 @@ class Resolver(Protocol):
         """
         ...
 
+    def expects_replica(self, service: ServiceId) -> bool:
+        """Return whether a new replica of the service is on its way, so that requests should wait for it.
+
+        This uses only the node's cache, which `locate_fresh` brings up to date.
+        """
+        ...
+
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         """Tell service discovery that a replica did not respond, so its cached location may be stale.
 

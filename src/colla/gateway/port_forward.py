@@ -7,6 +7,7 @@ their connections.
 Invariants:
 - A new connection goes to the nearest running replica, or to the next one if that fails. For a program, it
   goes to the replica that served the same caller last.
+- A TCP connection waits while a replacement is on its way (`waiting`), unless its client leaves.
 - Once bytes flow, a connection stays with its replica and ends with it.
 - A forward has at most `CONNECTIONS_MAX` connections.
 - On loopback, connections from other local users are rejected. So are cross-site browser requests, as on the
@@ -54,10 +55,12 @@ from colla.gateway.server import (
     strip_gateway_cookies,
 )
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
+from colla.gateway.waiting import QueuedRequest, ReplacementQueue, WaitingClient
 from colla.http.head import HEAD_END, split_head
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort
 from colla.platforms import get_user_id
+from colla.platforms.local_sockets import has_peer_closed
 from colla.tasks import spawn, spawn_awaited
 
 log = logging.getLogger(__name__)
@@ -69,12 +72,17 @@ UDP_SENDERS_MAX = 256
 SHARED_FORWARDS_MAX = 16
 FORWARDS_MAX = 256
 CONNECT_TIMEOUT_S = 10.0
-"""How long a new connection keeps trying to reach a replica."""
+"""How long a new connection keeps trying to reach a replica, unless a new one is on its way."""
 HEDGE_DELAY_S = 1.0
 """How long to wait for one replica before trying another in parallel."""
 STICKY_HEDGE_DELAY_S = 2.0
 """The same delay for a program. It is longer because other replicas lack the caller's session state."""
 RETRY_INTERVAL_S = 0.25
+HALF_CLOSE_S = 2.0
+"""A client that has closed its sending side counts as gone if it had to wait for this long.
+
+TCP does not tell whether such a client still reads.
+"""
 DATAGRAMS_MAX = 64
 """The most datagrams queued for one sender's tunnel. Further ones are dropped."""
 UDP_IDLE_TIMEOUT_S = 120.0
@@ -130,7 +138,7 @@ class PortForward:
             if user != get_user_id():
                 raise TunnelError("refused", f"local user {user} is not the user who runs this node")
         slot.move((MEMBERS, identify_client(client.writer.transport)))
-        stream = await self._forwards.connect(self.host_name, MEMBER_CALLER, self.to)
+        stream = await self._forwards.connect(self.host_name, MEMBER_CALLER, self.to, client)
         located = self._forwards.resolver.locate(self.host_name)
         if self.to.protocol == "tcp" if self.to else located is not None and located.raw_tcp:
             await pump(_BrowserRejectingStream(client.reader, client.writer), stream, slot.record_progress)
@@ -329,6 +337,7 @@ class PortForwardManager:
         self._open: list[PortForward] = []
         self._shared: dict[str, PortForward] = {}
         self._sharing = asyncio.Lock()
+        self._queue = ReplacementQueue(resolver)
 
     @property
     def all(self) -> tuple[PortForward, ...]:
@@ -397,10 +406,15 @@ class PortForwardManager:
 
     async def close(self) -> None:
         """Close all forwards."""
+        self._queue.close()
         await asyncio.gather(*(forward.close() for forward in list(self._open)))
 
     async def connect(
-        self, host_name: str, caller: CallerClaim, to: ContainerPort | None = None
+        self,
+        host_name: str,
+        caller: CallerClaim,
+        to: ContainerPort | None = None,
+        client: SocketStream | None = None,
     ) -> ByteStream:
         """Open a byte stream to a running replica of the service `host_name`, retrying until one accepts.
 
@@ -410,12 +424,46 @@ class PortForwardManager:
         Args:
             caller: The identity on whose behalf the connection is made, which the replica's node authorizes.
             to: The container port to connect to, or None for the service's main port.
+            client: The connection that the stream is for. Only with one does the call wait for a replacement
+                beyond `CONNECT_TIMEOUT_S`.
 
         Raises:
-            TunnelError: Access was denied, or no replica was reached within `CONNECT_TIMEOUT_S`.
+            TunnelError: Access was denied, no replica was reached in time, or the client has left.
         """
+        clock = asyncio.get_running_loop().time
+        arrived_s = clock()
+        deadline_s = arrived_s + CONNECT_TIMEOUT_S
+        queued: QueuedRequest | None = None
+        try:
+            while True:
+                tried = self.resolver.locate(host_name)
+                try:
+                    stream = await self._connect_until(host_name, caller, to, deadline_s)
+                    break
+                except TunnelError as error:
+                    if error.code == "refused" or client is None or tried is None:
+                        raise
+                    if queued is None:
+                        share = (type(caller), tried.service, identify_client(client.writer.transport))
+                        waiting = WaitingClient(share, lambda: _has_left(client))
+                        queued = self._queue.enter(tried, waiting, 0, arrived_s)
+                    if await queued.wait(tried.locations) != "retry":
+                        raise
+                deadline_s = min(queued.limit_s, clock() + CONNECT_TIMEOUT_S)
+        finally:
+            if queued is not None:
+                queued.leave()
+        # A client that is served without a delay may half-close its connection after its request.
+        if client is not None and clock() - arrived_s >= HALF_CLOSE_S and _has_left(client):
+            await stream.abort()
+            raise TunnelError("timed_out", "the client left while it waited for a replica")
+        return stream
+
+    async def _connect_until(
+        self, host_name: str, caller: CallerClaim, to: ContainerPort | None, deadline: float
+    ) -> ByteStream:
+        """Try the replicas until the event loop time `deadline`, and raise as `connect` does."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + CONNECT_TIMEOUT_S
         located = self.resolver.locate(host_name)
         last = TunnelError("unreachable", "no replica is running")
         while loop.time() < deadline:
@@ -473,6 +521,10 @@ class PortForwardManager:
             raise last
         finally:
             await _cancel_attempts(list(attempts))
+
+
+def _has_left(client: SocketStream) -> bool:
+    return client.reader.at_eof() or has_peer_closed(client.writer.transport)
 
 
 async def _cancel_attempts(openings: list[asyncio.Task[ByteStream]]) -> None:

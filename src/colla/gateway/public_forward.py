@@ -82,7 +82,7 @@ class PublicTcpForward(PortForward):
             return
         try:
             slot.move((PUBLIC, name))
-            stream = await self._forwards.connect(self.host_name, ANONYMOUS_CALLER, self.to)
+            stream = await self._forwards.connect(self.host_name, ANONYMOUS_CALLER, self.to, client)
             await pump(client, stream, slot.record_progress)
         except TunnelError as error:  # Anyone can cause this, so it must not fill the log.
             log.debug("a connection to the public port %d failed: %s", self.port, error)

@@ -87,8 +87,10 @@ from colla.gateway.upstream_attempt import (
 )
 from colla.gateway.url_rewrite import UrlRewriter, mentions_base_url
 from colla.gateway.visitors import UNIX_PEER, Visitor, find_visitor, is_trusted_proxy
+from colla.gateway.waiting import WaitingClient
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId, digest
+from colla.platforms.local_sockets import has_peer_closed
 from colla.tasks import spawn_linked
 
 LOCAL_SUFFIXES = ("localhost",)
@@ -217,6 +219,7 @@ class GatewayErrorPage(msgspec.Struct, frozen=True):
         hint: What the user can do, or "".
         details: Why each attempt to reach a replica failed.
         retry_after_s: The seconds after which the client should try again, or None.
+        is_undelivered: Whether the request certainly has not reached the service.
     """
 
     status: int
@@ -226,6 +229,7 @@ class GatewayErrorPage(msgspec.Struct, frozen=True):
     hint: str = ""
     details: tuple[str, ...] = ()
     retry_after_s: int | None = None
+    is_undelivered: bool = False
 
 
 def render_public_front_page() -> str:
@@ -237,9 +241,15 @@ def render_public_front_page() -> str:
     )
 
 
-def render_error_html(error_page: GatewayErrorPage, reload: bool = False) -> str:
-    """Render an error as HTML. With `reload`, the page refreshes itself after the error's `retry_after_s`."""
+def render_error_html(error_page: GatewayErrorPage, method: str) -> str:
+    """Render an error as HTML, for a request with this HTTP method."""
+    # Refresh only GET requests, because a refresh would submit a form again.
+    reload = error_page.retry_after_s is not None and method == "GET"
     body = f"<h1>{escape(error_page.title)}</h1><p>{escape(error_page.text)}</p>"
+    if reload:
+        body += "<p>This page tries again by itself.</p>"
+    elif error_page.is_undelivered and method not in SAFE_METHODS:
+        body += "<p>What you sent has not been saved. To send it again, reload this page in a moment.</p>"
     if error_page.hint:
         body += f"<p>{escape(error_page.hint)}</p>"
     if error_page.details:
@@ -389,6 +399,13 @@ def upstream_error_page(failure: UpstreamError, show_details: bool) -> GatewayEr
     With `show_details`, which is for group members only, it also says why no replica runs or why each attempt
     failed.
     """
+    page = _describe_upstream_error(failure, show_details)
+    if not failure.located.active and not failure.may_have_arrived:
+        page = inactive_service_page(failure.located, show_details)
+    return msgspec.structs.replace(page, is_undelivered=not failure.may_have_arrived)
+
+
+def _describe_upstream_error(failure: UpstreamError, show_details: bool) -> GatewayErrorPage:
     name = failure.located.name
     details = tuple(failure.reasons) if show_details else ()
     why = f"For details, run: colla why {name}" if show_details else ""
@@ -400,6 +417,13 @@ def upstream_error_page(failure: UpstreamError, show_details: bool) -> GatewayEr
             is_starting = not (failure.located.stateful or failure.located.notice)
             title = f"{name} is starting" if is_starting else f"{name} is temporarily unavailable"
             return GatewayErrorPage(503, failure.kind, title, text, why, (), RETRY_AFTER_S)
+        case "replacement_late":
+            text = "Your request has waited for a minute, but the service is not ready yet."
+            return GatewayErrorPage(503, failure.kind, f"{name} is starting", text, why, (), RETRY_AFTER_S)
+        case "too_many_waiting":
+            text = "The service is not ready yet, and too many requests are already waiting for it."
+            title = f"{name} is starting"
+            return GatewayErrorPage(503, failure.kind, title, text, why, (), BUSY_RETRY_AFTER_S)
         case "all_failed":
             text = "The service's replicas could not be reached. The group is looking for a replacement."
             return GatewayErrorPage(
@@ -437,9 +461,7 @@ def make_error_response(request: web.BaseRequest, error_page: GatewayErrorPage) 
     """Return the error as HTML, JSON or plain text, depending on the request's Accept header."""
     accept = request.headers.get("Accept", "")
     if "text/html" in accept:
-        # Refresh only GET requests, because a refresh would submit a form again.
-        reloading = error_page.retry_after_s is not None and request.method == "GET"
-        reply = make_html_response(render_error_html(error_page, reload=reloading), error_page.status)
+        reply = make_html_response(render_error_html(error_page, request.method), error_page.status)
     elif "application/json" in accept:
         reply = web.Response(
             text=render_error_json(error_page),
@@ -727,6 +749,12 @@ async def _read_chunk(request: web.BaseRequest) -> bytes:
         raise UploadFailedError(f"the client's connection failed ({type(error).__name__})") from None
 
 
+def _require_client(request: web.BaseRequest) -> None:
+    """Keep back the end of a body whose client has left. Its departure may have been queued behind it."""
+    if has_peer_closed(request.transport):
+        raise UploadFailedError("the client has left")
+
+
 def _make_uploader(request: web.BaseRequest, buffered: list[bytes], length: int | None) -> BodyUploader:
     """Return an uploader that sends `buffered` and then the rest of the body, chunked if `length` is None."""
 
@@ -735,8 +763,11 @@ def _make_uploader(request: web.BaseRequest, buffered: list[bytes], length: int 
         while chunks or (chunk := await _read_chunk(request)):
             data = chunks.pop(0) if chunks else chunk
             sent += len(data)
+            if sent == length:
+                _require_client(request)
             await write(data if length is not None else b"%x\r\n%b\r\n" % (len(data), data))
         if length is None:
+            _require_client(request)
             await write(b"0\r\n\r\n")
         elif sent != length:
             raise UploadFailedError("the body does not match its Content-Length")
@@ -1020,6 +1051,7 @@ class Gateway:
             self._close_listener(listening)
         for clients in servers:
             clients.pre_shutdown()
+        self._upstream.queue.close()
         await asyncio.gather(*(clients.shutdown(SHUTDOWN_S) for clients in servers))
         await self._upstream.close()
 
@@ -1252,7 +1284,8 @@ class Gateway:
         """Return the attempt that has a response. A large one waits until its client may receive it."""
         if (connection := GatewayConnection.find(request)) is not None and connection.client is not None:
             upstream_request.client_turns = connection.client.turns
-        attempt = await self._upstream.send(upstream_request, route.located, route.session, first)
+        client = WaitingClient(route.share, lambda: has_peer_closed(request.transport))
+        attempt = await self._upstream.send(upstream_request, route.located, route.session, first, client)
         if not attempt.is_large or connection is None:
             return attempt
         if not connection.must_wait_for_download:
@@ -1263,7 +1296,7 @@ class Gateway:
         if not upstream_request.replayable:
             raise GatewayRejectionError(TOO_MANY_DOWNLOADS)
         await connection.begin_download()
-        return await self._upstream.send(upstream_request, route.located, route.session)
+        return await self._upstream.send(upstream_request, route.located, route.session, client=client)
 
     # -- authentication on the private listener
 

@@ -15,11 +15,13 @@ Invariants:
   sessions (`_StickyRequest`). A client stays with its replica while that replica is listed and accepts
   connections, and no request is at two replicas at once. If there is no replica, the request waits
   `UpstreamTimeouts.failover_s` for a replacement.
+- After these timeouts, a request that may still be sent waits on if a replica is on its way (`waiting`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Hashable
 from typing import Literal
@@ -46,6 +48,7 @@ from colla.gateway.upstream_attempt import (
     do_nothing,
 )
 from colla.gateway.upstream_pool import UpstreamConnectionPool
+from colla.gateway.waiting import INTERNAL_CLIENT, QueuedRequest, ReplacementQueue, WaitingClient
 from colla.model.ids import ReplicaId, digest
 from colla.tasks import spawn_awaited
 
@@ -65,7 +68,9 @@ REFRESH_INTERVAL_S = 0.5
 STICKY_SENDS_MAX = 3
 """The most times that a request is sent to programs that then fail. The request itself may crash them."""
 
-UpstreamErrorKind = Literal["no_replica", "all_failed", "timed_out", "interrupted"]
+UpstreamErrorKind = Literal[
+    "no_replica", "all_failed", "timed_out", "interrupted", "replacement_late", "too_many_waiting"
+]
 
 
 class UpstreamTimeouts(msgspec.Struct, frozen=True):
@@ -75,8 +80,7 @@ class UpstreamTimeouts(msgspec.Struct, frozen=True):
         total_s: How long a static site may take to accept the request, including all retries.
         response_s: How long a replica that accepted the request may go without progress, unless the
             service sets its own limit.
-        failover_s: How long any other service may take to accept it. Another node may have to start a
-            replica.
+        failover_s: How long any other service may take to accept it, unless a new replica is on its way.
     """
 
     total_s: float = 2.0
@@ -89,7 +93,9 @@ class UpstreamError(Exception):
 
     Attributes:
         kind: `no_replica` if none runs, `all_failed` if none could be reached, `timed_out`, or `interrupted`
-            if the request may have taken effect and so was not retried.
+            if the request may have taken effect and so was not retried. `replacement_late` and
+            `too_many_waiting` mean that a replica is on its way, but the request could not wait for it.
+        may_have_arrived: Whether a replica may have received the request.
         reasons: Why each attempt failed, for the node's log file and for the error page that members see.
     """
 
@@ -98,6 +104,7 @@ class UpstreamError(Exception):
         self.kind: UpstreamErrorKind = kind
         self.located = located
         self.reasons = reasons
+        self.may_have_arrived = True
 
 
 class StickySession(msgspec.Struct, frozen=True):
@@ -141,6 +148,7 @@ class UpstreamClient:
         self.timeouts = timeouts or UpstreamTimeouts()
         self._polling_count = 0
         self._pacer = RequestPacer()
+        self.queue = ReplacementQueue(resolver)
 
     async def wait_poll_interval(self) -> None:
         """Sleep until a request that has no replica should check for one again.
@@ -161,6 +169,7 @@ class UpstreamClient:
         located: ResolvedService,
         session: StickySession = SHARED_SESSION,
         first: UpstreamAttempt | None = None,
+        client: WaitingClient = INTERNAL_CLIENT,
     ) -> UpstreamAttempt:
         """Send an HTTP request to a replica of the service `located`, trying others if that one fails.
 
@@ -170,6 +179,7 @@ class UpstreamClient:
         Args:
             session: Identifies the client, for services that keep each client on the same replica.
             first: The attempt that `start_pooled` has begun for this request, if any.
+            client: The sender, in case the request must wait for a new replica.
 
         Returns:
             The attempt that got a response, which is fully buffered or ready to stream. The caller must call
@@ -177,22 +187,73 @@ class UpstreamClient:
 
         Raises:
             UpstreamError: No replica responded.
+            UploadFailedError: The client has left, or has not sent its whole body.
         """
+        arrived_s = first.started_at if first is not None else asyncio.get_running_loop().time()
         request.address_to(located)
         if first is None:
             located = await self._wait_for_turn(request, located)
-        delivery = (
-            _StickyRequest(self, request, located, session)
-            if located.sticky
-            else _HedgedRequest(self, request, located)
-        )
+        delivery = self._create_delivery(request, located, session, math.inf, sends=0)
         if first is not None:
             delivery.adopt(first)
+        queued: QueuedRequest | None = None
         try:
-            return await delivery.run()
+            while True:
+                try:
+                    return await delivery.run()
+                except UpstreamError as error:
+                    failure = error
+                finally:
+                    request.on_sent()
+                    delivery.cancel_losers()
+                failure.may_have_arrived = delivery.count_sends() > 0
+                if not delivery.may_be_sent_again():
+                    raise failure
+                size_bytes = math.inf if request.upload else len(request.head) + len(request.body)
+                queued = queued or self.queue.enter(failure.located, client, size_bytes, arrived_s)
+                located = await self._wait_for_replacement(request, queued, located, failure)
+                request.address_to(located)
+                delivery = self._create_delivery(
+                    request, located, session, queued.limit_s, delivery.count_sends()
+                )
         finally:
-            request.on_sent()
-            delivery.cancel_losers()
+            if queued is not None:
+                queued.leave()
+
+    def _create_delivery(
+        self,
+        request: UpstreamRequest,
+        located: ResolvedService,
+        session: StickySession,
+        limit_s: float,
+        sends: int,
+    ) -> _HedgedRequest:
+        if located.sticky:
+            return _StickyRequest(self, request, located, limit_s, sends, session)
+        return _HedgedRequest(self, request, located, limit_s, sends)
+
+    async def _wait_for_replacement(
+        self, request: UpstreamRequest, queued: QueuedRequest, tried: ResolvedService, failure: UpstreamError
+    ) -> ResolvedService:
+        """Return the service once the request may try a replica again, or raise as `send` does."""
+        outcome = await queued.wait(tried.locations)
+        if outcome == "client_left":
+            raise UploadFailedError("the client has left")
+        located = self.resolver.locate(request.name)
+        if located is None or located.service != failure.located.service:
+            raise failure
+        if outcome == "retry":
+            try:
+                async with asyncio.timeout_at(queued.limit_s):
+                    return await self._wait_for_turn(request, located)
+            except TimeoutError:
+                outcome = "replacement_late"
+        kind = failure.kind
+        if outcome != "no_replacement" and self.resolver.expects_replica(located.service):
+            kind = outcome
+        refusal = UpstreamError(kind, located, failure.reasons)
+        refusal.may_have_arrived = failure.may_have_arrived
+        raise refusal
 
     async def _wait_for_turn(self, request: UpstreamRequest, located: ResolvedService) -> ResolvedService:
         """Wait until the request may connect, and return the service with its current replicas."""
@@ -241,13 +302,29 @@ class UpstreamClient:
 
 
 class _HedgedRequest:
-    """The retry and hedging loop for one request."""
+    """The retry and hedging loop for one request.
 
-    def __init__(self, client: UpstreamClient, request: UpstreamRequest, located: ResolvedService) -> None:
+    Args:
+        limit_s: The event loop time after which no further replica is tried.
+        sends: How often the request was sent before it waited for a replacement.
+    """
+
+    def __init__(
+        self,
+        client: UpstreamClient,
+        request: UpstreamRequest,
+        located: ResolvedService,
+        limit_s: float,
+        sends: int,
+    ) -> None:
         self._client, self._request, self._located = client, request, located
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
-        self._deadline = self._started_at + client.timeouts.total_s
+        self._limit_s = limit_s
+        self._earlier_sends = sends
+        self._has_outwaited_replica = False
+        """Whether a replica that accepted the request has used up the service's request timeout."""
+        self._deadline = min(limit_s, self._started_at + client.timeouts.total_s)
         self._response_s = located.request_timeout_s or client.timeouts.response_s
         self._extensions = 0
         self._was_waiting = False
@@ -270,6 +347,16 @@ class _HedgedRequest:
         self._attempt_counts[attempt.location.replica] = 1
         self._candidates = deque(one for one in self._candidates if one.replica != attempt.location.replica)
         attempt.notify = self._wake
+
+    def count_sends(self) -> int:
+        """Return how often a replica may have received the request."""
+        return self._earlier_sends + sum(attempt.sent for attempt in self._attempts)
+
+    def may_be_sent_again(self) -> bool:
+        """Return whether the request may go to a replica that has yet to start. Call this after a failure."""
+        if self._has_outwaited_replica:
+            return False
+        return self.count_sends() < (STICKY_SENDS_MAX if self._request.replayable else 1)
 
     # -- the loop
 
@@ -340,6 +427,7 @@ class _HedgedRequest:
                 return
             for attempt in in_flight:
                 self._penalize_if_silent(attempt)
+            self._has_outwaited_replica = bool(listed)
             raise self._make_error("timed_out" if in_flight else "all_failed")
         if self._request.replayable:
             new = [one for one in located.locations if one.replica not in self._attempt_counts]
@@ -350,7 +438,8 @@ class _HedgedRequest:
         self._extensions += 1
         if self._extensions >= STICKY_SENDS_MAX:
             return False
-        self._deadline = max(self._deadline, self._loop.time() + self._client.timeouts.failover_s)
+        extended_s = min(self._limit_s, self._loop.time() + self._client.timeouts.failover_s)
+        self._deadline = max(self._deadline, extended_s)
         self._pause_s, self._queried_group = PAUSE_FIRST_S, False
         return True
 
@@ -551,11 +640,13 @@ class _StickyRequest(_HedgedRequest):
         client: UpstreamClient,
         request: UpstreamRequest,
         located: ResolvedService,
+        limit_s: float,
+        sends: int,
         session: StickySession,
     ) -> None:
-        super().__init__(client, request, located)
+        super().__init__(client, request, located, limit_s, sends)
         self._session = session
-        self._deadline = self._started_at + client.timeouts.failover_s
+        self._deadline = min(limit_s, self._started_at + client.timeouts.failover_s)
         self._queried_group_at = float("-inf")
         self._refused_at: dict[ReplicaId, float] = {}
         """When each replica last refused a connection."""
@@ -574,10 +665,7 @@ class _StickyRequest(_HedgedRequest):
                     self._extend_deadline()
                 if attempt.failure is None or isinstance(attempt.failure, TunnelError):
                     self._refused_at[location.replica] = self._loop.time()
-            if (
-                self._loop.time() >= self._deadline
-                or sum(one.sent for one in self._attempts) >= STICKY_SENDS_MAX
-            ):
+            if self._loop.time() >= self._deadline or self.count_sends() >= STICKY_SENDS_MAX:
                 raise self._make_error("all_failed")
             await self._client.wait_poll_interval()
             self._refresh_locations()
@@ -620,6 +708,7 @@ class _StickyRequest(_HedgedRequest):
                 return False
             elif now - attempt.progressed_at >= self._response_s:
                 # A replica that is merely unlisted may still finish. If its node fails, so does the tunnel.
+                self._has_outwaited_replica = True
                 raise self._make_error("timed_out")
 
     def _refresh_locations(self) -> None:

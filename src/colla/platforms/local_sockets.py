@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import hmac
 import os
+import select
 import socket
 import struct
 import sys
@@ -119,6 +120,20 @@ def find_peer_pid(connection: socket.socket | None) -> int | None:
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
         return int.from_bytes(credentials[:4], sys.byteorder)
     return None
+
+
+def has_peer_closed(transport: asyncio.BaseTransport | None) -> bool:
+    """Return whether the other end has closed or half-closed a connection.
+
+    Only Linux can tell that while some of the peer's data is unread.
+    """
+    if transport is None or transport.is_closing():
+        return True
+    if sys.platform == "linux" and (connection := transport.get_extra_info("socket")) is not None:
+        poller = select.poll()
+        poller.register(connection.fileno(), select.POLLRDHUP)
+        return bool(poller.poll(0))
+    return False
 
 
 def find_windows_tcp_user(end: tuple[bytes, int], other: tuple[bytes, int]) -> int | None:

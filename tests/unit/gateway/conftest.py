@@ -161,6 +161,7 @@ class FakeGroup:
         )
         self.fresh: ResolvedService | None = None
         self.asked_fresh = 0
+        self.is_replica_expected = False
         self.raw = False
         self.declines_reports = False
         """Whether the replicas' nodes grant no delivery reports."""
@@ -246,6 +247,9 @@ class FakeGroup:
         if self.fresh is not None:
             self.located = self.fresh
         return self.locate(host_name)
+
+    def expects_replica(self, service: ServiceId) -> bool:
+        return self.is_replica_expected
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         self.failed.append(replica)

@@ -114,7 +114,7 @@ class RecordingForwards:
     def __init__(self) -> None:
         self.streams = []
 
-    async def connect(self, host_name: str, caller: object, to: object) -> object:
+    async def connect(self, host_name: str, caller: object, to: object, client: object = None) -> object:
         assert caller == ANONYMOUS_CALLER
         ours, theirs = stream_pair()
         self.streams.append(theirs)

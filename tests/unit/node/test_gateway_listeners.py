@@ -58,6 +58,9 @@ class FakeResolver:
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
         return self.locate(host_name)
 
+    def expects_replica(self, service: ServiceId) -> bool:
+        return False
+
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         pass
 
@@ -176,7 +179,7 @@ def specification(*uses: str) -> SignedSpecification:
     )
 
 
-async def connect_service(name: str, asks: CallerClaim) -> SocketStream:
+async def connect_service(name: str, asks: CallerClaim, port: None, client: SocketStream) -> SocketStream:
     """Connect to the service `back`, which echoes a line in upper case."""
     assert asks == ServiceCaller(ServiceId(b"s"))
     if name != "back":

@@ -16,7 +16,11 @@ import msgspec
 
 from colla.core.contract.config import SupervisionConfig
 from colla.model.ids import NodeId
+from colla.model.location import Replica
 from colla.model.service import SignedSpecification
+
+CRASH_LOOP_STARTS = 2
+"""After this many failed starts in a row, requests no longer wait for the next one."""
 
 
 def start_deadline_s(config: SupervisionConfig, specification: SignedSpecification) -> float:
@@ -50,12 +54,25 @@ class FailedStarts:
 
     def __init__(self) -> None:
         self.by_node: dict[NodeId, FailedStart] = {}
+        self._recent_versions: list[int] = []
+        """The versions of the latest failed starts on any node since a replica last served."""
 
-    def record(self, config: SupervisionConfig, node: NodeId, idle_s: float, now_s: float) -> None:
-        """Record that a replica on `node` ended before it was ready, after `idle_s` seconds without progress.
+    def record_success(self, node: NodeId) -> None:
+        """Record that a replica serves on `node`."""
+        self.by_node.pop(node, None)
+        self._recent_versions = []
+
+    def is_crash_loop(self, version: int) -> bool:
+        """Return whether `version` has failed to start so often that the next attempt will probably fail."""
+        return self._recent_versions == [version] * CRASH_LOOP_STARTS
+
+    def record(self, config: SupervisionConfig, replica: Replica, idle_s: float, now_s: float) -> None:
+        """Record that `replica` ended before it was ready, after `idle_s` seconds without progress.
 
         The pause doubles if the node fails again after its previous pause has ended.
         """
+        node = replica.node
+        self._recent_versions = [*self._recent_versions, replica.version][-CRASH_LOOP_STARTS:]
         stalled, before = idle_s >= config.launch_timeout_s / 2, self.by_node.get(node)
         pause_s = config.launch_timeout_s if stalled else config.move_backoff_first_s
         if before is not None:

@@ -20,7 +20,14 @@ from colla.core.contract.effects import RequestRefusal, Respond
 from colla.core.contract.events import CatalogChanged, CoreRequest, NodeResumed, PresenceChanged
 from colla.core.contract.time import Instant, IterationSchedule
 from colla.core.contract.views import PresenceChange
-from colla.core.services.mastership import NO_NODE, SERVING, Mastership, MastershipPhase, MastershipTable
+from colla.core.services.mastership import (
+    NO_NODE,
+    SERVING,
+    UNREADY,
+    Mastership,
+    MastershipPhase,
+    MastershipTable,
+)
 from colla.core.services.messages import (
     ExplainQuery,
     LocateQuery,
@@ -31,8 +38,10 @@ from colla.core.services.messages import (
     StrandedQuery,
     StrandedResponse,
 )
+from colla.core.services.outages import is_release_running
 from colla.core.services.placement import PlacementVerdict
 from colla.core.services.supervision import ReplicaSupervisor
+from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.location import ReplicaLocation, ReplicaPhase
@@ -81,9 +90,40 @@ class LocationServer:
             return
         if message.subscribe:
             self._subscribe(message.service, peer, now)
-        locations = self.locations(mastership, now)
-        located = LocateResponse(message.service, self._context.me, locations, True)
-        self._context.outbox.send(peer, located, unbarriered=True)
+        self._context.outbox.send(peer, self._build_response(mastership, now), unbarriered=True)
+
+    def _build_response(self, mastership: Mastership, now: Instant) -> LocateResponse:
+        return LocateResponse(
+            mastership.service,
+            self._context.me,
+            self.locations(mastership, now),
+            authoritative=True,
+            expects_replica=self._expects_replica(mastership, now),
+        )
+
+    def _expects_replica(self, mastership: Mastership, now: Instant) -> bool:
+        """Return whether a replica is starting, or none serves and a node is likely to start one."""
+        service = self._context.catalog.service(mastership.service)
+        if service is None or mastership.failed_starts.is_crash_loop(service.specification.version):
+            return False
+        is_suspect = self._supervisor.executors.is_suspect
+        replicas = [reported for node, reported in mastership.replicas.items() if not is_suspect(node, now)]
+        if mastership.offers or any(reported.replica.phase in UNREADY for reported in replicas):
+            return True
+        if any(
+            reported.replica.phase in SERVING and reported.stop_ordered_s is None for reported in replicas
+        ):
+            return False
+        if service.is_held_back:
+            return is_release_running(self._context, service)
+        if replicas:
+            return True  # They are stopping or unhealthy, and may hold the capacity that a successor needs.
+        for verdict in self._supervisor.selector.verdicts(mastership, service, now):
+            refusal = mastership.refusals.get(verdict.node)
+            is_willing = refusal is None or refusal.code in TRANSIENT_REFUSALS
+            if verdict.fit and is_willing and verdict.node not in mastership.replicas:
+                return True
+        return False
 
     def on_location_failed(self, message: LocationFailed, now: Instant) -> None:
         """Check on a replica that another node could not reach, by asking the replica's node for a report.
@@ -108,7 +148,7 @@ class LocationServer:
             if mastership.phase is not MastershipPhase.ACTING or mastership.published_locations == locations:
                 continue
             mastership.published_locations = locations
-            located = LocateResponse(service, self._context.me, locations, True)
+            located = self._build_response(mastership, now)
             for (wanted, node), until_s in list(self._subscribers.items()):
                 if wanted == service and until_s >= now.boot_s:
                     self._context.outbox.send(node, located, unbarriered=True)
@@ -262,6 +302,7 @@ class CachedLocations(msgspec.Struct):
         epoch: The number of the latest refresh, by which outdated timers are recognized.
         master: The node believed to schedule the service, or b"".
         locations: The last known replicas.
+        expects_replica: Whether the master said that a new replica is on its way.
         refreshed_s: When the master last answered.
         failure_refresh_s: When an unreachable replica last caused a refresh, for rate limiting.
     """
@@ -272,6 +313,7 @@ class CachedLocations(msgspec.Struct):
     """The dispatchers that were queried, and when (boot clock). Responses from other nodes are ignored."""
     master: NodeId = NO_NODE
     locations: tuple[ReplicaLocation, ...] = ()
+    expects_replica: bool = False
     refreshed_s: float = -inf
     failure_refresh_s: float = -inf
     stranded: dict[NodeId, ReplicaId | None] = {}
@@ -336,6 +378,19 @@ class UserAgent:
     def _mastered_locations(self, service: ServiceId, known: CachedLocations) -> tuple[ReplicaLocation, ...]:
         matching = (item for item in known.locations if item.service == service)
         return tuple(item for item in matching if self._context.may_run(item.node, service))
+
+    def expects_replica(self, service: ServiceId, now: Instant) -> bool:
+        """Return whether a new replica of a watched service is on its way. Call this after a lookup.
+
+        A master that does not answer may have failed together with the replica. A replica is then expected
+        as long as any node could become the next master.
+        """
+        known = self._known.get(service)
+        if known is None:
+            return False
+        if now.boot_s - known.refreshed_s <= self._config.locate_timeout_s:
+            return known.expects_replica
+        return any(map(self._context.can_reach, self._context.dispatchers_for(service)))
 
     def master_of(self, service: ServiceId) -> NodeId:
         """Return the node that is cached as the service's scheduler (its master), or b"" if none is known."""
@@ -548,6 +603,7 @@ class UserAgent:
         if answer.authoritative:
             known.master = peer
             known.locations = answer.locations
+            known.expects_replica = answer.expects_replica
             known.refreshed_s = now.boot_s
             if self._has_usable_locations(answer.service, known, now):
                 known.stranded = {}

@@ -375,6 +375,7 @@ class ReportedReplica(msgspec.Struct):
         resend_s: When to repeat the instruction to stop.
         why: The reason for stopping it.
         spare: Whether it was started as an extra, because another replica's node had gone silent.
+        extended_s: By how many seconds its progress has moved `phase_since_s`.
     """
 
     replica: Replica
@@ -384,6 +385,7 @@ class ReportedReplica(msgspec.Struct):
     resend_s: float = inf
     why: str = ""
     spare: bool = False
+    extended_s: float = 0.0
 
 
 class PlannedMove(msgspec.Struct):

@@ -519,12 +519,14 @@ class LocateResponse(PeerMessage, frozen=True, tag="loc!"):
         locations: The replicas. Only the master and its standbys know them.
         authoritative: Whether the sender is the master and has a complete view. Otherwise the receiver asks
             `master` next.
+        expects_replica: Whether a new replica is on its way, so that requests should wait for it.
     """
 
     service: ServiceId
     master: NodeId
     locations: tuple[ReplicaLocation, ...]
     authoritative: bool
+    expects_replica: bool = False
 
 
 class LocationFailed(PeerMessage, frozen=True, tag="loc-"):

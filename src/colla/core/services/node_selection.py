@@ -245,6 +245,9 @@ class NodeSelector:
         for mastership in self._mine.values():
             reported = mastership.replicas.get(node)
             starting = reported is not None and reported.replica.phase in UNREADY
+            if reported is not None and reported.replica.phase is ReplicaPhase.STARTING:
+                # A program may be busy starting for half an hour, and other services must not wait for that.
+                starting = reported.extended_s < self._config.launch_timeout_s
             if starting and (service := self._context.catalog.service(mastership.service)):
                 # With a volume, the start includes the release command, which can take an hour.
                 starting = not (service.specification.volume and service.release.state == "pending")

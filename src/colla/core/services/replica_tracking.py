@@ -212,14 +212,18 @@ class ReplicaTracker:
         """Add or update a reported replica."""
         reported = mastership.replicas.get(replica.node)
         if replica.phase in SERVING:
-            mastership.failed_starts.by_node.pop(replica.node, None)
+            mastership.failed_starts.record_success(replica.node)
             mastership.last_host = replica.node
         if reported is None or reported.replica.id != replica.id:
             mastership.replicas[replica.node] = ReportedReplica(replica, ballot, now.boot_s)
             return
         if replica.phase is ReplicaPhase.STOPPING:
             self._record_failed_start(mastership, reported, now)
-        if reported.replica.phase is not replica.phase or replica.progress > reported.replica.progress:
+        if reported.replica.phase is not replica.phase:
+            reported.extended_s = 0.0
+            reported.phase_since_s = now.boot_s
+        elif replica.progress > reported.replica.progress:
+            reported.extended_s += now.boot_s - reported.phase_since_s
             reported.phase_since_s = now.boot_s
         reported.replica, reported.ballot = replica, ballot
 
@@ -227,7 +231,7 @@ class ReplicaTracker:
         """Remember the node of a replica that is ending, if the replica has never become ready."""
         if reported.replica.phase in UNREADY:
             idle_s = now.boot_s - reported.phase_since_s
-            mastership.failed_starts.record(self._config, reported.replica.node, idle_s, now.boot_s)
+            mastership.failed_starts.record(self._config, reported.replica, idle_s, now.boot_s)
 
     def _record_failure(self, mastership: Mastership, peer: NodeId, replica: Replica, now: Instant) -> None:
         reported = mastership.replicas.get(peer)

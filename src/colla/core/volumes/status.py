@@ -271,6 +271,23 @@ class VolumeStatusCollector:
         answers = self._answers(service.id, now, ask=ask)
         return "" if answers is None else self._build_status(service.id, answers).trouble
 
+    def is_blocked(self, service: Service, now: Instant) -> bool:
+        """Return whether the volume waits for a missing node or for a person.
+
+        The result is False if no recent status is cached. An old status is refreshed in the background.
+        """
+        answers = self._answers(service.id, now)
+        if not answers or any(not answers[node].closed for node in _claimed_primaries(answers)):
+            return False
+        statuses = {node: answer.status for node, answer in answers.items()}
+        if election_blocker(self._context, service, statuses):
+            return True
+        configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
+        if configuration is None:
+            return False
+        online_disks = sum(map(self._context.presence.is_present, configuration.data_nodes))
+        return online_disks < configuration.required_disks
+
     def _answers(
         self, service: ServiceId, now: Instant, *, ask: bool = True
     ) -> dict[NodeId, VolumeStatusReply] | None:

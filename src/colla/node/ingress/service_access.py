@@ -162,6 +162,16 @@ class NodeResolver:
         if not done.cancelled():
             done.exception()  # Mark the exception as retrieved, in case no waiter is left.
 
+    def expects_replica(self, service: ServiceId) -> bool:
+        """Return whether the group is about to start a replica, and its volume does not prevent that."""
+        core = self._core()
+        known = core.catalog.service(service)
+        if known is None or not known.active:
+            return False
+        if known.specification.volume is not None and core.volume_status.is_blocked(known, now()):
+            return False
+        return core.user.expects_replica(service, now())
+
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         """Tell this node's cache of replica locations that the gateway could not connect to a replica.
 

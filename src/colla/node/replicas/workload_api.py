@@ -442,7 +442,7 @@ class EgressServer:
         self,
         core: Callable[[], Core],
         replicas: ReplicaManager,
-        connect: Callable[[str, CallerClaim], Awaitable[ByteStream]],
+        connect: Callable[[str, CallerClaim, None, SocketStream], Awaitable[ByteStream]],
         own_hosts: Callable[[], Sequence[str]],
         volumes: VolumeManager,
         open_oidc: Callable[[ServiceId], ByteStream],
@@ -451,7 +451,7 @@ class EgressServer:
         """Create the server.
 
         Args:
-            connect: Opens a stream to a replica of the named service, or raises `TunnelError`.
+            connect: Opens a stream to a replica of the named service, like `PortForwardManager.connect`.
             own_hosts: Returns the addresses and host names of this node.
             open_oidc: Returns a stream to a service's OpenID Connect provider.
             open_to_self: Opens a stream from a replica to itself, or raises `TunnelError`.
@@ -506,7 +506,7 @@ class EgressServer:
         elif destination in specification.services_used:
             await pump(
                 wrap_in_output_gate(self._volumes, service.id, found[0], workload),
-                await self._connect(destination, ServiceCaller(service.id)),
+                await self._connect(destination, ServiceCaller(service.id), None, workload),
                 slot=slot,
             )
 
