@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import graphlib
 import subprocess
 import sys
@@ -32,15 +33,38 @@ def find_imports(tree: ast.Module, modules: dict[str, ast.Module]) -> list[str]:
     return [name for name in found if name in modules]
 
 
-@pytest.mark.extended
-def test_there_are_no_import_cycles(root: Path) -> None:
-    """Without cycles, a reader can study every module after its dependencies."""
+@pytest.fixture(scope="module")
+def modules(root: Path) -> dict[str, ast.Module]:
     files = [*(root / "src").rglob("*.py"), *(root / "lab").rglob("*.py")]
     names = {file: file.relative_to(root).with_suffix("").as_posix().removeprefix("src/") for file in files}
-    modules = {
+    return {
         name.replace("/", ".").removesuffix(".__init__"): ast.parse(file.read_text("utf-8"))
         for file, name in names.items()
     }
+
+
+@pytest.mark.extended
+def test_no_module_decodes_with_unpatched_msgspec(modules: dict[str, ast.Module]) -> None:
+    """Importing `colla.model` replaces the functions that crash in threads (see `msgspec_patches.py`)."""
+    patched = {"convert", "decode", "Decoder"}
+
+    @functools.cache
+    def imports_model(name: str) -> bool:
+        statements = [node for node in modules[name].body if isinstance(node, ast.Import | ast.ImportFrom)]
+        imported = find_imports(ast.Module(statements, []), modules)
+        return name.startswith("colla.model") or any(map(imports_model, set(imported) - {name}))
+
+    for name, tree in modules.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("msgspec"):
+                assert not patched & {alias.name for alias in node.names}, f"{name}:{node.lineno}"
+            elif isinstance(node, ast.Attribute) and node.attr in patched and name != "colla.msgspec_patches":
+                assert not ast.unparse(node).startswith("msgspec.") or imports_model(name), name
+
+
+@pytest.mark.extended
+def test_there_are_no_import_cycles(modules: dict[str, ast.Module]) -> None:
+    """Without cycles, a reader can study every module after its dependencies."""
     graph = {
         name: [other for other in find_imports(tree, modules) if other != name]
         for name, tree in modules.items()

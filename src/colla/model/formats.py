@@ -6,7 +6,7 @@ version of colla for corruption.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -25,19 +25,6 @@ class FormatHeader(msgspec.Struct, frozen=True):
     """
 
     format_version: int
-
-
-def prepare_for_threads(*types: Any) -> None:
-    """Make it safe to decode these types in several threads. Call this when their module is imported.
-
-    msgspec analyzes a struct when it first decodes it, and caches the result before it is complete. A second
-    thread that decodes the struct meanwhile crashes the process (seen with msgspec 0.22).
-    """
-    for kind in types:
-        msgspec.msgpack.Decoder(kind)
-
-
-prepare_for_threads(FormatHeader)
 
 
 def check_format_version(

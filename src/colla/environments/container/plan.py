@@ -25,7 +25,6 @@ from colla.environments.container.engine import LABEL, EngineCapabilities, conta
 from colla.environments.container.image import ContainerImage, is_kernel_path, normalize_path, read_image
 from colla.environments.protocol import DATA_VARIABLE, SELF_DESTINATION, ReplicaExit, ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error
-from colla.model.formats import prepare_for_threads
 from colla.model.service import (
     DEFAULT_CAPABILITIES,
     EXTRA_CAPABILITIES,
@@ -131,9 +130,6 @@ class PodReport(msgspec.Struct):
     freezers: list[str] = []
     exit: ReplicaExit | None = None
     containers_removed: bool = False
-
-
-prepare_for_threads(PodReport)
 
 
 def read_report(replica_dir: Path) -> PodReport:

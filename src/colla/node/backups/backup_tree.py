@@ -44,7 +44,7 @@ from colla.capture.protocol import (
     is_valid_path,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
-from colla.model.formats import FormatHeader, check_format_version, prepare_for_threads
+from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
 from colla.node.storage.durable_files import replace_file, translate_disk_errors, write_all
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
@@ -81,9 +81,6 @@ class BackupManifest(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"BackupManifest({self.specification.name})"
-
-
-prepare_for_threads(BackupManifest, _StatCache)
 
 
 def decode_manifest(text: bytes) -> BackupManifest:

@@ -32,7 +32,6 @@ from msgspec import Meta
 
 from colla.model.encryption import TAG_BYTES, ContentCipher, DecryptionError
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.formats import prepare_for_threads
 from colla.model.ids import KEY_BYTES, ObjectId, digest
 from colla.model.manifest import (
     CHUNK_BYTES_MAX,
@@ -97,9 +96,6 @@ class _TargetMarker(msgspec.Struct, frozen=True):
     object: bytes
     boot: str
     finished: bool
-
-
-prepare_for_threads(_TargetMarker)
 
 
 class ObjectMaterializer:
@@ -476,9 +472,6 @@ class _IndexHeader(msgspec.Struct, frozen=True, array_like=True):
     """The first field, which all versions of the index have in common."""
 
     version: int
-
-
-prepare_for_threads(_IndexHeader)
 
 
 _index_decoder = msgspec.msgpack.Decoder(EncryptedObjectIndex)

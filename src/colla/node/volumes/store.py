@@ -67,7 +67,7 @@ from colla.capture.protocol import (
     measure_listed_bytes,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
-from colla.model.formats import check_format_version, prepare_for_threads
+from colla.model.formats import check_format_version
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes import chunks
@@ -178,9 +178,6 @@ class SnapshotVersions(msgspec.Struct, frozen=True, array_like=True):
     """The versions that a volume's store retains as snapshots, ordered by position."""
 
     versions: tuple[VolumeVersion, ...] = ()
-
-
-prepare_for_threads(StoreMetadata, SnapshotVersions)
 
 
 RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions)
