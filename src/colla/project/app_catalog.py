@@ -18,10 +18,11 @@ import http.client
 import os
 import re
 import tempfile
+import threading
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -335,6 +336,9 @@ class AppCatalogStore:
 
     def __init__(self, data_directory: Path) -> None:
         self._directory = data_directory / CATALOGS_DIRECTORY
+        self._summarizing = threading.Lock()
+        self._summaries: tuple[CatalogApp, ...] = ()
+        self._summarized_files: list[tuple[str, int, int, int]] | None = None
 
     def list_catalogs(self) -> list[AppCatalog]:
         """Return the stored catalogs, sorted by source.
@@ -360,6 +364,24 @@ class AppCatalogStore:
         reserved = {app.name for app in starters}
         added = [app for one in self.list_catalogs() for app in one.apps if app.name not in reserved]
         return starters + sorted(added, key=lambda app: app.name)
+
+    def list_summaries(self) -> tuple[CatalogApp, ...]:
+        """Return the apps of `list_apps` without their Compose files.
+
+        The catalogs are parsed again only if one has changed, because a page asks once for each icon.
+        """
+        with self._summarizing:
+            files = sorted(self._identify_files())
+            if files != self._summarized_files:
+                self._summaries = tuple(replace(app, compose="") for app in self.list_apps())
+                self._summarized_files = files
+            return self._summaries
+
+    def _identify_files(self) -> Iterator[tuple[str, int, int, int]]:
+        for path in self._directory.glob("*.json"):
+            with suppress(FileNotFoundError):  # A command has just removed the catalog.
+                status = path.stat()
+                yield path.name, status.st_ino, status.st_size, status.st_mtime_ns
 
     def add(self, source: str) -> AppCatalog:
         """Fetch the catalog at `source` (a URL, a path or `coolify`), and store it over any earlier copy.

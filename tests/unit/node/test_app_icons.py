@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -12,7 +14,14 @@ from aiohttp.test_utils import RawTestServer
 
 from colla.node.dashboard import app_icons
 from colla.node.dashboard.app_icons import ICON_BYTES_MAX, AppIconCache, detect_icon_type
-from colla.project.app_catalog import COOLIFY_URL, CatalogApp, find_icon_url, list_starter_apps
+from colla.node.dashboard.app_installer import AppInstaller
+from colla.project.app_catalog import (
+    COOLIFY_URL,
+    AppCatalogStore,
+    CatalogApp,
+    find_icon_url,
+    list_starter_apps,
+)
 
 PNG = b"\x89PNG\r\n\x1a\n" + bytes(92)
 
@@ -112,3 +121,24 @@ def test_the_icons_of_coolify_are_in_its_public_directory() -> None:
 def test_active_svg_is_refused(text: str) -> None:
     assert detect_icon_type(text.encode()) == ""
     assert detect_icon_type(b'<?xml version="1.0"?><svg><use href="#a"/></svg>') == "image/svg+xml"
+
+
+async def test_all_icons_share_one_reading_of_the_catalogs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [app.name for app in list_starter_apps()]
+    listing = Mock(wraps=list_starter_apps)
+    monkeypatch.setattr("colla.project.app_catalog.list_starter_apps", listing)
+    installer = AppInstaller(Mock(directory=tmp_path / "club"))
+    icons = await asyncio.gather(
+        *(installer.handle_request("GET", ["apps", name, "icon"], b"") for name in names)
+    )
+    assert all(icons)
+    assert listing.call_count == 1
+
+    source = tmp_path / "catalog.json"
+    source.write_text('{"pad": {"compose": ""}}')
+    AppCatalogStore(tmp_path).add(str(source))
+    assert await installer.handle_request("GET", ["apps", "pad", "icon"], b"") == ""
+    AppCatalogStore(tmp_path).remove(str(source))
+    assert [app.name for app in await installer.handle_request("GET", ["apps"], b"")] == names

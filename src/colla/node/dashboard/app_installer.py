@@ -182,12 +182,13 @@ class AppInstaller:
             case "GET", ["progress"]:
                 return dict(self._progress)
             case "GET", ["apps"]:
-                apps = await asyncio.to_thread(self._app_catalog.list_apps)
+                apps = await asyncio.to_thread(self._app_catalog.list_summaries)
                 # A catalog's URL may contain a password, and the page only asks whether it is Coolify's.
                 coolify = normalize_source(COOLIFY)
-                return [replace(one, compose="", source=COOLIFY * (one.source == coolify)) for one in apps]
+                return [replace(one, source=COOLIFY * (one.source == coolify)) for one in apps]
             case "GET", ["apps", name, "icon"]:
-                return await self._icons.fetch_data_url(await self._find_app(name))
+                apps = await asyncio.to_thread(self._app_catalog.list_summaries)
+                return await self._icons.fetch_data_url(find_app(apps, name))
             case "POST", ["sources"]:
                 source = msgspec.json.decode(raw_body, type=str)
                 if source != COOLIFY and not is_url(source):
@@ -221,7 +222,7 @@ class AppInstaller:
             CollaError: `not_found` if there is no such service.
         """
         origin = ApiContext(self._node).require_service(service).origins.app
-        apps = await asyncio.to_thread(self._app_catalog.list_apps)
+        apps = await asyncio.to_thread(self._app_catalog.list_summaries)
         app = next((one for one in apps if origin and one.name == origin.name), None)
         return await self._icons.fetch_data_url(app) if app else ""
 
