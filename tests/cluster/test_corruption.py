@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
+from colla.cli.doctor import run_local_checks
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.node.storage.settings import SettingsStore
@@ -134,3 +136,25 @@ async def test_clock_skew_and_duplicate_node_key_are_reported(attic: RealNode, t
     finally:
         cellar.cut_power()
         copy.cut_power()
+
+
+async def test_a_fatal_signal_is_logged_and_reported(attic: RealNode) -> None:
+    def list_checks() -> dict[str, str]:
+        return {check.code: check.status for check in run_local_checks(attic.directory)}
+
+    async def end_node(number: signal.Signals) -> None:
+        assert attic.process is not None
+        attic.process.send_signal(number)
+        await asyncio.to_thread(attic.process.wait)
+
+    attic.create_group("choir", "hashing", everything(()))
+    await attic.up()
+    assert not {"crash", "killed"} & set(list_checks())
+    await end_node(signal.SIGSEGV)
+    assert "in run_forever" in (attic.directory / "node.log").read_text()
+    assert list_checks()["crash"] == "problem"
+    await attic.up()
+    assert list_checks()["crash"] == "warning"
+    assert "killed" not in list_checks()
+    await end_node(signal.SIGKILL)
+    assert list_checks()["killed"] == "warning"

@@ -16,6 +16,11 @@ from colla.model.errors import CollaError
 DATA_DIRECTORY_VARIABLE = "COLLA_HOME"
 SETTINGS_NAME = "settings.toml"
 LOG_NAME = "node.log"
+LOG_BACKUP_COUNT = 2
+"""How many earlier parts of the log are kept, as `node.log.1` and so on."""
+LOG_TIME_FORMAT = "%Y-%m-%d %H:%M:%S"
+CRASH_LOG_PREFIXES = ("Fatal Python error: ", "Windows fatal exception: ")
+"""How Python's `faulthandler` begins its report of a crash. No other line of the log begins like this."""
 START_CHECK_LOG_NAME = "start-check.log"
 """The output of the last program that an upgrade tried to start."""
 PID_NAME = "node.pid"

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import shutil
+import time
 from pathlib import Path
 
-from colla.api.paths import list_group_directories
+from colla.api.paths import (
+    CRASH_LOG_PREFIXES,
+    LOG_BACKUP_COUNT,
+    LOG_NAME,
+    LOG_TIME_FORMAT,
+    PID_NAME,
+    list_group_directories,
+)
 from colla.cli.autostart import check_autostart
-from colla.cli.command import VerboseOption
+from colla.cli.command import VerboseOption, read_node_identity
 from colla.cli.context import CommandContext
-from colla.cli.output import MIB, format_count, format_size
+from colla.cli.output import MIB, format_count, format_size, format_time
 from colla.client.client import Client
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
@@ -20,6 +30,11 @@ from colla.version import build_version
 
 DISK_FREE_BYTES_MIN = 500 * MIB
 MEMORY_FREE_BYTES_MIN = 200 * MIB
+CRASH_REPORTED_S = 24 * 3600.0
+"""How long a crash is still reported after the node has started again."""
+CRASH_LINE = re.compile(rf"^(?:{'|'.join(CRASH_LOG_PREFIXES)})(?!code 0x)(.{{1,80}})", re.MULTILINE)
+"""Windows also reports exceptions that a library then handles. Python shows only a code for those."""
+LOG_TIME = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", re.MULTILINE)
 
 
 async def show_version(context: CommandContext) -> None:
@@ -94,14 +109,51 @@ def _show_failed_checks(context: CommandContext, checks: list[Finding]) -> None:
 def run_local_checks(directory: Path) -> list[Finding]:
     """Return the results of the `colla doctor` checks that need no running node.
 
-    They cover free disk space, free memory, the bubblewrap sandbox, and write access to the node's
+    They cover free disk space, free memory, the bubblewrap sandbox, crashes, and write access to the node's
     `directory`.
     """
-    lines = [_check_disk(directory), _check_memory(), _check_sandbox()]
+    lines = [_check_disk(directory), _check_memory(), _check_sandbox(), *_check_crashes(directory)]
     if not os.access(directory, os.W_OK):
         hint = "Give your user write permission for it."
         lines.append(Finding("problem", "directory", f"{directory} is not writable.", hint))
     return lines
+
+
+def _check_crashes(directory: Path) -> list[Finding]:
+    """Report the latest crash in the log until a day after the next start, and a node that was killed."""
+    log = _read_log(directory)
+    findings = []
+    crashes = list(CRASH_LINE.finditer(log))
+    if crashes:
+        reason = crashes[-1][1]
+        hint = (
+            f"This is a bug in colla. Report it with the traceback that follows {crashes[-1][0]!r} in "
+            f"{directory / LOG_NAME} or its earlier parts."
+        )
+        next_time = LOG_TIME.search(log, crashes[-1].end())
+        if next_time is None:
+            return [Finding("problem", "crash", f"The node has crashed ({reason}).", hint)]
+        restarted_s = time.mktime(time.strptime(next_time[0], LOG_TIME_FORMAT))
+        if abs(time.time() - restarted_s) < CRASH_REPORTED_S:
+            text = f"The node crashed ({reason}), and was started again at {format_time(restarted_s)}."
+            findings.append(Finding("warning", "crash", text, hint))
+    # No process can log a SIGKILL, but only an orderly shutdown removes the PID file.
+    process = read_node_identity(directory)
+    if (directory / PID_NAME).exists() and process is not None and not process.is_alive():
+        text = "The node ended without shutting down. It was killed, or the computer lost power."
+        hint = "If you know of no cause, look in the system's log for a lack of memory."
+        findings.append(Finding("warning", "killed", text, hint))
+    return findings
+
+
+def _read_log(directory: Path) -> str:
+    """Return the parts of the node's log that exist, oldest first."""
+    names = [f"{LOG_NAME}.{number}" for number in range(LOG_BACKUP_COUNT, 0, -1)]
+    parts = []
+    for name in (*names, LOG_NAME):
+        with contextlib.suppress(OSError):  # Other checks report a directory that cannot be used.
+            parts.append((directory / name).read_text("utf-8", "replace"))
+    return "".join(parts)
 
 
 def _check_disk(directory: Path) -> Finding:

@@ -662,7 +662,9 @@ def _read_start_error(errors: Path, code: int) -> CollaError:
         return CollaError(
             "start_failed",
             f"The node exited with code {code}: {last[-ERROR_CHARACTERS_MAX:]}",
-            "Run `colla up --verbose` to see its full output.",
+            "Run `colla up --verbose` to see its full output."
+            if text
+            else "Run `colla node logs` to see why.",
         )
     return CollaError(error.code, error.message[:ERROR_CHARACTERS_MAX], error.hint)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import faulthandler
 import logging
 import logging.handlers
 import sys
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from colla.api.local_node import NodeEventInfo
-from colla.api.paths import LOG_NAME
+from colla.api.paths import CRASH_LOG_PREFIXES, LOG_BACKUP_COUNT, LOG_NAME, LOG_TIME_FORMAT
 from colla.core.contract.effects import LocalEvent
 from colla.model.findings import Finding, Fix, FixAction
 from colla.model.text import escape_controls
@@ -26,7 +27,6 @@ from colla.tasks import format_traceback
 log = logging.getLogger("colla")
 
 LOG_BYTES_MAX = 2_000_000
-LOG_BACKUP_COUNT = 2
 ACCEPT_ERROR_INTERVAL_S = 1.0
 RECENT_EVENTS_MAX = 512
 """How many events are kept for subscribers that connect later."""
@@ -64,18 +64,43 @@ class LogFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format the record and escape all control characters except line breaks."""
-        return "\n".join(escape_controls(line) for line in super().format(record).split("\n"))
+        lines = map(escape_controls, super().format(record).split("\n"))
+        # The quoted output of another program must not look like a crash of this node.
+        return "\n".join(f"  {line}" if line.startswith(CRASH_LOG_PREFIXES) else line for line in lines)
 
     def formatException(self, ei: Any) -> str:
         """Return the traceback without a message that could quote a request or a secret."""
         return "" if ei[1] is None else format_traceback(ei[1])
 
 
+class NodeLogHandler(logging.handlers.RotatingFileHandler):
+    """Writes the rotating log, and has a fatal signal write the tracebacks of all threads to it.
+
+    `faulthandler` keeps only a file descriptor. It is therefore disabled before the file is closed, or a
+    crash would write to whichever file gets that descriptor next.
+    """
+
+    def _open(self) -> Any:
+        stream = super()._open()
+        faulthandler.enable(stream)
+        return stream
+
+    def doRollover(self) -> None:
+        """Start a new file."""
+        faulthandler.disable()
+        super().doRollover()
+
+    def close(self) -> None:
+        """Close the file."""
+        faulthandler.disable()
+        super().close()
+
+
 def configure_logging(directory: Path, *, quiet: bool, level: int = logging.INFO) -> None:
     """Send log output to the log file in the group directory, and also to stderr unless `quiet`."""
-    formatter = LogFormatter("%(asctime)s %(levelname)-7s %(message)s", "%Y-%m-%d %H:%M:%S")
+    formatter = LogFormatter("%(asctime)s %(levelname)-7s %(message)s", LOG_TIME_FORMAT)
     handlers: list[logging.Handler] = [
-        logging.handlers.RotatingFileHandler(
+        NodeLogHandler(
             directory / LOG_NAME, maxBytes=LOG_BYTES_MAX, backupCount=LOG_BACKUP_COUNT, encoding="utf-8"
         )
     ]
