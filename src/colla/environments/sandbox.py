@@ -1,9 +1,9 @@
 """Isolates a program from its node with bubblewrap, or else with Landlock. Access is denied by default.
 
-**In bubblewrap** the program sees /usr, the interpreter that runs colla, a few harmless files of /etc, its
-own files read-only at /app, and its scratch directory at /scratch. It has private user, mount, PID, network
-(loopback only), IPC and UTS namespaces. It has no capabilities and no controlling terminal, and cannot create
-user namespaces.
+**In bubblewrap** the program sees /usr, the interpreter that runs colla, a few harmless files of /etc, the
+description of the CPUs in /sys, its own files read-only at /app, and its scratch directory at /scratch. It
+has private user, mount, PID, network (loopback only), IPC and UTS namespaces. It has no capabilities and no
+controlling terminal, and cannot create user namespaces.
 
 **Under Landlock** (applied by `capture.landlock`) the program sees host paths. It can read the same
 directories and write its scratch directory. It has no Unix sockets except the inherited one, because access
@@ -97,6 +97,8 @@ ETC_FILES: Final = (
 
 Never expose all of /etc or /etc/ssl: a program started by root could read their root-only files.
 """
+READABLE_PATHS: Final = ("/usr", *SYSTEM_DIRECTORIES, *ETC_FILES, "/sys/devices/system/cpu")
+"""The host's paths that a program may read in either sandbox. Allocators such as MongoDB's need the CPUs."""
 ETC_GENERATED: Final = {
     "passwd": "app:x:65534:65534:app:/scratch/home:/bin/sh\n",
     "group": "app:x:65534:\n",
@@ -299,15 +301,11 @@ class Bubblewrap:
         command += ["--hostname", "colla", "--cap-drop", "ALL", "--new-session", "--as-pid-1", "--clearenv"]
         if "--disable-userns" in self._options:
             command += ["--disable-userns"]
-        command += ["--ro-bind", "/usr", "/usr"]
-        for name in SYSTEM_DIRECTORIES:
-            path = Path(name)
-            if path.is_symlink():
-                command += ["--symlink", str(path.readlink()), name]
-            elif path.is_dir():
-                command += ["--ro-bind", name, name]
-        for name in ETC_FILES:
-            command += ["--ro-bind-try", name, name]
+        for name in READABLE_PATHS:
+            if name in SYSTEM_DIRECTORIES and Path(name).is_symlink():
+                command += ["--symlink", str(Path(name).readlink()), name]
+            else:
+                command += ["--ro-bind-try", name, name]
         for name in ETC_GENERATED:
             command += ["--ro-bind", str(self._etc / name), f"/etc/{name}"]
         command += ["--proc", "/proc", "--remount-ro", "/proc", "--dev", "/dev", "--remount-ro", "/dev"]
@@ -391,12 +389,14 @@ def open_filter() -> int | None:
 # -- Landlock ------------------------------------------------------------------------------------------------
 
 
-READ: Final = (
-    "/usr", *SYSTEM_DIRECTORIES, *ETC_FILES, "/etc/hosts", "/etc/nsswitch.conf", "/proc/cpuinfo",
-    "/proc/meminfo", "/proc/stat", "/proc/loadavg", "/proc/uptime", "/proc/version", "/proc/filesystems",
-    "/sys/devices/system/cpu",
+LANDLOCK_SUBSTITUTES: Final = (
+    "/etc/hosts", "/etc/nsswitch.conf", "/proc/cpuinfo", "/proc/meminfo", "/proc/stat", "/proc/loadavg",
+    "/proc/uptime", "/proc/version", "/proc/filesystems",
 )  # fmt: skip
-"""The paths that a program may read. The rest of /proc would reveal other processes' command lines."""
+"""The host's files that stand in for the private /etc and /proc of bubblewrap.
+
+The rest of /proc would reveal other processes' command lines.
+"""
 DEVICES: Final = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 PROBE: Final = """
 import json, os, sys
@@ -471,7 +471,7 @@ class Landlock:
             packages: Its Python virtual environment, if any, which it may read.
             connect: Whether it may connect to its own TCP port, as a health check command must.
         """
-        read = [*READ, *map(str, interpreter_directories()), str(artifact)]
+        read = [*READABLE_PATHS, *LANDLOCK_SUBSTITUTES, *map(str, interpreter_directories()), str(artifact)]
         if packages is not None:
             read.append(str(packages))
         return {

@@ -56,6 +56,7 @@ ATTEMPTS = """
                   if ":\\t" in line)
     done |= {name: status[name] for name in ("CapEff", "CapPrm", "CapBnd", "NoNewPrivs")}
     done["uid"] = os.getuid()
+    attempt("count the CPUs")(lambda: open("/sys/devices/system/cpu/possible").read(1) and None)
     done["root"] = sorted(os.listdir("/"))
     # Only the way to the interpreter may be there.
     done["home"] = os.listdir(settings["home"]) if os.path.exists(settings["home"]) else []
@@ -71,7 +72,7 @@ UNWRITABLE = [
     "/run/colla/lib/colla/environments/shim/main.py", "/run/colla/lib/colla/capture/sidecar.py",
     # A program started by root could otherwise write these, and core_pattern grants root on the host.
     "/proc/sys/kernel/core_pattern", "/proc/sys/kernel/hostname", "/proc/sys/vm/drop_caches",
-    "/proc/sysrq-trigger",
+    "/proc/sysrq-trigger", "/sys/devices/system/cpu/smt/control",
 ]  # fmt: skip
 
 
@@ -113,6 +114,11 @@ async def test_host_files_are_unreadable(found):
     assert len(reads) == 7
     assert set(reads.values()) <= {"ENOENT", "EISDIR"} and reads["read /etc/shadow"] == "ENOENT"
     assert found["home"] in ([], [".pyenv"])
+
+
+async def test_the_cpus_are_described(found):
+    """MongoDB 8 aborts without this file."""
+    assert found["count the CPUs"] == "done"
 
 
 async def test_only_scratch_is_writable(found):
