@@ -55,3 +55,10 @@ def test_modules_that_cannot_load_are_found(tmp_path: Path) -> None:
     for name, text in modules.items():
         (tmp_path / name).write_text(text)
     assert {error.partition(":")[0] for error in find_errors(tmp_path)} == set(modules) - {"good.js"}
+
+
+def test_a_size_that_rounds_up_gets_the_next_unit() -> None:
+    source = (STATIC_DIRECTORY / "texts.js").read_text("utf-8")
+    function = source[source.index("function formatSize") :].partition("\n}\n")[0]
+    code = function + "}; console.log([1023.6, 1000 * 1024, 2 ** 30 - 1].map(formatSize).join())"
+    assert subprocess.check_output([NODE, "--eval", code], text=True) == "1 KiB,1000 KiB,1 GiB\n"

@@ -18,6 +18,7 @@ from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
 from colla.model.node_platform import PLATFORMS_MAX, PlatformName
 from colla.model.release_phase import ReleasePhase
 from colla.model.runtimes import RUNTIMES_MAX, RuntimeName, VersionRange
+from colla.model.text import format_number
 
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The valid names for a kind of execution environment."""
@@ -747,7 +748,7 @@ def check_request_timeout(seconds: float) -> float:
     if not 0 <= seconds <= SECONDS_MAX:
         raise CollaError(
             "bad_option",
-            f"A request timeout of {seconds:g} seconds is out of range.",
+            f"A request timeout of {format_number(seconds)} seconds is out of range.",
             f"Choose at most {SECONDS_MAX:g} seconds (one day), or 0 for the default.",
         )
     return seconds

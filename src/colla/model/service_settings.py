@@ -36,6 +36,7 @@ from colla.model.service_variables import (
     parse_variable_path,
     with_variable,
 )
+from colla.model.text import format_number
 
 FLAG: Final = "flag"
 FILES: Final = "files"
@@ -340,7 +341,7 @@ def _format_value(path: str, value: Any) -> str:
     if isinstance(value, tuple):
         return " ".join(map(str, value)) or "none"
     if value and path.endswith("_bytes"):
-        return f"{value / 2**30:g}G" if value >= 2**30 else f"{value / 2**20:g}M"
+        return f"{format_number(value / 2**30)}G" if value >= 2**30 else f"{format_number(value / 2**20)}M"
     if isinstance(value, float):
-        return f"{value:g} s" if path.endswith("_s") else f"{value:g}"
+        return f"{format_number(value)} s" if path.endswith("_s") else format_number(value)
     return "none" if value in (None, "") else str(value)

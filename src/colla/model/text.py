@@ -1,7 +1,8 @@
-"""Escapes and restricts untrusted text, and defines the markers that programs may look for in a message."""
+"""Escapes and restricts untrusted text, formats numbers, and defines the markers in a message."""
 
 from __future__ import annotations
 
+import math
 import re
 
 ELSEWHERE = "\N{NO-BREAK SPACE}"
@@ -37,3 +38,13 @@ def escape_json_controls(text: str) -> str:
 def _escape(character: str) -> str:
     code = ord(character)
     return f"\\x{code:02x}" if code < 256 else f"\\u{code:04x}"
+
+
+def format_number(value: float, digits: int = 6) -> str:
+    """Round to `digits` significant digits, but keep all digits before the point, and use no exponent."""
+    if value == 0 or not math.isfinite(value):
+        return f"{value:.0f}"
+    decimals = digits - 1 - math.floor(math.log10(abs(value)))
+    if decimals <= 0:
+        return f"{value:.0f}"
+    return f"{value:.{decimals}f}".rstrip("0").removesuffix(".")

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from colla.cli import output
-from colla.model.text import escape_controls, escape_json_controls
+from colla.model.text import escape_controls, escape_json_controls, format_number
 
 
 @pytest.mark.parametrize(
@@ -52,9 +52,28 @@ def test_pairs_are_parsed() -> None:
             output.parse_pair(text)
 
 
+ROUNDED_SIZES = [
+    (1023.6, "1 KiB"),
+    (100 << 10, "100 KiB"),
+    (1_023_500, "1000 KiB"),
+    (1000 << 10, "1000 KiB"),
+    (1023 << 20, "1023 MiB"),
+    ((1 << 30) - 1, "1 GiB"),
+    (1010 << 40, "1010 TiB"),
+    (1 << 63, "8192 PiB"),
+]
+
+
 @pytest.mark.parametrize(
     ("size", "text"),
-    [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (10**10, "9.31 GiB"), (3 << 40, "3 TiB")],
+    [
+        (0, "0 B"),
+        (1023, "1023 B"),
+        (1536, "1.5 KiB"),
+        (10**10, "9.31 GiB"),
+        (3 << 40, "3 TiB"),
+        *ROUNDED_SIZES,
+    ],
 )
 def test_sizes_are_shown(size: int, text: str) -> None:
     assert output.format_size(size) == text
@@ -87,3 +106,10 @@ def test_counts_are_pluralized() -> None:
     assert output.format_count(0, "copy", "copies") == "0 copies"
     assert output.format_count(2, "replica") == "2 replicas"
     assert [output.format_cores(cores) for cores in (1.0, 1.5)] == ["1 core", "1.5 cores"]
+
+
+@pytest.mark.parametrize(
+    ("value", "text"), [(0, "0"), (-2.5, "-2.5"), (1e7, "10000000"), (1e-5, "0.00001"), (9.9999999, "10")]
+)
+def test_numbers_have_no_exponent(value: float, text: str) -> None:
+    assert format_number(value) == text

@@ -27,6 +27,7 @@ from colla.core.volumes.messages import FULL_REPLICAS_MAX, NON_VOTERS_MAX, Volum
 from colla.model.contribution import AgentKind, check_policy
 from colla.model.ids import MemberId, NodeId, digest
 from colla.model.service import Service
+from colla.model.text import format_number
 from colla.model.volume import Consistency
 
 CONSISTENT_VOTERS_MIN = 3
@@ -147,7 +148,7 @@ def describe_move(context: Context, node: NodeId, size_bytes: int) -> str:
     return (
         f"a copy of the volume ({ceil(size_bytes / 2**20):,} MiB) is moving to {context.node_name(node)}"
         f"{site and f' at the site {site}'}. That takes about {max(1, round(size_bytes / rate / 60))} min at "
-        f"{rate / 2**20:.2g} MiB/s, and {reader} can then read the data and secrets"
+        f"{format_number(rate / 2**20, 2)} MiB/s, and {reader} can then read the data and secrets"
     )
 
 

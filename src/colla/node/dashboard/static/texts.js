@@ -16,9 +16,9 @@ export const capitalize = text => text.charAt(0).toUpperCase() + text.slice(1)
 export const toSentence = text => `${text.replaceAll('`', '').replace(/[.!?]$/, '')}.`
 
 export function formatSize(bytes) {
-  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB']
+  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB']
   let unit = 0
-  for (; bytes >= 1024 && unit < units.length - 1; unit++) bytes /= 1024
+  for (; Math.round(bytes) >= 1024 && unit < units.length - 1; unit++) bytes /= 1024
   return `${bytes >= 10 || unit === 0 ? Math.round(bytes) : Math.round(bytes * 10) / 10} ${units[unit]}`
 }
 
