@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Annotated
 
 import typer
@@ -10,6 +9,7 @@ import typer
 from colla.api.alerts import AlertAddRequest, AlertSubscriptionInfo
 from colla.cli.context import CommandContext
 from colla.cli.output import format_time
+from colla.files.text_files import read_stdin_lines
 from colla.model.errors import CollaError
 
 NAME_HELP = "The name of the subscription, as `colla alert ls` shows it."
@@ -45,7 +45,7 @@ async def add_subscription(
         colla alert add mailtos://anna:PASSWORD@example.org --via ben
         colla alert add --heartbeat https://hc-ping.com/UUID --any-node
     """
-    text = sys.stdin.readline() if url == "-" else url
+    text = next(read_stdin_lines(), "") if url == "-" else url
     async with context.open_client() as client:
         with context.out.show_progress("Checking the URL"):
             added = await client.add_alert(

@@ -33,6 +33,7 @@ from colla.cli.output import (
     shorten_id,
 )
 from colla.cli.snapshots import parse_time, wait_until_serving
+from colla.files.text_files import decode_text, read_stdin_lines
 from colla.model.errors import CollaError
 
 ID_CHARS = 8
@@ -50,7 +51,10 @@ OptionalServiceArgument = Annotated[str, typer.Argument(metavar="[SERVICE]", hel
 
 
 def _read_key(key_file: str) -> str:
-    key = (sys.stdin.readline() if key_file == "-" else Path(key_file).read_text(errors="replace")).strip()
+    if key_file == "-":
+        key = next(read_stdin_lines(), "").strip()
+    else:
+        key = decode_text(Path(key_file).read_bytes(), "replace").strip()
     if not key:
         raise CollaError("bad_usage", "The backup key is empty.", "Check the value of --key-file.")
     return key

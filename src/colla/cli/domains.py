@@ -15,6 +15,7 @@ from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_list, format_stored_on
 from colla.client.client import Client
+from colla.files.text_files import read_stdin_lines
 from colla.model.domains import GATEWAYS_MAX, PROVIDER_KINDS, check_domains
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
@@ -135,7 +136,7 @@ async def add_domain(
 def _read_dns_secret() -> str:
     # An argument would be visible to other users, and would stay in the shell's history.
     return (
-        getpass.getpass("The provider's secret: ") if sys.stdin.isatty() else sys.stdin.readline()
+        getpass.getpass("The provider's secret: ") if sys.stdin.isatty() else next(read_stdin_lines(), "")
     ).strip()
 
 

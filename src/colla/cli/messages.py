@@ -15,6 +15,7 @@ from colla.cli.command import node_stopped_error
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list
 from colla.client.client import Client
+from colla.files.text_files import read_stdin_lines
 from colla.model.errors import CollaError
 
 SHORT_MESSAGE_ID_LENGTH = 8
@@ -49,7 +50,7 @@ async def send(
     if text == "-":
         if sys.stdin.isatty():
             context.out.note("Type the message, then press Ctrl-D on an empty line.")
-        text = await asyncio.to_thread(sys.stdin.read)
+        text = (await asyncio.to_thread("".join, read_stdin_lines())).replace("\r\n", "\n")
     async with context.open_client() as client:
         reply_to = ""
         if reply:

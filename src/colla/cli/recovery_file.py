@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from colla.files.text_files import decode_text
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 
@@ -48,7 +49,7 @@ def read_recovery_file(path: Path) -> RecoveryFile:
     hint = "Name a file that `colla group recovery export FILE` wrote."
     try:
         with path.open("rb") as stream:
-            data = stream.read(FILE_BYTES_MAX)
+            data = decode_text(stream.read(FILE_BYTES_MAX), "replace")
     except OSError as error:
         raise CollaError("bad_recovery_file", f"{path} cannot be read: {error.strerror}.", hint) from None
     try:

@@ -20,6 +20,7 @@ from colla.cli.command import (
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_stored_on, format_time
 from colla.client.client import Client
+from colla.files.text_files import decode_text
 from colla.model.errors import CollaError
 from colla.model.service import check_secret_name
 from colla.project.dotenv import parse_literal_dotenv
@@ -172,7 +173,7 @@ def read_secret_values(names: list[str], file: Path | None, env_file: Path | Non
         return {name: getpass.getpass(f"{name}: ", stream=sys.stderr) for name in names}
     if len(names) > 1:
         raise _build_usage_error("stdin can provide only one secret, but several names were given.")
-    return {names[0]: _strip_final_newline(_decode_utf8(sys.stdin.buffer.read(FILE_BYTES_MAX), "stdin"))}
+    return {names[0]: _strip_final_newline(_decode_secret(sys.stdin.buffer.read(FILE_BYTES_MAX), "stdin"))}
 
 
 def _build_usage_error(message: str) -> CollaError:
@@ -182,16 +183,16 @@ def _build_usage_error(message: str) -> CollaError:
 def _read_file(path: Path) -> str:
     try:
         with path.open("rb") as opened:
-            return _decode_utf8(opened.read(FILE_BYTES_MAX), str(path))
+            return _decode_secret(opened.read(FILE_BYTES_MAX), str(path))
     except OSError as error:
         raise CollaError(
             "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its path and permissions."
         ) from None
 
 
-def _decode_utf8(data: bytes, source: str) -> str:
+def _decode_secret(data: bytes, source: str) -> str:
     try:
-        return data.decode()
+        return decode_text(data)
     except UnicodeDecodeError:
         raise CollaError(
             "unreadable", f"{source} is not UTF-8 text.", "Encode it first, for example with base64."

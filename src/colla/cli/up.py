@@ -43,6 +43,7 @@ from colla.cli.output import format_cores
 from colla.cli.public_relays import ask_group_relays, ask_node_relays
 from colla.cli.service_access import build_dashboard_url, open_dashboard_in_browser
 from colla.client.client import Client
+from colla.files.text_files import read_stdin_lines
 from colla.host import service_units
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError, disk_full_error
@@ -277,7 +278,7 @@ def read_join_token(context: CommandContext) -> str:
 
     if sys.stdin.isatty():
         context.out.note("Paste the invite, then press Enter:")
-    return extract_join_token(sys.stdin)
+    return extract_join_token(read_stdin_lines())
 
 
 async def join_with_token(

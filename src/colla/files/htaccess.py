@@ -15,6 +15,7 @@ Source: Apache HTTP Server 2.4, mod_authz_core, mod_access_compat and "Configura
 
 from __future__ import annotations
 
+import codecs
 import fnmatch
 import json
 import os
@@ -77,7 +78,7 @@ def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]]]:
     while pending:
         prefix, matchers = pending.pop()
         if (file := root / prefix / FILE_NAME).is_file():
-            scopes, others = _parse(file.read_text("utf-8-sig", "replace"))
+            scopes, others = _parse(_read_text(file))
             ignored |= {prefix + FILE_NAME: others} if others else {}
             denied += [prefix.rstrip("/")] if "" in scopes else []
             matchers = [*matchers, *(_compile(scope) for scope in scopes if scope)]
@@ -91,6 +92,13 @@ def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]]]:
     direct = frozenset(denied)
     denied += [one for one in links if is_denied(direct, os.path.relpath((root / one).resolve(), root))]
     return denied, dict(sorted(ignored.items()))
+
+
+def _read_text(file: Path) -> str:
+    """Read a file like `text_files.decode_text`, which this script cannot import."""
+    with file.open("rb") as stream:
+        is_utf16 = stream.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+    return file.read_text("utf-16" if is_utf16 else "utf-8-sig", "replace")
 
 
 def _parse(text: str) -> tuple[list[str], list[str]]:

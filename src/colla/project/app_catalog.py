@@ -33,6 +33,7 @@ from msgspec.structs import replace
 from colla.api.dashboard import AppVariable
 from colla.api.paths import CATALOGS_NAME
 from colla.files.atomic_file import write_atomically
+from colla.files.text_files import decode_text
 from colla.http.destinations import is_internal_host
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
@@ -182,9 +183,8 @@ def read_catalog(source: str, only: str = "") -> AppCatalog:
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise CollaError("bad_catalog", f"{source} cannot be read: {error}.", CATALOG_HINT) from None
     try:
-        entries = (
-            msgspec.json.decode(data, type=dict[str, _CatalogEntry]) if len(data) <= CATALOG_BYTES_MAX else {}
-        )
+        content = decode_text(data) if len(data) <= CATALOG_BYTES_MAX else "{}"
+        entries = msgspec.json.decode(content, type=dict[str, _CatalogEntry])
     except DECODE_ERRORS as error:
         raise CollaError("bad_catalog", f"{source} is not a valid catalog: {error}.", CATALOG_HINT) from None
     if not 1 <= len(entries) <= APPS_MAX:

@@ -19,7 +19,6 @@ import shlex
 import shutil
 import tempfile
 import time
-import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -30,6 +29,7 @@ import msgspec
 from colla.api.services import DeployRequest
 from colla.api.volumes import InitialImportSource
 from colla.files.source_files import read_head, resolve_inside, walk
+from colla.files.text_files import decode_text
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER
@@ -807,9 +807,7 @@ def _complete_plan(
     limits["memory_bytes"] += extra * EXTRA_PROCESS_BYTES
     if requested_memory_bytes:
         del limits["memory_bytes"]
-    toml = (
-        tomllib.loads((path / SETTINGS_NAME).read_text("utf-8")) if SETTINGS_NAME in content.top_level else {}
-    )
+    toml = _read_toml(path) if SETTINGS_NAME in content.top_level else {}
     limits = {key: value for key, value in limits.items() if key not in toml.get("limits", ())}
     health = {key: value for key, value in health.items() if key not in toml.get("healthcheck", ())}
     specification = replace(
@@ -925,10 +923,15 @@ def _check_uses(uses: tuple[str, ...]) -> tuple[str, ...]:
     return uses
 
 
+def _read_toml(directory: Path) -> dict[str, Any]:
+    table: dict[str, Any] = msgspec.toml.decode(decode_text((directory / SETTINGS_NAME).read_bytes()))
+    return table
+
+
 def _read_settings(directory: Path) -> CollaTomlSettings:
     path = directory / SETTINGS_NAME
     try:
-        return msgspec.convert(msgspec.toml.decode(path.read_bytes()), CollaTomlSettings)
+        return msgspec.convert(_read_toml(directory), CollaTomlSettings)
     except OSError as error:
         raise CollaError(
             "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its permissions."
@@ -1018,7 +1021,7 @@ def _detect_project(
     """Detect like `_detect_directory`, but accept a program that consists of the workers in colla.toml."""
     workers_only = PROCESS, (), "a program (workers only)", DEFAULT_RECIPE
     may_be_workers = settings.workers and not command and environment in ("", PROCESS) and path.is_dir()
-    if may_be_workers and "command" in tomllib.loads((path / SETTINGS_NAME).read_text("utf-8")):
+    if may_be_workers and "command" in _read_toml(path):
         return workers_only  # An empty command turns detection off.
     try:
         return _detect_directory(path, content, environment, command)

@@ -295,7 +295,7 @@ def build_image(
     usual = "Containerfile" if (context / "Containerfile").exists() else "Dockerfile"
     recipe = context / (dockerfile or usual)
     try:
-        text = recipe.read_text(errors="surrogateescape")
+        text = recipe.read_text("utf-8-sig", "surrogateescape")
     except OSError as error:
         raise CollaError(
             "image_not_built", f"{recipe} cannot be read: {error.strerror}.", "Check its path."
@@ -319,7 +319,7 @@ def build_image(
         used = recipe.absolute()
         if engine == "podman":
             used = Path(scratch) / "Dockerfile"
-            used.write_text(qualify_dockerfile_images(text, args or {}), errors="surrogateescape")
+            used.write_text(qualify_dockerfile_images(text, args or {}), "utf-8", "surrogateescape")
             # Podman's default OCI format would drop HEALTHCHECK and SHELL.
             command.append("--format=docker")
         command += [f"--file={used}", str(context.absolute())]

@@ -12,6 +12,7 @@ from msgspec import inspect
 
 from colla.api.services import ReplicaFailureInfo
 from colla.files.source_files import read_head
+from colla.files.text_files import decode_text
 from colla.model.service import Specification
 from colla.project.diagnosis import DATABASE_PATH, NAME_PATTERN, diagnose_failure, extract_exec_error
 from colla.project.volumes import is_in_volume
@@ -60,7 +61,7 @@ def find_configured_database(directory: Path, specification: Specification) -> s
         *(path for path in files if SETTINGS_NAME.search(path.name)),
     ]
     texts = (
-        read_head(path, SETTINGS_BYTES_MAX).decode(errors="replace") for path in files[:SETTINGS_FILES_MAX]
+        decode_text(read_head(path, SETTINGS_BYTES_MAX), "replace") for path in files[:SETTINGS_FILES_MAX]
     )
     for line in "\n".join((given, *texts)).splitlines():
         found = DATABASE_PATH.search(line)
@@ -120,6 +121,11 @@ def _diagnose_header(head: bytes, name: str, node: str, wrong_format: bool) -> t
         return (
             f"{name} has Windows line endings.",
             f"Save it with LF line endings, or run this in the project directory: dos2unix {name}",
+        )
+    if not head.startswith(b"#!") and decode_text(head, "replace").startswith("#!"):
+        return (
+            f"{name} begins with a byte order mark, which hides its first line from Linux.",
+            f"Save it as UTF-8 without that mark, or run this in the project directory: dos2unix {name}",
         )
     if not wrong_format:
         if named := re.match(rf"#! *{NAME_PATTERN}", head.decode("ascii", "replace")):

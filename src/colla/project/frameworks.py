@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from colla.files.text_files import decode_text
 from colla.model.errors import CollaError
 from colla.model.service import PROCESS_NAME_PATTERN
 from colla.project.php_router import ROUTER_NAME, render_router
@@ -129,11 +130,11 @@ def _detect_procfile(path: Path) -> RunRecipe:
 
 
 def _read_prefix(path: Path) -> str:
-    """Return the first `SOURCE_BYTES_MAX` characters of a file, or "" if it does not exist."""
+    """Return the text of the first `SOURCE_BYTES_MAX` bytes of a file, or "" if it does not exist."""
     if not path.is_file():
         return ""
-    with path.open(encoding="utf-8-sig", errors="replace") as file:
-        return file.read(SOURCE_BYTES_MAX)
+    with path.open("rb") as file:
+        return decode_text(file.read(SOURCE_BYTES_MAX), "replace").replace("\r\n", "\n")
 
 
 # -- Python

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from colla.files.source_files import read_head
+from colla.files.text_files import decode_text
 
 ROUTER_NAME: Final = ".colla-router.php"
 INI_NAME: Final = ".colla-php.ini"
@@ -159,4 +160,4 @@ def render_ini(root: Path) -> dict[str, str]:
     """Return PHP's settings as file name -> content. The built-in server itself reads no `.user.ini`."""
     path = root / USER_INI_NAME
     own = read_head(path, USER_INI_BYTES_MAX) if path.exists() else b""
-    return {INI_NAME: _INI + own.decode("utf-8-sig", "replace")}
+    return {INI_NAME: _INI + decode_text(own, "replace")}

@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 from typing import Any, Final
 
+from colla.files.text_files import decode_text
 from colla.model.command_words import SCRIPT_BYTES_MAX, list_script_programs, list_service_programs
 from colla.model.errors import CollaError
 from colla.model.runtimes import ANY_VERSION, RUNTIME_TITLES, parse_range
@@ -68,7 +69,7 @@ def _read(path: Path, bytes_max: int) -> bytes:
 
 
 def _read_field(project: Path, file: str, *keys: str) -> str:
-    text = _read(project / file, MANIFEST_BYTES_MAX).decode("utf-8-sig", "replace")
+    text = decode_text(_read(project / file, MANIFEST_BYTES_MAX), "replace")
     try:
         value: Any = tomllib.loads(text) if file.endswith(".toml") else json.loads(text)
     except (ValueError, RecursionError):

@@ -31,6 +31,7 @@ from typing import Final
 
 import msgspec
 
+from colla.files.text_files import decode_text
 from colla.host.uv_program import UV_HINT, find_uv
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.errors import CollaError
@@ -230,9 +231,13 @@ def _list_installed(environment: Path, directory: Path) -> dict[str, str]:
     return found
 
 
+def _read_text(path: Path) -> str:
+    return decode_text(path.read_bytes(), "replace").replace("\r\n", "\n")
+
+
 def _lists_packages(path: Path) -> bool:
     try:
-        text = path.read_text("utf-8", "replace")
+        text = _read_text(path)
         if path.name == "uv.lock":
             return (path.parent / "pyproject.toml").is_file()
         if path.name == "pyproject.toml":
@@ -411,7 +416,7 @@ def _list_allowed_hashes(
     if not hashes or not requirements.extra_packages:
         return hashes
     named = re.sub(r"[-_.]+", "[-_.]+", package.name)
-    return hashes if re.search(rf"(?im)^{named}\b", source.read_text("utf-8", "replace")) else frozenset()
+    return hashes if re.search(rf"(?im)^{named}\b", _read_text(source)) else frozenset()
 
 
 def _pin_versions(
@@ -507,7 +512,7 @@ def _source(uv: str, directory: Path, name: str, temporary: Path) -> tuple[Path,
         )
     if path.suffix == ".toml":
         return path, frozenset()
-    return path, frozenset(_HASH.findall(path.read_text("utf-8", "replace").replace("\\\n", " ")))
+    return path, frozenset(_HASH.findall(_read_text(path).replace("\\\n", " ")))
 
 
 def _resolve(

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.api.paths import NODE_KEY_NAME, SETTINGS_NAME
+from colla.files.text_files import decode_text
 from colla.gateway.load_control import PublicGatewaySettings
 from colla.model.contribution import ISOLATIONS, NO_CONTRIBUTION, Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
@@ -109,7 +110,7 @@ def read_settings(directory: Path) -> NodeSettings:
     path = directory / SETTINGS_NAME
     _check_directory_version(directory)
     try:
-        table = msgspec.toml.decode(path.read_bytes())
+        table = msgspec.toml.decode(decode_text(path.read_bytes()))
         # The owner may have deleted the key. Only the first format had no version in either file.
         default = SETTINGS_VERSION if (directory / DIRECTORY_VERSION_NAME).exists() else 1
         found = msgspec.convert(table.pop(FORMAT_VERSION_KEY, default), int)

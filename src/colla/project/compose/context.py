@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from colla.files.text_files import decode_text
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.service import SettingOrigins, Specification
 from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions
@@ -174,7 +175,7 @@ class ComposeContext:
         return os.path.relpath(path, self.directory)
 
     def read_text(self, path: Path) -> str:
-        """Return the content of a UTF-8 text file.
+        """Return the content of a text file.
 
         Raises:
             ComposeValueError: The file is missing, unreadable, not text, or larger than `FILE_BYTES_MAX`.
@@ -184,7 +185,7 @@ class ComposeContext:
                 data = file.read(FILE_BYTES_MAX + 1)
             if len(data) > FILE_BYTES_MAX:
                 raise ComposeValueError(f"{self.display_path(path)} is too large")
-            return data.decode("utf-8-sig")
+            return decode_text(data)
         except FileNotFoundError:
             raise self.missing_file_error(path) from None
         except OSError as error:

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from colla.api.dashboard import AppVariable
 from colla.api.members import NodeSummary
 from colla.files.source_files import copy_tree, read_head
+from colla.files.text_files import decode_text
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.ids import check_name
@@ -592,9 +593,8 @@ def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iter
         return
 
     def read(*paths: Path) -> str:
-        return next((read_head(one.resolve(), FILE_BYTES_MAX) for one in paths if one.is_file()), b"").decode(
-            errors="replace"
-        )
+        data = next((read_head(path.resolve(), FILE_BYTES_MAX) for path in paths if path.is_file()), b"")
+        return decode_text(data, "replace")
 
     context, recipe = image.context, image.dockerfile
     names = [recipe] if isinstance(recipe, Path) else DOCKERFILE_NAMES[::-1]
