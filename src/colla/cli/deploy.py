@@ -7,6 +7,7 @@ import math
 import os
 import time
 from collections.abc import Mapping
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -46,12 +47,14 @@ from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 from colla.model.service_settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
 from colla.model.single_sign_on import OIDC_CLIENT_ID, OIDC_CLIENT_SECRET, OIDC_PORT, OIDC_URL_VARIABLE
+from colla.tasks import spawn
 
 if TYPE_CHECKING:
     from colla.project.compose.context import ComposeInputs
     from colla.project.compose.project import ComposeProject
     from colla.project.deploy_plan import DeployOptions, DeployPlan
 
+UPLOAD_POLL_INTERVAL_S = 1.0
 WATCH_S = 1.0
 """How long a program must stay up by default. Many programs open their port and fail a moment later."""
 ReplicasOption = Annotated[
@@ -335,7 +338,16 @@ async def _deploy_source(
     elif gateway:
         hint = f"Set {KEY_VARIABLE} to the key that `colla deploy-key create SERVICE` prints."
         raise CollaError("bad_usage", "--gateway needs a deploy key.", hint)
-    with open_source(text, context.out.note) as source:
+    fetching = ExitStack()
+
+    def show_fetch(step: str) -> None:
+        if context.out.shows_progress:
+            context.out.note(step)  # A spinner would overwrite the prompts of git and ssh.
+        else:
+            fetching.enter_context(context.out.show_progress(step))
+
+    with fetching, open_source(text, show_fetch) as source:
+        fetching.close()
         for note in source.notes:
             context.out.note(note)
         for warning in source.warnings:
@@ -421,9 +433,12 @@ async def _deploy_project(
         is_own = before is not None and before.owner == (await client.get_node()).member_name
         deployed = before.specification if before and is_own else None
         on_import = partial(show_import, out, progress, plan.specification.name)
+        upload = partial(_upload_files, client, progress, plan.specification.name)
         change, stored, imported = await deploy_project(
             project,
-            MemberDestination(client, secrets, deployed, on_import, needs_capacity=wait_s is not None),
+            MemberDestination(
+                client, secrets, deployed, on_import, needs_capacity=wait_s is not None, upload=upload
+            ),
             lambda text: progress.update(f"{plan.specification.name}: {text}"),
             lambda staged: print_remarks(out, staged),
         )
@@ -446,6 +461,30 @@ async def _deploy_project(
     _print_deploy_result(context, change, stored, report, elapsed_s, has_imported=imported is not None)
     _note_oidc_settings(context, report, before)
     await note_fault_tolerance(context, client, report.name, wait=wait_s is not None)
+
+
+async def _upload_files(
+    client: Client, progress: StatusLine, name: str, directory: Path
+) -> ObjectPutResponse:
+    """Store the files of the service `name` in the group, and show how far that is."""
+    transfer = os.urandom(8).hex()
+
+    async def follow_transfer() -> None:
+        with suppress(CollaError):  # If the node fails, the upload reports that.
+            while True:
+                await asyncio.sleep(UPLOAD_POLL_INTERVAL_S)
+                for report in await client.list_transfers():
+                    if report.id == transfer:
+                        step = (
+                            "copying files to other nodes" if report.phase == "copying" else "storing files"
+                        )
+                        progress.update_transfer(f"{name}: {step}", report.done_bytes, report.total_bytes)
+
+    follower = spawn(follow_transfer())
+    try:
+        return await client.put_object(directory, transfer=transfer)
+    finally:
+        follower.cancel()
 
 
 async def _wait_for_rollout(

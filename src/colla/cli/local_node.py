@@ -51,7 +51,6 @@ LOG_CHUNK_BYTES = 64 * 1024
 LOG_POLL_INTERVAL_S = 0.2
 ABSENCE_TIMEOUT_S = 3.0
 """How long a stop may be delayed in order to find out what it does to the services."""
-PROGRESS_NOTE_INTERVAL_S = 5.0
 BUSY_STATES = ("running", "stopping", "sending")
 
 ForceOption = Annotated[
@@ -162,7 +161,8 @@ async def follow_last_writes(
     Raises:
         TimeoutError: The node hangs.
     """
-    until_s, noted_s, before_bytes = time.monotonic() + timeout_s, -inf, inf
+    until_s = time.monotonic() + timeout_s
+    before_bytes = inf
     while True:
         async with asyncio.timeout(STOP_TIMEOUT_S):
             node = await client.get_node()
@@ -170,11 +170,11 @@ async def follow_last_writes(
         if is_done(node) or (now_s >= until_s and not sending):
             return node
         if sending:
+            is_first = before_bytes == inf
             until_s, before_bytes = now_s + timeout_s, min(before_bytes, node.replicated_bytes)
             sent = format_size(node.replicated_bytes - before_bytes)
             progress.update(text := f"sending the last writes of {', '.join(sending)}: {sent} so far")
-            if not context.out.shows_progress and now_s - noted_s >= PROGRESS_NOTE_INTERVAL_S:
-                noted_s = now_s
+            if is_first and not context.out.shows_progress:
                 context.out.note(text)
         elif node.replicas:
             progress.update(f"waiting for {format_replicas(node.replicas)} on this node to move or stop")

@@ -16,6 +16,7 @@ from colla.cli.completion import complete_members
 from colla.cli.context import CommandContext
 from colla.cli.output import (
     ProgressBar,
+    StatusLine,
     format_count,
     format_list,
     format_size,
@@ -344,7 +345,7 @@ async def _run_with_progress(
         try:
             while not task.done():
                 await asyncio.wait([task], timeout=PROGRESS_INTERVAL_S)
-                if not task.done() and context.out.shows_progress:
+                if not task.done() and not context.out.json:
                     await _update_progress(client, transfer, bar)
         except asyncio.CancelledError:
             task.cancel()
@@ -357,10 +358,10 @@ async def _run_with_progress(
         return await task
 
 
-async def _update_progress(client: Client, transfer: str, bar: ProgressBar) -> None:
+async def _update_progress(client: Client, transfer: str, bar: ProgressBar | StatusLine) -> None:
     for report in await client.list_transfers():
         if report.id == transfer:
-            bar.update(_format_phase(report), report.done_bytes, report.total_bytes)
+            bar.update_transfer(_format_phase(report), report.done_bytes, report.total_bytes)
 
 
 def _format_phase(report: TransferInfo) -> str:

@@ -31,6 +31,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.text import ERROR_LABEL, escape_controls, escape_json_controls, format_number
 from colla.platforms.processes import HANGUP_SIGNAL
+from colla.tasks import start_thread
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+PROGRESS_LINE_INTERVAL_S = 10.0
+"""How often a long step prints a line of progress if stderr is not a terminal."""
 STYLES = {
     "online": "green",
     "ok": "green",
@@ -295,20 +298,38 @@ class CommandOutput:
 
     @contextmanager
     def show_progress(self, text: str) -> Iterator[StatusLine]:
-        """Show a spinner with `text` on a terminal while the context is open. Otherwise print `text` once."""
-        if not self.shows_progress:
-            self.note(text)
-            yield StatusLine(None)
+        """Show a spinner with `text` on a terminal while the context is open.
+
+        Without a terminal, this prints `text` on stderr, and then the current text with the elapsed time
+        every `PROGRESS_LINE_INTERVAL_S`. With `--json`, it prints nothing.
+        """
+        if self.shows_progress:
+            with self.error_console.status(_build_rich_text((text, ""))) as status:
+                yield StatusLine(text, status)
             return
-        with self.error_console.status(_build_rich_text((text, ""))) as status:
-            yield StatusLine(status)
+        self.note(text)
+        line = StatusLine(text)
+        started_s = time.monotonic()
+        ended = threading.Event()
+
+        def repeat_line() -> None:
+            while not ended.wait(PROGRESS_LINE_INTERVAL_S):
+                self.note(f"{line.text} (after {format_duration(time.monotonic() - started_s)})")
+
+        # A build or a download blocks the event loop, so a task could not do this.
+        thread = start_thread(repeat_line, "colla-progress")
+        try:
+            yield line
+        finally:
+            ended.set()
+            thread.join()
 
     @contextmanager
-    def show_progress_bar(self, text: str) -> Iterator[ProgressBar]:
-        """Show a progress bar on a terminal while the context is open. Otherwise print `text` once."""
+    def show_progress_bar(self, text: str) -> Iterator[ProgressBar | StatusLine]:
+        """Show a progress bar on a terminal while the context is open. Otherwise see `show_progress`."""
         if not self.shows_progress:
-            self.note(text)
-            yield ProgressBar()
+            with self.show_progress(text) as line:
+                yield line
             return
         from rich import progress
 
@@ -372,17 +393,15 @@ def _raise_on_signals() -> Iterator[None]:
 
 
 class ProgressBar:
-    """A progress bar for a transfer, with its size, speed and remaining time. It does nothing in a pipe."""
+    """A progress bar for a transfer, with its size, speed and remaining time."""
 
-    def __init__(self, display: RichProgress | None = None, task: TaskID | None = None) -> None:
+    def __init__(self, display: RichProgress, task: TaskID) -> None:
         self._display = display
         self._task = task
         self._phase = ""
 
-    def update(self, phase: str, done_bytes: int, total_bytes: int) -> None:
+    def update_transfer(self, phase: str, done_bytes: int, total_bytes: int) -> None:
         """Show the progress of `phase`. A new phase resets the bar and its speed estimate."""
-        if self._display is None or self._task is None:
-            return
         if phase != self._phase:
             self._phase = phase
             self._display.reset(self._task)
@@ -392,15 +411,22 @@ class ProgressBar:
 
 
 class StatusLine:
-    """The line of text next to a spinner. It does nothing in a pipe."""
+    """What a long step is doing. A terminal shows it next to a spinner, and a pipe gets it now and then."""
 
-    def __init__(self, status: Any) -> None:
-        self._status = status
+    def __init__(self, text: str, spinner: Any = None) -> None:
+        self.text = text
+        self._spinner = spinner
 
     def update(self, text: str) -> None:
         """Replace the text of the line."""
-        if self._status is not None:
-            self._status.update(_build_rich_text((text, "")))
+        self.text = text
+        if self._spinner is not None:
+            self._spinner.update(_build_rich_text((text, "")))
+
+    def update_transfer(self, phase: str, done_bytes: int, total_bytes: int) -> None:
+        """Show the progress of `phase`. `total_bytes` is 0 while it is unknown."""
+        amount = f", {format_size(done_bytes)} of {format_size(total_bytes)}" if total_bytes else ""
+        self.update(phase + amount)
 
 
 # Formatting and parsing of values.

@@ -53,7 +53,7 @@ async def import_directory(
                 async for last in client.import_directory(name, directory, target, overwrite=overwrite):
                     if last.phase == "estimate" and last.total_files:
                         out.note(_format_estimate(last))
-                    bar.update(
+                    bar.update_transfer(
                         f"{name}: {PHASES.get(last.phase, 'copying')}", last.sent_bytes, last.total_bytes
                     )
         except asyncio.CancelledError:
@@ -79,7 +79,8 @@ def show_import(out: CommandOutput, line: StatusLine, name: str, progress: Direc
     elif progress.phase == "done":
         had = f" An earlier attempt had copied {progress.same_files} more." if progress.same_files else ""
         out.note(f"Copied {format_count(progress.copied_files, 'file')} ({sent}) into the volume.{had}")
-    copying = f"copied {sent} of {format_size(progress.total_bytes)}"
+    files = f"{progress.copied_files} of {format_count(progress.total_files, 'file')}"
+    copying = f"copied {files}, {sent} of {format_size(progress.total_bytes)}"
     line.update(f"{name}: {PHASES.get(progress.phase, copying)}")
 
 

@@ -7,7 +7,7 @@ for replicas or undoes a failed update, because the group does that (decision 01
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
@@ -120,6 +120,7 @@ class MemberDestination:
         secrets: The secrets to set with the new version, as name -> value.
         needs_capacity: Whether to refuse a deploy that no online node could run.
         on_import: Receives the progress of an initial import.
+        upload: Stores a directory in place of `api.put_object`, so that a command can show the progress.
     """
 
     def __init__(
@@ -130,7 +131,9 @@ class MemberDestination:
         on_import: Callable[[DirectoryImportProgress], None] = lambda progress: None,
         *,
         needs_capacity: bool = True,
+        upload: Callable[[Path], Awaitable[ObjectPutResponse]] | None = None,
     ) -> None:
+        self._upload = upload or api.put_object
         self.deployed, self._on_import = deployed, on_import
         self._api, self._secrets, self._needs_capacity = api, secrets, needs_capacity
 
@@ -145,7 +148,7 @@ class MemberDestination:
     async def publish(
         self, plan: DeployPlan, directory: Path, report: Callable[[str], None]
     ) -> PublishedVersion:
-        stored = await self._api.put_object(directory)
+        stored = await self._upload(directory)
         report("publishing the new version")
         request = replace(plan.build_request(stored.object, stored.size_bytes), secrets=dict(self._secrets))
         change = await self._api.deploy(request)

@@ -1,0 +1,93 @@
+"""Without a terminal, a long step prints a line on stderr now and then."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import Result
+
+from colla.api.objects import ObjectPutResponse, TransferInfo
+from colla.api.protocol import ApiError
+from colla.api.services import ServiceChangeResponse
+from colla.cli import deploy, output
+from colla.cli.output import CommandOutput
+from colla.client.client import Client
+
+WAIT_S = 60.0
+
+
+class NotedLines:
+    """Lets a slow step end once a certain line has been printed."""
+
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+        self.changed = threading.Condition()
+
+    def wait_for(self, start: str) -> None:
+        with self.changed:
+            assert self.changed.wait_for(lambda: any(line.startswith(start) for line in self.lines), WAIT_S)
+
+
+@pytest.fixture
+def noted(monkeypatch: pytest.MonkeyPatch) -> NotedLines:
+    noted = NotedLines()
+    note = CommandOutput.note
+
+    def note_and_notify(self: CommandOutput, text: str, style: str = "") -> None:
+        note(self, text, style)
+        with noted.changed:
+            noted.lines.append(text)
+            noted.changed.notify_all()
+
+    monkeypatch.setattr(CommandOutput, "note", note_and_notify)
+    monkeypatch.setattr(output, "PROGRESS_LINE_INTERVAL_S", 0.01, raising=False)
+    monkeypatch.setattr(deploy, "UPLOAD_POLL_INTERVAL_S", 0.01, raising=False)
+    return noted
+
+
+@pytest.mark.parametrize("json", [False, True])
+def test_a_step_that_blocks_its_thread_is_repeated_on_stderr(
+    noted: NotedLines, capsys: pytest.CaptureFixture[str], json: bool
+) -> None:
+    out = CommandOutput(json=json)
+    with out.show_progress("wiki: backing up") as line:
+        noted.wait_for("wiki: backing up (after ")
+        line.update("wiki: pruning")
+        noted.wait_for("wiki: pruning (after ")
+    with out.show_progress_bar("wiki: comparing") as bar:
+        bar.update_transfer("wiki: copying", 1 << 20, 3 << 20)
+        noted.wait_for("wiki: copying, 1 MiB of 3 MiB (after ")
+    assert "colla-progress" not in [thread.name for thread in threading.enumerate()]
+    printed = capsys.readouterr()
+    assert printed.out == ""
+    assert printed.err.splitlines() == ([] if json else noted.lines)
+
+
+def test_a_deploy_shows_how_far_its_upload_is(
+    colla: Callable[..., Result],
+    node: Any,
+    samples: Any,
+    noted: NotedLines,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    expected = "blog: storing files, 1 MiB of 5 MiB (after "
+
+    async def put_slowly(self: Client, path: Path, transfer: str = "") -> ObjectPutResponse:
+        node.respond("GET transfers", [TransferInfo(transfer, "put", "", "storing", 1 << 20, 5 << 20)])
+        await asyncio.to_thread(noted.wait_for, expected)
+        return ObjectPutResponse("22" * 32, 5, 3, 3)
+
+    monkeypatch.setattr(Client, "put_object", put_slowly)
+    node.respond("GET services/blog", ApiError("not_found", "No blog.", ""), samples.service("blog", "aa"))
+    node.respond("POST services", ServiceChangeResponse("11" * 16, "blog", 1))
+    (tmp_path / "index.html").write_text("Hello")
+    result = colla("deploy", tmp_path, "--name", "blog", "--no-wait")
+    assert result.exit_code == 0, result.stderr
+    assert expected in result.stderr
+    assert result.stdout == "http://blog.localhost:8642/\n"
