@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import email
 import email.policy
+import ssl
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
 
 from aiohttp import web
-from aiosmtpd.smtp import SMTP
+from aiosmtpd.smtp import SMTP, AuthResult, LoginPassword
+
+AUTHORIZATION = "Basic " + base64.b64encode(b"anna:right").decode()
 
 
 @dataclass
@@ -19,7 +23,7 @@ class AlertServers:
     """What the servers have received. Each message is (subject or title, text).
 
     The webhook responds to `/status/N` with that status, and redirects `/redirect` to `/hook`, or as its
-    parameters `status` and `to` say.
+    parameters `status` and `to` say. Both servers refuse any login but `anna` with the password `right`.
     """
 
     smtp_port: int = 0
@@ -44,6 +48,8 @@ class AlertServers:
         self.requests.append(request)
         if request.path.startswith("/status/"):
             return web.Response(status=int(request.path.split("/")[2]), text=str(request.url))
+        if request.headers.get("Authorization", AUTHORIZATION) != AUTHORIZATION:
+            return web.Response(status=401)
         if request.path == "/redirect":
             status, target = int(request.query.get("status", 302)), request.query.get("to", "/hook")
             return web.Response(status=status, headers={"Location": target})
@@ -53,15 +59,25 @@ class AlertServers:
         return web.json_response({})
 
 
+def authenticate(
+    server: SMTP, session: Any, envelope: Any, mechanism: str, login: LoginPassword
+) -> AuthResult:
+    return AuthResult(success=login == (b"anna", b"right"), handled=False)
+
+
 @contextlib.asynccontextmanager
-async def serve_alerts() -> AsyncIterator[AlertServers]:
-    """Run both servers on free ports."""
+async def serve_alerts(tls: ssl.SSLContext | None = None) -> AsyncIterator[AlertServers]:
+    """Run both servers on free ports. With `tls`, they speak HTTPS and offer STARTTLS."""
+
+    def make_smtp() -> SMTP:
+        return SMTP(servers, hostname="test", tls_context=tls, authenticator=authenticate)
+
     servers, loop = AlertServers(), asyncio.get_running_loop()
     runner = web.ServerRunner(web.Server(servers.handle_request))
     await runner.setup()
     try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        async with await loop.create_server(lambda: SMTP(servers, hostname="test"), "127.0.0.1", 0) as smtp:
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls).start()
+        async with await loop.create_server(make_smtp, "127.0.0.1", 0) as smtp:
             servers.http_port, servers.smtp_port = runner.addresses[0][1], smtp.sockets[0].getsockname()[1]
             yield servers
     finally:

@@ -366,7 +366,7 @@ class DeliverAlert(Effect, frozen=True):
     """Asks the runtime to send a message to a subscriber's URL. It ends in `AlertDeliveryEnded`.
 
     Unless `is_own` says that the subscriber owns this node, the node's egress rules apply. With `is_probe`,
-    the delivery passes the same checks and connects to the server, but sends nothing.
+    the delivery passes the same checks and connects and logs in to the server, but sends no message.
     """
 
     id: int

@@ -7,7 +7,8 @@ confines trusted code that has untrusted input. It is not a sandbox for untruste
 Invariants:
 - For another member, the process makes only the TCP connections that the egress rules allow a service.
 - A server on the public Internet cannot redirect it to any other address, even for the node's owner.
-- A probe runs the same code as a delivery, but never lets it connect, so it sends nothing.
+- A probe runs the same code as a delivery, but sends no message. It ends a mail after the login, and an HTTP
+  request after the TLS handshake or a `HEAD` request that tests the password. Other protocols only connect.
 - It starts no program, writes no file, and reads only Python's own files and public system tables.
 - The result quotes no part of the URL and nothing that the server sent, because all members can read it.
 """
@@ -24,13 +25,15 @@ import socket
 import ssl
 import sys
 import zoneinfo
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, NoReturn
 from urllib.parse import parse_qsl
 
 import msgspec
 import requests
+from urllib3.connection import HTTPConnection
 
 from colla.http.destinations import SEND_EVENTS, DestinationGuard, DestinationRefusedError
 from colla.node.alerts.delivery import DELIVERY_TIMEOUT_S, DeliveryJob, DeliveryResult
@@ -50,6 +53,8 @@ REFUSED_EVENTS: Final = (
     *("subprocess.", "os.exec", "os.fork", "os.posix_spawn", "os.spawn", "os.startfile", "os.system"),
     *("os.remove", "os.rename", "os.mkdir", "syslog."),
 )
+PASSWORD_SCHEMES: Final = ("Basic ", "Bearer ")
+"""The kinds of HTTP credentials that are valid for any request. Others sign the method or the body."""
 WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 ERROR_TEXTS: Final[tuple[tuple[type[BaseException], str], ...]] = (
     (socket.gaierror, "the server's name could not be resolved"),
@@ -58,6 +63,7 @@ ERROR_TEXTS: Final[tuple[tuple[type[BaseException], str], ...]] = (
     (ssl.SSLError, "the TLS handshake failed"),
     (TimeoutError, "the server did not respond in time"),
     (smtplib.SMTPAuthenticationError, "the mail server rejected the user name or password"),
+    (smtplib.SMTPNotSupportedError, "the mail server does not offer the encryption or login of the URL"),
     (smtplib.SMTPException, "the mail server rejected the message"),
     (OSError, "the connection to the server failed"),
 )
@@ -75,7 +81,8 @@ class DeliveryGuard(logging.Handler):
         super().__init__()
         self.refusal = self.restriction = ""
         self.has_reached_server = False
-        self._probe: socket.socket | None = None
+        self._may_connect = not job.is_probe
+        self._is_testing_password = False
         self._job = job
         self._destinations = destinations
         self._errors: list[BaseException] = []
@@ -103,12 +110,59 @@ class DeliveryGuard(logging.Handler):
 
         requests.Session.send = send_and_note  # type: ignore[method-assign, assignment]
         requests.Session.get_redirect_target = check_redirect  # type: ignore[method-assign, assignment]
+        if self._job.is_probe:
+            self._install_probes(send)
         os.environ["NETRC"] = str(Path(__file__) / "none")  # The owner's passwords are not the subscriber's.
         sys.dont_write_bytecode = True
         mimetypes.init()
         logging.getLogger("apprise").addHandler(self)
         logging.getLogger("apprise").setLevel(logging.DEBUG)
         sys.addaudithook(self._audit)
+
+    def _install_probes(self, send: Callable[..., requests.Response]) -> None:
+        """Let HTTP and SMTP connect, and stop them before the message. `send` is that of `requests`."""
+        connect = smtplib.SMTP.connect
+        write_request = HTTPConnection.request
+
+        def connect_smtp(client: smtplib.SMTP, *arguments: Any, **options: Any) -> Any:
+            with self._allow_connections():
+                return connect(client, *arguments, **options)
+
+        def stop_mail(*arguments: object, **options: object) -> NoReturn:
+            self.has_reached_server = True
+            raise ConnectionAbortedError
+
+        def stop_request(connection: HTTPConnection, *arguments: Any, **options: Any) -> Any:
+            if connection.sock is None:  # Only HTTPS connects before the request.
+                connection.connect()
+            self.has_reached_server = True
+            if not self._is_testing_password:
+                raise ConnectionAbortedError
+            return write_request(connection, *arguments, **options)
+
+        def probe_http(session: requests.Session, request: Any, **options: Any) -> NoReturn:
+            # A server may handle HEAD like GET, so a service that takes messages by GET gets no request.
+            has_password = request.headers.get("Authorization", "").startswith(PASSWORD_SCHEMES)
+            self._is_testing_password = has_password and request.method != "GET"
+            options |= {"allow_redirects": False, "stream": True}
+            with self._allow_connections(), send(session, _to_head_request(request), **options) as response:
+                if response.status_code == HTTPStatus.UNAUTHORIZED:
+                    self._status = response.status_code
+                    self.has_reached_server = False
+            raise requests.ConnectionError
+
+        smtplib.SMTP.connect = connect_smtp  # type: ignore[method-assign, assignment]
+        smtplib.SMTP.mail = stop_mail  # type: ignore[method-assign]
+        HTTPConnection.request = stop_request  # type: ignore[method-assign, assignment]
+        requests.Session.send = probe_http  # type: ignore[method-assign, assignment]
+
+    @contextlib.contextmanager
+    def _allow_connections(self) -> Iterator[None]:
+        self._may_connect = True
+        try:
+            yield
+        finally:
+            self._may_connect = False
 
     def emit(self, record: logging.LogRecord) -> None:
         self.note_error(sys.exception())
@@ -132,8 +186,8 @@ class DeliveryGuard(logging.Handler):
         refusal = ""
         if event in SEND_EVENTS and arguments[1] is not None:
             refusal = self._check_address(arguments[1], arguments[0].type)
-            if self._job.is_probe and not refusal and arguments[0] is not self._probe:
-                self._probe_instead(arguments[0], arguments[1])
+            if self._job.is_probe and not refusal:
+                self._check_probe_connection(arguments[0], arguments[1])
         elif event == "open" and not isinstance(arguments[0], int):
             path = Path(os.fsdecode(arguments[0])).resolve()
             if arguments[2] & WRITE_FLAGS or not any(map(path.is_relative_to, self._readable)):
@@ -144,14 +198,17 @@ class DeliveryGuard(logging.Handler):
             self.refusal = refusal
             raise PermissionError(refusal)
 
-    def _probe_instead(self, original: socket.socket, address: tuple[Any, ...]) -> NoReturn:
-        """Try the connection with another socket, and raise `OSError` so that `original` stays unused."""
-        if not self.has_reached_server:
-            self.restriction = self._destinations.find_refusal(address, original.type)
-            with socket.socket(original.family, original.type) as self._probe:
-                self._probe.settimeout(original.gettimeout() or HTTP_TIMEOUT_S)
-                self._probe.connect(address)
-            self.has_reached_server = True
+    def _check_probe_connection(self, original: socket.socket, address: tuple[Any, ...]) -> None:
+        """Let HTTP and SMTP connect. Try any other connection with another socket, and raise `OSError`."""
+        if self.has_reached_server:
+            raise ConnectionAbortedError
+        self.restriction = self._destinations.find_refusal(address, original.type)
+        if self._may_connect:
+            return
+        with self._allow_connections(), socket.socket(original.family, original.type) as substitute:
+            substitute.settimeout(original.gettimeout() or HTTP_TIMEOUT_S)
+            substitute.connect(address)
+        self.has_reached_server = True
         raise ConnectionAbortedError
 
     def _check_address(self, address: object, kind: int) -> str:
@@ -168,6 +225,17 @@ class DeliveryGuard(logging.Handler):
         except DestinationRefusedError as error:
             return str(error) if self._is_peer_external else f"{error}, so only your own nodes may use it"
         return ""
+
+
+def _to_head_request(request: requests.PreparedRequest) -> requests.PreparedRequest:
+    """Return a request with the same path and credentials that carries no message."""
+    head = request.copy()
+    head.method = "HEAD"
+    head.url = (request.url or "").partition("?")[0]
+    head.body = None
+    for name in ("Content-Length", "Content-Type", "Transfer-Encoding"):
+        head.headers.pop(name, None)
+    return head
 
 
 def _request(job: DeliveryJob, kind: str) -> tuple[str, Callable[[], bool]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import socket
+import ssl
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -75,6 +76,39 @@ async def test_probe_has_the_outcome_of_a_delivery_but_sends_nothing(servers: Al
         assert (await deliver(url, severity, is_probe=True, is_own=False)).error == NOT_PUBLIC
     assert (await deliver("json://127.0.0.1:1", is_probe=True)).error == "the server refused the connection"
     assert not servers.mails + servers.requests
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("scheme", ["mailtos", "ntfys"])
+async def test_probe_checks_the_certificate_and_the_password(
+    scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificate = tmp_path / "certificate.pem"
+    key = tmp_path / "key.pem"
+    command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
+    await asyncio.to_thread(
+        subprocess.run, [*command.split(), "-keyout", key, "-out", certificate], check=True
+    )
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificate, key)
+    async with serve_alerts(tls) as servers:
+        if scheme == "mailtos":
+            url = servers.mail_url.replace("mailto", scheme)
+            refusal = "the mail server rejected the user name or password"
+        else:
+            url = servers.make_http_url("topic", scheme)
+            refusal = "the server responded with HTTP status 401"
+
+        async def probe(login: str) -> str:
+            return (await deliver(url.replace("://", f"://{login}"), is_probe=True)).error
+
+        assert await probe("") == "the server's certificate is not trusted"
+        monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+        monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(certificate))
+        assert await probe("anna:wrong@") == refusal
+        assert await probe("anna:right@") == ""
+    assert not servers.mails + servers.hooks
+    assert all(request.method == "HEAD" and not request.body_exists for request in servers.requests)
 
 
 @pytest.mark.parametrize(
