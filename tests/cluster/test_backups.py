@@ -437,6 +437,21 @@ async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners
 
 
 @pytest.mark.timeout(600)
+async def test_the_warning_about_one_site_lasts_until_a_backup_leaves_it(cluster: BackupCluster) -> None:
+    attic, desk, _ = await back_up_at_bens(cluster)
+    assert "backup_at_same_site" in await list_codes(desk)
+    await colla(attic, "node contribute --label site=elsewhere")
+
+    async def is_warning_gone() -> bool:
+        return "backup_at_same_site" not in await list_codes(desk)
+
+    await eventually(is_warning_gone)
+    assert "go to that site too" in await colla(desk, f"backup enable wiki --to {cluster.base}/disk")
+    assert "backup_at_same_site" in await list_codes(desk)
+    await colla(desk, "backup disable wiki")
+    assert not {"backup_at_same_site", "no_backup"} & set(await list_codes(desk))
+
+
 async def test_a_friend_returns_the_repository_to_an_earlier_time_and_ends_it(cluster: BackupCluster) -> None:
     attic, desk, key = await back_up_at_bens(cluster)
     assert "Your own nodes" in await colla(desk, "backup enable wiki --to node:desk", code=1)

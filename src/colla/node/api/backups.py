@@ -83,38 +83,49 @@ async def _make_target(
 
 
 async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
-    """Return a warning for each of the member's volumes that is at one site and has no backup.
-
-    There is none once the owner has enabled or disabled its backups. A node whose site is unknown, such as
-    one that has been offline since this node started, does not count as another site.
-    """
-    core, warnings = call.core, []
-    me = core.membership.owner_of(core.identity.node)
+    """Return a warning for each of the member's volumes that is at one site and has no backup at another."""
+    me = call.core.membership.owner_of(call.core.identity.node)
     services = [
-        one
-        for one in core.catalog.services()
-        if one.owner == me and one.specification.volume and not one.trashed_ms
-        if not (
-            core.problems.find_backup_deadline(one, now()) or core.problems.find_stopped_backups(one, now())
-        )
+        service
+        for service in call.core.catalog.services()
+        if service.owner == me and service.specification.volume and not service.trashed_ms
     ]
-    statuses: list[VolumeStatus] = await asyncio.gather(
-        *(call.submit(DescribeVolume(one.id)) for one in services)
-    )
-    friends = [
-        one.name for one in core.membership.members() if one.id != me and one.has_permission(Permission.OFFER)
-    ]
-    for service, status in zip(services, statuses, strict=True):
-        holders = [one.node for one in status.replicas if one.role in ("voter", "non_voter")]
-        if holders and len(set(map(core.context.site_of, holders)) - {""}) <= 1:
-            name = core.display_name(service)
-            text = f"All copies of the volume of {name} are at one site, and it has no backup."
-            fix = Fix(
-                "start_backups",
-                value=f"member:{friends[0] if len(friends) == 1 else 'NAME'}" if friends else "DIRECTORY",
-            )
-            warnings.append(warn_about_service(name, "no_backup", text, fix, Fix("disable_backups")))
-    return warnings
+    checked = await asyncio.gather(*(_check_backup_site(call, service) for service in services))
+    return [warning for warnings in checked for warning in warnings]
+
+
+async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding]:
+    """Return a warning if one site holds all copies of the volume and any backups, unless they are disabled.
+
+    A node whose site is unknown, such as one that has been offline since this node started, does not count
+    as another site.
+    """
+    core = call.core
+    backup_node = call.node.backups.find_nearest_node(service.id)
+    has_plan = call.node.backups.has_plan(service.id) or core.problems.find_backup_deadline(service, now())
+    if backup_node is None and (has_plan or core.problems.find_stopped_backups(service, now())):
+        return []
+    status: VolumeStatus = await call.submit(DescribeVolume(service.id))
+    holders = [replica.node for replica in status.replicas if replica.role in ("voter", "non_voter")]
+    sites = set(map(core.context.site_of, [*holders, backup_node] if backup_node else holders)) - {""}
+    if not holders or len(sites) > 1:
+        return []
+    name = core.display_name(service)
+    if backup_node is None:
+        friends = [
+            member.name
+            for member in core.membership.members()
+            if member.id != service.owner and member.has_permission(Permission.OFFER)
+        ]
+        friend = friends[0] if len(friends) == 1 else "NAME"
+        text = f"All copies of the volume of {name} are at one site, and it has no backup."
+        fix = Fix("start_backups", value=f"member:{friend}" if friends else "DIRECTORY")
+        return [warn_about_service(name, "no_backup", text, fix, Fix("disable_backups"))]
+    where = "go to that site too" if core.context.site_of(backup_node) else "may go to that site too"
+    text = f"All copies of the volume of {name} are at one site, and its backups {where}."
+    hint = "A fire or a theft could take both. Choose a member at another site, or a server on the Internet."
+    fix = Fix("start_backups", value="REPOSITORY")
+    return [warn_about_service(name, "backup_at_same_site", text, fix, hint=hint)]
 
 
 @routes.get("backup-schedules", dashboard="write")
@@ -137,6 +148,7 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
     target = await _make_target(call, call.body.repository, create=True)
     plan = await backups.enable(service, target, call.body.interval_s)
     info = backups.describe_schedule(service)
+    info = replace(info, findings=(*info.findings, *await _check_backup_site(call, service)))
     if found := HOSTED_ADDRESS.fullmatch(target.repository):
         host = NodeId(bytes.fromhex(found[1]))
         if service.allows_node(host, call.core.membership.owner_of(host)):

@@ -39,6 +39,7 @@ DETAIL_CODES: Final = ("platform_unsupported", "runtime_missing")
 """The findings about nodes that cannot run a service. They matter only as the cause of a missing spare."""
 SHARED_TEXTS: Final = {
     "no_backup": "{} have all their copies at one site, and no backup.",
+    "backup_at_same_site": "{} have all their copies at one site, and no backup at another.",
     "site_needed": "{} would stop if one whole site failed.",
     "single_disk": "{} store new writes on only one disk.",
     "guarantee_pending": "{} may lose the latest writes if a node fails.",

@@ -6,6 +6,7 @@ or asleep is made up for. The nodes need no agreement: if two of them run at onc
 
 from __future__ import annotations
 
+import ipaddress
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Annotated, Final
@@ -14,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo
+from colla.http.destinations import LOCAL_DOMAINS
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId, digest
 from colla.node.volumes.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
@@ -112,6 +114,19 @@ def find_last_success(runs: RunStatuses, now_s: float) -> tuple[float, NodeId]:
     """Return the time and the node of the latest backup. The time is 0 if there is none."""
     found = ((_if_past(one.succeeded_s, now_s), node) for node, one in runs.items())
     return max(found, default=(0.0, NodeId(b"")))
+
+
+def is_on_own_network(repository: str) -> bool:
+    """Return whether a repository is a directory, or on a server whose address is that of a LAN."""
+    if repository.startswith("/"):
+        return True
+    location = repository.partition(":")[2].rpartition("://")[2].removeprefix("//")
+    authority = location.partition("/")[0].rpartition("@")[2].lower()
+    host = authority[1:].partition("]")[0] if authority.startswith("[") else authority.partition(":")[0]
+    try:
+        return ipaddress.ip_address(host).is_private
+    except ValueError:
+        return host == "localhost" or host.endswith(LOCAL_DOMAINS)
 
 
 def find_due_s(plan: BackupPlan, runs: RunStatuses, now_s: float) -> float:

@@ -562,6 +562,27 @@ class BackupService:
                 found.append(BackupScheduleInfo(name, "", findings=(warning,)))
         return sorted((one for one in found if one.interval_s or one.findings), key=lambda one: one.service)
 
+    def has_plan(self, service: ServiceId) -> bool:
+        """Return whether this node knows that the member has enabled or disabled a service's backups."""
+        plan = self._store.plans.get(service)
+        return plan is not None and plan.changed_ms > 0
+
+    def find_nearest_node(self, service: ServiceId) -> NodeId | None:
+        """Return the node at whose site the scheduled backups of a service are stored.
+
+        That is the node that stores them for a friend, or the one that writes them to a directory or to a
+        server on its LAN. The result is None for a server on the Internet, and without an enabled plan.
+        """
+        plan = self._store.plans.get(service)
+        if plan is None or not (plan.interval_s and plan.changed_ms):
+            return None
+        if hosted := self._find_hosted(plan.target):
+            return hosted.node
+        if not schedule.is_on_own_network(plan.target.repository):
+            return None
+        succeeded_s, writer = schedule.find_last_success(self._store.list_runs(service), time.time())
+        return writer if succeeded_s else plan.node
+
     def describe_schedule(self, service: Service) -> BackupScheduleInfo:
         """Describe the backups of a service for which the local member has set a plan."""
         core, now_s, plan = self._core(), time.time(), self._store.plans.get(service.id)

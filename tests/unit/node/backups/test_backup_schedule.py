@@ -129,3 +129,21 @@ def test_damaged_backups_do_not_displace_intact_ones() -> None:
 
 def test_a_plan_does_not_show_its_key() -> None:
     assert "the key" not in repr(PLAN)
+
+
+@pytest.mark.parametrize(
+    ("repository", "is_near"),
+    [
+        ("/mnt/disk", True),
+        ("sftp:anna@192.168.1.9:/backups", True),
+        ("sftp:anna@example.org@nas.local:backups", True),
+        ("sftp://anna@[fd00::9]:2222//backups", True),
+        ("s3:http://localhost:9000/photos", True),
+        ("s3:https://s3.example.org/photos", False),
+        ("s3:s3.example.org/nas.local", False),
+        ("sftp:anna@93.184.216.34:/backups", False),
+        ("sftp:storagebox:/backups", False),
+    ],
+)
+def test_a_repository_on_the_lan_is_recognized(repository: str, is_near: bool) -> None:
+    assert schedule.is_on_own_network(repository) == is_near
