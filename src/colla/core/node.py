@@ -288,17 +288,7 @@ class Core:
         )
         self.group = GroupAgent(context)
         self.clocks = ClockSkewDetector(context)
-        self.administration = MemberRequests(
-            context,
-            self.membership,
-            self.admission,
-            self.administering,
-            self.record_set,
-            writes,
-            self.presence,
-        )
-        self.access_tokens = AccessTokens(context, self.membership, writes)
-        self.public_relays = PublicRelayRegistry(context, writes)
+        self._build_administration()
         self.domains = DomainRegistry(context, self.catalog, writes)
         self.confirmations = ConfirmationWriter(context, self.record_set, self.catalog, writes)
         self.mailbox = Mailbox(context, self.record_set, writes)
@@ -339,6 +329,22 @@ class Core:
             *self._build_alert_subsystems(),
             self,
         )
+
+    def _build_administration(self) -> None:
+        """Build the subsystems through which members change the group."""
+        context = self.context
+        writes = self.writes
+        self.administration = MemberRequests(
+            context,
+            self.membership,
+            self.admission,
+            self.administering,
+            self.record_set,
+            writes,
+            self.presence,
+        )
+        self.access_tokens = AccessTokens(context, self.membership, writes)
+        self.public_relays = PublicRelayRegistry(context, writes)
 
     def _build_arrival_trackers(self) -> tuple[object, ...]:
         """Build the subsystems that track new members and nodes, and return them in dispatch order."""
