@@ -480,11 +480,11 @@ async def _upload_files(
                         )
                         progress.update_transfer(f"{name}: {step}", report.done_bytes, report.total_bytes)
 
-    follower = spawn(follow_transfer())
+    polling = spawn(follow_transfer())
     try:
         return await client.put_object(directory, transfer=transfer)
     finally:
-        follower.cancel()
+        polling.cancel()
 
 
 async def _wait_for_rollout(
