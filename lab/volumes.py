@@ -76,6 +76,8 @@ SITE_LAYOUTS = ("aab", "abc", "aabc", "aabc", "aaabc", "aaabc", "aabbc", "aaab",
 LAST_FAULT_S = 13.0
 MISSING_LINKS_PROBABILITY = 0.35
 """The fraction of scenarios in which some links stay missing during the liveness check."""
+EXCLUSION_PROBABILITY = 0.25
+"""The fraction of scenarios without a lost disk in which a node is disallowed while it is cut off."""
 LONG_SUSPENSION_S = 25.0
 """A suspension that outlasts every lease and vote, but not the transport's idle timeout."""
 FULL_CHECK_EVERY = 25
@@ -157,12 +159,13 @@ class VolumeScenarioGenerator:
     """Generates one short random scenario for a stateful service.
 
     Faults mostly target the primary and the most recent standby, often in the middle of a failover. At most
-    one disk is lost or one node is removed.
+    one disk is lost, or one node is removed or disallowed.
     """
 
     def __init__(self, seed: int) -> None:
         self._rng = Random(f"data/{seed}")
         self._topology_rng = Random(f"data/topology/{seed}")
+        self._exclusion_rng = Random(f"data/excluded/{seed}")
         self._base_scenario = make_base_scenario(seed // SEEDS_PER_GROUP)
         self._nodes = [f"n{number}" for number in range(self._base_scenario.nodes)]
         is_short = SHORT_TIMEOUTS.items() <= self._base_scenario.config.items()
@@ -198,6 +201,9 @@ class VolumeScenarioGenerator:
         if self._base_scenario.services[0].default_consistency:
             scale_s = round(max(0.0, rng.choice(drawn).at_s - rng.uniform(0.0, 1.5)), 3)
             drawn.append(actions.ConfigureVolume(at_s=scale_s, service=SERVICE, volume_replicas=3))
+        may_exclude = self._base_scenario.volume_only and not self._disk_lost
+        if may_exclude and self._exclusion_rng.random() < EXCLUSION_PROBABILITY:
+            drawn += self._exclusion()
         if self._topology_rng.random() < MISSING_LINKS_PROBABILITY:
             missing = draw_missing_links(self._topology_rng, self._nodes, at_s)
             drawn += missing
@@ -363,6 +369,24 @@ class VolumeScenarioGenerator:
             ),
             actions.DetachEnvironments(at_s=at_s, node=node, seconds=self._draw_gap_s()),
         )
+
+    def _exclusion(self) -> list[AnyAction]:
+        """Disallow a node that is cut off for long enough to serve alone, and perhaps allow it again."""
+        rng = self._exclusion_rng
+        # The first node is always allowed, because it belongs to the service's owner.
+        hosts = (rng.choice(self._nodes[1:]),)
+        cut_s = round(rng.uniform(0.0, 3.0), 3)
+        disallow_s = round(cut_s + rng.uniform(0.0, 8.0), 3)
+        lasts_s = round(rng.uniform(8.0, 20.0), 3)
+        drawn: list[AnyAction] = [
+            actions.Partition(at_s=cut_s, side=hosts, lasts_s=lasts_s),
+            actions.Disallow(at_s=disallow_s, service=SERVICE, hosts=hosts),
+            actions.WriteNote(at_s=round(cut_s + lasts_s - 0.1, 3)),
+        ]
+        if rng.random() < 0.3:
+            allow_s = round(cut_s + lasts_s + rng.uniform(0.0, 5.0), 3)
+            drawn.append(actions.Disallow(at_s=allow_s, service=SERVICE))
+        return drawn
 
     def _lost_disk(self, at_s: float) -> list[AnyAction]:
         if self._disk_lost:

@@ -147,11 +147,12 @@ def _check_masters(members: list[SimHost], service: Service) -> list[str]:
 
 
 def get_willing_hosts(group: SimGroup, members: list[SimHost], service: Service) -> list[SimHost]:
-    """Return the `members` whose contribution settings allow a new replica of the service."""
+    """Return the `members` that may run the service, and whose settings allow a new replica of it."""
     return [
         host
         for host in members
-        if not get_refusal_reason(host.contribution, group.get_owner(host).id, service.specification, group)
+        if service.allows_node(host.node, group.get_owner(host).id)
+        and not get_refusal_reason(host.contribution, group.get_owner(host).id, service.specification, group)
     ]
 
 

@@ -120,7 +120,7 @@ class DiskCountCheck(HostObserver):
         self._complete_s = {count: self._complete_s.get(count, now_s) for count in counts}
         is_pending = any(host.start_count == count for (host, _), count in self._lowering_requests.items())
         if self._is_lowering and not is_pending:
-            members = [host for host in self._group.hosts if not self._is_excluded(host, primary)]
+            members = [host for host in self._group.hosts if not self.is_excluded(host, primary)]
             self._is_lowering = not all(wants_two_disks(self._get_settings(host)) for host in members)
         needed = 2 if self.promised_s else min(3, volume.replicas)
         if self._is_lowering or not wants_two_disks(volume) or complete < needed:
@@ -170,10 +170,10 @@ class DiskCountCheck(HostObserver):
             and host.network_profile.loss <= LOSS_MAX
             and not (host.settings.contribution.paused or host.settings.contribution.draining)
             for host in self._group.hosts
-            if not self._is_excluded(host, primary)
+            if not self.is_excluded(host, primary)
         )
 
-    def _is_excluded(self, host: SimHost, primary: SimHost) -> bool:
+    def is_excluded(self, host: SimHost, primary: SimHost) -> bool:
         """Return whether `primary` knows that the host is no member, or may not store the volume."""
         membership, service = primary.core.membership, primary.core.catalog.service(self._service)
         role = membership.role_of(host.node)
@@ -186,7 +186,7 @@ class DiskCountCheck(HostObserver):
     def list_excluded_hosts(self) -> list[SimHost]:
         """Return the hosts that some online member knows to be removed or disallowed."""
         members = get_live_members(self._group)
-        return [host for host in self._group.hosts if any(self._is_excluded(host, one) for one in members)]
+        return [host for host in self._group.hosts if any(self.is_excluded(host, one) for one in members)]
 
     # -- counting -------------------------------------------------------------------------------------------
 
@@ -198,7 +198,7 @@ class DiskCountCheck(HostObserver):
             broken, or "".
         """
         is_new = is_write and host.is_up
-        excluded = [one for one in self._group.hosts if is_new and self._is_excluded(one, host)]
+        excluded = [one for one in self._group.hosts if is_new and self.is_excluded(one, host)]
         return partial(self._check_release, host, self._group.world.now_s, excluded)
 
     def _check_release(self, primary: SimHost, sent_s: float, excluded: list[SimHost], notes: Notes) -> str:

@@ -445,8 +445,9 @@ class ScenarioRun:
             context.restart_stopped, RECOVERY_TIMEOUT_S, "the nodes that were stopping are back"
         )
         activated = self._activate_if_inactive(name, clients)
+        has_excluded = context.removal_requested or context.disallow_requested or context.demoted_to_guest
         if (
-            (clients.disk_lost or context.departed or context.removal_requested or context.demoted_to_guest)
+            (clients.disk_lost or context.departed or has_excluded)
             and clients.try_settle(OPERATOR_DELAY_S) is None
             and clients.may_need_operator
             and not clients.get_open_hosts()

@@ -48,12 +48,19 @@ from colla.core.messaging.group_events import PublishEvent
 from colla.core.messaging.mailbox import SendMessage
 from colla.core.objects.names import ObjectNameBody
 from colla.core.objects.requests import NameObject, PlaceObject
-from colla.core.services.requests import ModifyService, RemoveService, ServiceWritten, SetActive, SetReplicas
+from colla.core.services.requests import (
+    ModifyService,
+    RemoveService,
+    ServiceWritten,
+    SetActive,
+    SetAllowedNodes,
+    SetReplicas,
+)
 from colla.core.volumes import requests as keeping
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.ids import MemberId, ObjectId, ServiceId, digest
 from colla.model.keys import SecretKey
-from colla.model.service import VolumeSpec
+from colla.model.service import AllowedNodes, VolumeSpec
 from colla.model.volume import Consistency
 from sim import network
 from sim.disk import DEFAULT_DISK_SPEED, DiskSpeed
@@ -209,6 +216,8 @@ class ScenarioContext:
         """The members for whom the guest role was requested."""
         self.removal_requested = False
         """Whether any action requested the removal of a node or a member."""
+        self.disallow_requested = False
+        """Whether any action changed the nodes that may run a service."""
         self.action_counts: dict[str, int] = {}
         """The number of actions of each kind that had an effect."""
         self.log: list[str] = []
@@ -1080,6 +1089,21 @@ class ConfigureVolume(ServiceChange, frozen=True, kw_only=True):
         return True
 
 
+class Disallow(ServiceChange, frozen=True, kw_only=True):
+    """An action that allows a service on all hosts except `hosts`. Its owner's hosts are always allowed."""
+
+    hosts: tuple[NodeName, ...] = ()
+
+    def nodes(self) -> tuple[str, ...]:
+        return self.hosts if self.node is None else (*self.hosts, self.node)
+
+    def submit_change(self, service: ServiceId, host: SimHost, context: ScenarioContext) -> bool:
+        allowed = sorted(other.node.hex() for other in context.group.hosts if other.name not in self.hosts)
+        host.submit(SetAllowedNodes(service, AllowedNodes(nodes=tuple(allowed) if self.hosts else ())))
+        context.disallow_requested = True
+        return True
+
+
 class Failover(ServiceChange, frozen=True, kw_only=True):
     """An action that forces a failover, so that the service continues from the data on the host `to`."""
 
@@ -1398,6 +1422,7 @@ AnyAction = (
     | DeleteService
     | WriteNote
     | ConfigureVolume
+    | Disallow
     | Failover
     | PauseProgram
     | CorruptVolume

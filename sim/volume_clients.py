@@ -5,7 +5,7 @@ A note is *confirmed* once any response, even to a read, has contained it. The i
 2. There is one confirmed history: of any two responses, one is a prefix of the other. Equal log positions
    have equal contents.
 3. In both modes and after a forced failover, a confirmed note is always on some disk, and ends up in the
-   primary's data or in a branch.
+   primary's data or in a branch. What a removed node holds is exempt, but not what a disallowed one holds.
 4. No response leaves without an acknowledged primary lease: two output gates are never open at once, and an
    older ballot's gate never opens after a newer one's.
 5. After all faults end there is one primary, it confirms writes, and as many volume replicas as possible are
@@ -19,8 +19,8 @@ output gates, never a core's state.
 Guarantees that no protocol could give are not checked. A note whose last copy was on a lost disk is excused.
 Each epoch started by a forced failover has its own history. For a volume that begins as `available`,
 invariants 1, 2 and 4 apply from the event that reports it as `consistent`. They are dropped for good by
-`allow_divergence`, because the owner chose `available` or a disk forgot its vote. They do not apply to a
-node that was removed or disallowed before that event, because the switch does not wait for such a node.
+`allow_divergence`, because the owner chose `available` or a disk forgot its vote. The switch does not wait
+for a node that was removed or disallowed before that event, so they apply to it once it learns of that.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from functools import partial
 from typing import NoReturn
 
 from colla.core.contract.effects import Effect, Notify, SetOutputGate
+from colla.core.contract.events import CoreEvent
 from colla.model.contribution import AgentKind
 from colla.model.ids import ServiceId
 from colla.model.volume import NO_VOLUME_BALLOT, VolumeBallot, VolumePosition
@@ -72,6 +73,8 @@ class VolumeClients(HostObserver):
         self.switched_s: float | None = None
         """When the volume was first reported as having become `consistent`, in virtual seconds."""
         self._excluded_at_switch: list[SimHost] = []
+        self._informed: dict[SimHost, int] = {}
+        """The hosts that have stored their own exclusion, each with the number of disks that it had lost."""
         self.write_interval_s: float | None = write_interval_s
         """The mean seconds between writes, or None to only read."""
         self.confirmed_notes: dict[int, None] = {}
@@ -187,7 +190,18 @@ class VolumeClients(HostObserver):
             self.send_request(host, size_bytes=size_bytes)
 
     def _is_strict_for(self, host: SimHost) -> bool:
-        return self.strict and host not in self._excluded_at_switch
+        return self.strict and not self.is_exempt(host)
+
+    def is_exempt(self, host: SimHost) -> bool:
+        """Return whether the switch to `consistent` did not wait for the host, and it has not learned why."""
+        if host not in self._excluded_at_switch or self._informed.get(host) == host.disk_losses:
+            return False
+        return not self._knows_of_exclusion(host)
+
+    def _knows_of_exclusion(self, host: SimHost) -> bool:
+        if not self.group.has_joined(host):
+            return host.is_running and bool(host.core.admission.exclusion_reason())
+        return bool(host.core.admission.exclusion_reason()) or self.disk_count.is_excluded(host, host)
 
     def _get_history(self, ballot: VolumeBallot) -> EpochHistory:
         return self._histories.setdefault(ballot.epoch, EpochHistory())
@@ -209,7 +223,7 @@ class VolumeClients(HostObserver):
             self._raise_violation(f"(1) {host.name} responds without a previously acknowledged note", host)
         if is_strict and notes[: len(history.notes)] != history.notes[: len(notes)]:
             self._raise_violation(f"(2) {host.name} acknowledges a divergent history", host)
-        if host not in self._excluded_at_switch:
+        if not self.is_exempt(host):
             history.notes = max(history.notes, notes, key=len)
         if notes is not self._last:
             self._last = notes
@@ -222,6 +236,13 @@ class VolumeClients(HostObserver):
             self._raise_violation(f"(7) {problem}", host)
 
     # -- HostObserver ---------------------------------------------------------------------------------------
+
+    def after_step(self, host: SimHost, event: CoreEvent, effects: list[Effect]) -> None:
+        if host not in self._excluded_at_switch or not self._knows_of_exclusion(host):
+            return
+        outbox = host.core.context.outbox
+        if outbox.persists_done == outbox.persists_requested and not outbox.disk_full:
+            self._informed[host] = host.disk_losses
 
     def on_effect(self, host: SimHost, effect: Effect) -> None:
         if type(effect) is SetOutputGate and effect.service == self.service:
@@ -358,8 +379,13 @@ class VolumeClients(HostObserver):
             dict.fromkeys(note for notes in (primary_notes, *self.get_branches()) for note in notes)
             | self.excused_notes
         )
-        missing = [note for note in self.confirmed_notes if note not in stored_notes]
-        if missing and not missing_links and len(members) == len(self.group.hosts):
+        absent = [host.volumes.get_state(self.service) for host in self.group.hosts if host not in members]
+        missing = [
+            note
+            for note in self.confirmed_notes
+            if note not in stored_notes and not any(state.has_note(note) for state in absent)
+        ]
+        if missing and not missing_links:
             return f"(3) note {missing[0]} is neither in the current state nor in a branch"
         return ""
 

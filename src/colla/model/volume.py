@@ -213,6 +213,8 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         voter_sets: (voters, witness) for each set in which a primary needs a quorum.
         min_replicas: How many disks must hold a write now before a response acknowledges it.
         single_disk_warning: Says that new writes are acknowledged from one disk, or is "" if they are not.
+        silent_nodes: The nodes that may have the volume or vote on it, but are offline or did not respond.
+        excluded_branches: If they were requested, the branches on nodes that may not store the volume.
     """
 
     service: ServiceId
@@ -226,6 +228,8 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     voter_sets: tuple[tuple[tuple[NodeId, ...], NodeId | None], ...] = ()
     min_replicas: int = 1
     single_disk_warning: str = ""
+    silent_nodes: tuple[NodeId, ...] = ()
+    excluded_branches: tuple[tuple[NodeId, VolumeBranch], ...] = ()
 
     @property
     def size_bytes(self) -> int:

@@ -42,7 +42,7 @@ from colla.core.members.resolution import Departure, JoinTokenStatus, Roster, re
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
 from colla.core.records.topic import NUMBER_MAX
 from colla.model.errors import CollaError
-from colla.model.ids import GroupId, MemberId, NodeId, check_name, digest
+from colla.model.ids import GroupId, MemberId, NodeId, check_name, digest, short_id
 from colla.model.record import TOPIC_MEMBERSHIP, LogName, Record
 
 FINGERPRINT_BYTES = 8
@@ -183,6 +183,10 @@ class Membership:
         """
         ownership = self._roster.roles.ownership_of(node)
         return ownership is not None and self._roster.roles.is_among_oldest_nodes(ownership, nodes_max)
+
+    def name_of(self, node: NodeId) -> str:
+        """Return the name of a current or former node, or a prefix of its id if it was never admitted."""
+        return self._roster.unique_names.get(node) or short_id(node)
 
     def former_node_ids(self) -> tuple[NodeId, ...]:
         """Return the nodes that were admitted once but do not belong now, sorted."""

@@ -10,7 +10,8 @@ Invariants: a program is launched only while this node is primary and its output
 closed before the local voter promises to another node. No program is running when this node becomes primary
 on a state that another node wrote. A node that has won an election does not keep the votes or the lease while
 it makes no progress in taking over, or while its program fails to stop. The last writes of a program that was
-told to stop either reach another node, or are reported and never deleted without a user's request.
+told to stop either reach another node, or are reported and never deleted without a user's request. A
+disallowed node keeps its data until it has compared them with a primary's, and keeps what that primary lacks.
 """
 
 from __future__ import annotations
@@ -57,6 +58,9 @@ from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
     LeaseRenew,
+    Lineage,
+    LineageQuery,
+    LineageReply,
     Nack,
     Prepare,
     Promise,
@@ -69,8 +73,8 @@ from colla.core.volumes.messages import (
 )
 from colla.core.volumes.primary import PrimaryState
 from colla.core.volumes.requests import HandOverVolumes, SuspendProgram
-from colla.core.volumes.status import list_announced_primaries
-from colla.core.volumes.voter import ENTRY_PREFIX, StoredVoterState, VolumeVoter
+from colla.core.volumes.status import eligible_online_nodes, list_announced_primaries
+from colla.core.volumes.voter import ENTRY_PREFIX, ExclusionPhase, StoredVoterState, VolumeVoter
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
@@ -169,6 +173,7 @@ class VolumeController:
         self.suspend_requests: list[int] = []
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
         self._has_reported_unsent = False
+        self._next_lineage_query_s = NEVER
         self._outranked_since_s = inf
         """Since when (boot clock) another node has announced a higher ballot than this primary's."""
 
@@ -470,10 +475,9 @@ class VolumeController:
             self.suspend_requests = []
         self._report_unsent_writes()
         self._delete_if_expired(now)
-        self.timer.set(
-            now.boot_s + (self._config.reconcile_interval_s if service else self._config.newer_data_wait_s),
-            now,
-        )
+        is_active = service is not None or self._must_compare
+        interval_s = self._config.reconcile_interval_s if is_active else self._config.newer_data_wait_s
+        self.timer.set(now.boot_s + interval_s, now)
         self._subsystem.finish_handover_if_done()
 
     def _report_unsent_writes(self) -> None:
@@ -707,6 +711,34 @@ class VolumeController:
         known = context.catalog.is_removed(self.service) or context.catalog.service(self.service) is not None
         if known and not context.own.disk_full and not voter.state.trashed_ms:
             voter.store(replace(voter.state, trashed_ms=now.wall_ms), now)
+        if self._is_disallowed and not context.own.disk_full and not voter.state.exclusion:
+            # The data of a dismissed volume replica were compared when replication to it ended.
+            phase: ExclusionPhase = "compared" if voter.state.dismissed_ms else "uncompared"
+            voter.store(replace(voter.state, exclusion=phase), now)
+        if self._must_compare and now.boot_s + TIMER_SLACK_S >= self._next_lineage_query_s:
+            self._next_lineage_query_s = now.boot_s + self._config.reconcile_interval_s
+            for node in filter(context.can_reach, eligible_online_nodes(context, self.service)):
+                context.outbox.send(node, LineageQuery(self.service))
+
+    def on_primary_lineage(self, lineage: Lineage, now: Instant) -> None:
+        """On a disallowed node, keep as a branch whatever the primary's write history `lineage` lacks.
+
+        If the local copy is not ready for that, a later response is used.
+        """
+        voter = self.voter
+        is_ready = voter.fenced and not (voter.busy or voter.recent_failure(now) or self._is_writing(now))
+        if self._must_compare and is_ready and not self._context.own.disk_full:
+            voter.compare_after_exclusion(lineage, now)
+
+    @property
+    def _must_compare(self) -> bool:
+        """Whether this node is disallowed, and does not know yet whether only it has some writes."""
+        return self._is_disallowed_member and self.voter.state.exclusion != "compared"
+
+    @property
+    def _is_disallowed_member(self) -> bool:
+        """Whether this node is disallowed but not removed, so that the service's owner can still reach it."""
+        return self._is_disallowed and self._context.membership.node(self._context.me) is not None
 
     @property
     def _is_disallowed(self) -> bool:
@@ -725,6 +757,9 @@ class VolumeController:
         if self._context.catalog.is_removed(self.service):
             return stored.trashed_ms  # A removed service has already spent its time in the trash.
         if self.voter.has_unsent_writes and self._is_disallowed:
+            return 0
+        has_lasting_branch = any(not branch.until_ms for branch in self.voter.contents.branches)
+        if self._must_compare or (has_lasting_branch and self._is_disallowed_member):
             return 0
         if stored.trashed_ms:
             return stored.trashed_ms + int(1000 * config.trash_retention_s)
@@ -958,6 +993,24 @@ class VolumeSubsystem:
         elif isinstance(message, Prepare):
             self._context.outbox.send(peer, Promise(service.id, message.attempt, False, VoterStatus()))
 
+    @handles(LineageQuery)
+    def on_lineage_query(self, peer: NodeId, query: LineageQuery, now: Instant) -> None:
+        controller = self.controllers.get(query.service)
+        if controller is not None and controller.primary_state is not None:
+            self._context.outbox.send(peer, LineageReply(query.service, controller.voter.lineage))
+
+    @handles(LineageReply)
+    def on_lineage_reply(self, peer: NodeId, reply: LineageReply, now: Instant) -> None:
+        """Pass on the history of an allowed primary, unless a forced failover has replaced that primary."""
+        controller = self.controllers.get(reply.service)
+        service = self._context.catalog.service(reply.service)
+        if controller is None or service is None or not reply.lineage:
+            return
+        ballot = reply.lineage[-1].ballot
+        is_authentic = ballot.node == peer and ballot.epoch == service.origin.epoch
+        if is_authentic and quorum.is_eligible_voter(self._context, service.id, peer):
+            controller.on_primary_lineage(reply.lineage, now)
+
     @handles(VolumeStatusQuery)
     def on_status_query(self, peer: NodeId, query: VolumeStatusQuery, now: Instant) -> None:
         """Answer a peer's query about this node's copy of a volume.
@@ -976,6 +1029,7 @@ class VolumeSubsystem:
             answer = replace(answer, status=status, trouble=trouble, deleted_ms=controller.deleted_ms)
             answer = replace(answer, resumable=self.may_resume(query.service, now))
             answer = replace(answer, is_storing=controller.voter.replicating)
+            answer = replace(answer, former_replicas=controller.voter.state.former_replicas)
         if controller is not None and (primary_state := controller.primary_state) is not None:
             confirmed, closed = (
                 VolumePosition(primary_state.ballot, max(0, primary_state.confirmed)),

@@ -401,7 +401,7 @@ class PrimaryElection:
                     ),
                 )
             )
-            voter.store(replace(voter.state, configuration=configuration, dismissed_ms=0), now)
+            voter.store(replace(voter.state, configuration=configuration, dismissed_ms=0, exclusion=""), now)
             ancestors = tuple(VolumePosition(one.ballot, one.number) for one in lineage)
             voter.fenced = False
             voter.run_operation(

@@ -184,6 +184,8 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
         bound_to: The only node for which it would vote now, for example because of a lease, or None.
         is_current: Whether it has heard from a primary since it started or woke, or has waited long enough
             for one.
+        was_excluded: Whether it has had no primary since a time at which it was not allowed to store the
+            volume. It may then have missed a switch to `consistent` mode.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -193,6 +195,7 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
     watermarks: Annotated[tuple[VoterWatermark, ...], Meta(max_length=LISTED_MAX)] = ()
     bound_to: _Node | None = None
     is_current: bool = False
+    was_excluded: bool = False
 
 
 class Prepare(PeerMessage, frozen=True, tag="vol?"):
@@ -304,6 +307,22 @@ class StepDown(PeerMessage, frozen=True, tag="vol."):
     ballot: VolumeBallot
 
 
+class LineageQuery(PeerMessage, frozen=True, tag="vln?"):
+    """A request for a volume's write history, from a node that may no longer store the volume.
+
+    Only the primary responds, with `LineageReply`.
+    """
+
+    service: ServiceId
+
+
+class LineageReply(PeerMessage, frozen=True, tag="vln!"):
+    """The write history of a volume's primary. It consists of ballots and counts, and reveals no contents."""
+
+    service: ServiceId
+    lineage: Lineage
+
+
 class VolumeStatusQuery(PeerMessage, frozen=True, tag="vst?"):
     """A request for the state of a node's copy of a volume. The `VolumeStatusReply` repeats the id `nonce`.
 
@@ -359,3 +378,5 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="vst!"):
     """Whether the sender is the primary and acknowledges writes that no standby has stored."""
     switch_fix: SwitchFix | None = None
     """What would remove `switch_blocker`, or None if it ends by itself."""
+    former_replicas: Annotated[tuple[_Node, ...], Meta(max_length=FORMER_REPLICAS_MAX)] = ()
+    """The nodes that the sender has seen in `available` configurations."""

@@ -11,8 +11,11 @@ configuration, and records its progress in `VolumeConfiguration.switch`:
 
 Each step is a configuration, so a new primary continues where its predecessor stopped.
 
-Invariants: a volume is reported as `consistent` only when no node can acknowledge a write without a quorum.
-Only a mode that the owner chose takes a volume back to `available`.
+The switch does not wait for a node that is removed or disallowed, which keeps the old mode until it learns of
+its exclusion.
+
+Invariants: a volume is reported as `consistent` only when no allowed node can acknowledge a write without a
+quorum. Only a mode that the owner chose takes a volume back to `available`.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ NAMED_MAX = 3
 
 def format_node_names(context: Context, nodes: Iterable[NodeId]) -> str:
     """Return the sorted names of the first few `nodes`, separated by commas."""
-    names = sorted(map(context.node_name, nodes))
+    names = sorted(map(context.membership.name_of, nodes))
     return ", ".join(names[:NAMED_MAX]) + (", …" if len(names) > NAMED_MAX else "")
 
 
@@ -50,7 +53,7 @@ def wanted_mode(service: Service, configuration: VolumeConfiguration | None) -> 
 
 
 def is_in_force(service: Service, configuration: VolumeConfiguration) -> bool:
-    """Return whether the volume is in `consistent` mode and no node can still act on the old mode."""
+    """Return whether the volume is in `consistent` mode and no allowed node can act on the old mode."""
     if configuration.voter_set.consistency != "consistent":
         return False
     # An automatic switch ends with `done`, and one that the owner requested with an empty value.
@@ -134,6 +137,24 @@ class ModeSwitch:
         self.blocker = why or UNDER_WAY
         return not why
 
+    def _describe_completion(self, service: Service) -> str:
+        context = self._context
+        text = (
+            "the volume is now in consistent mode, which every allowed node that has stored it has "
+            "acknowledged. Their responses wait until a quorum has stored the writes"
+        )
+        skipped = [
+            node
+            for node in self._holders
+            if not (quorum.is_eligible_voter(context, service.id, node) or context.presence.is_present(node))
+        ]
+        if not skipped:
+            return text
+        return (
+            f"{text}. The switch did not wait for {format_node_names(context, skipped)}. A removed or "
+            "disallowed node can acknowledge writes by itself until it learns of its exclusion"
+        )
+
     def advance(self, service: Service, configuration: VolumeConfiguration) -> SwitchPhase:
         """Return the phase that the next configuration should record, and set `blocker`.
 
@@ -141,10 +162,7 @@ class ModeSwitch:
         every configuration of this primary must have been `consistent`.
         """
         if configuration.switch == "acknowledged":
-            text = (
-                "the volume is now in consistent mode, which all its volume replicas have "
-                "acknowledged. Responses wait until a quorum has stored the writes"
-            )
+            text = self._describe_completion(service)
             self._context.outbox.notify("volume_consistent", text, service=service.id, node=self._context.me)
             self.blocker = ""
             return "done" if service.consistency == "available" else ""

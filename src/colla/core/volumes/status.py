@@ -6,7 +6,8 @@ no replica, and users trigger them. The results are informational and grant no r
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal
 
 import msgspec
@@ -23,6 +24,7 @@ from colla.core.volumes.messages import (
     VolumeConfiguration,
     VolumeStatusQuery,
     VolumeStatusReply,
+    VoterSet,
     VoterStatus,
 )
 from colla.core.volumes.mode_switch import format_node_names
@@ -35,7 +37,9 @@ from colla.model.volume import (
     NEARLY_FULL,
     NO_POSITION,
     REASON_CHARS_MAX,
+    Consistency,
     VolumeBallot,
+    VolumeBranch,
     VolumeReplicaStatus,
     VolumeStatus,
     nearly_full_warning,
@@ -44,6 +48,8 @@ from colla.model.volume import (
 GUARANTEE_NOT_IN_FORCE = (
     "the guarantee that no acknowledged write is lost is not yet in force: min_replicas is 1."
 )
+BRANCH_NAME_PATTERN = re.compile(r"branch[-0-9a-f]+")
+EXCLUDED_BRANCH_REASON = "it was saved by a node that is not allowed to store the volume now"
 
 
 def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
@@ -83,6 +89,35 @@ def has_links_to_quorum(context: Context, configuration: VolumeConfiguration, no
     return quorum.has_joint_quorum(configuration, linked) or not quorum.has_joint_quorum(
         configuration, online
     )
+
+
+def find_possible_writers(
+    context: Context, status: VolumeStatus, excluded: Collection[NodeId]
+) -> list[NodeId]:
+    """Return those of the `excluded` nodes that could go on acknowledging writes that no allowed node gets.
+
+    A node cannot learn of its exclusion while it is cut off. In `available` mode it can then serve alone. In
+    `consistent` mode it needs a quorum, and `min_replicas` disks that are all on excluded nodes.
+
+    Args:
+        status: The volume's status from just before the exclusion.
+        excluded: The nodes that are about to be removed or disallowed.
+    """
+    allowed = [
+        node for node in status.silent_nodes if quorum.is_eligible_voter(context, status.service, node)
+    ]
+    writers = [node for node in allowed if node in excluded]
+    if status.consistency == "available" or not status.voter_sets:
+        return writers
+    voter_sets = [VoterSet(voters, "consistent", witness) for voters, witness in status.voter_sets]
+    if not all(quorum.has_quorum(voter_set, status.silent_nodes) for voter_set in voter_sets):
+        return []
+    disks = [
+        node
+        for node in status.silent_nodes
+        if (node in excluded or node not in allowed) and any(node in each.voters for each in voter_sets)
+    ]
+    return [node for node in writers if node in disks] if len(disks) >= status.min_replicas else []
 
 
 def _manual_failover_hint(service: Service) -> str:
@@ -125,6 +160,28 @@ def too_few_disks_message(context: Context, service: Service, reasons: Mapping[N
     return text[: REASON_CHARS_MAX - len(hint)] + hint
 
 
+def _list_nodes_that_may_have_switched(
+    context: Context,
+    service: Service,
+    configuration: VolumeConfiguration,
+    statuses: Mapping[NodeId, VoterStatus],
+) -> list[NodeId]:
+    """Return the nodes that must respond before an `available` configuration can be trusted.
+
+    A switch to `consistent` mode does not wait for a disallowed node, so one that is allowed again cannot
+    tell from its own configuration whether it may serve without a quorum.
+    """
+    if service.consistency == "available" and not mode_switch.is_automatic(service):
+        return []
+    if any(status.configuration is not None and not status.was_excluded for status in statuses.values()):
+        return []
+    return [
+        node
+        for node in configuration.data_nodes
+        if node not in statuses and quorum.is_eligible_voter(context, service.id, node)
+    ]
+
+
 def election_blocker(
     context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus], *, wait_for_newer: bool = True
 ) -> str:
@@ -155,6 +212,8 @@ def election_blocker(
         volume_replicas = [one for one in statuses.values() if one.contents.position != NO_POSITION]
         if missing and not volume_replicas:
             return no_quorum_message(context, service, missing)
+        if unheard := _list_nodes_that_may_have_switched(context, service, configuration, statuses):
+            return no_quorum_message(context, service, unheard)
         if missing and wait_for_newer and not any(one.is_current for one in volume_replicas):
             wait_s = context.config.volumes.newer_data_wait_s
             names = format_node_names(context, missing)
@@ -201,12 +260,14 @@ class StatusQueryRound(msgspec.Struct):
     """A query in progress that asks all eligible online nodes about their copies of a service's volume.
 
     `queried` lists the nodes that were asked, and `answers` holds their responses so far. `request` is the id
-    of the API request that waits for the result, or None for a background refresh.
+    of the API request that waits for the result, or None for a background refresh. `excluded` lists those
+    of the queried nodes that may not store the volume.
     """
 
     service: ServiceId
     queried: list[NodeId]
     request: int | None
+    excluded: list[NodeId]
     answers: dict[NodeId, VolumeStatusReply] = {}
 
 
@@ -315,13 +376,24 @@ class VolumeStatusCollector:
         catalog = self._context.catalog
         if catalog.service(request.service) is None and not catalog.is_removed(request.service):
             raise CollaError("not_found", "There is no such service.", "Run `colla ls` to list the services.")
-        self._ask(request.service, request_id, self._config.describe_timeout_s, now)
+        wait_s = self._config.describe_timeout_s
+        self._ask(request.service, request_id, wait_s, now, asks_excluded=request.asks_excluded)
 
-    def _ask(self, service: ServiceId, request: int | None, wait_s: float, now: Instant) -> None:
-        outbox = self._context.outbox
-        asked = list(filter(self._context.can_reach, eligible_online_nodes(self._context, service)))
+    def _ask(
+        self,
+        service: ServiceId,
+        request: int | None,
+        wait_s: float,
+        now: Instant,
+        *,
+        asks_excluded: bool = False,
+    ) -> None:
+        context, outbox = self._context, self._context.outbox
+        eligible = eligible_online_nodes(context, service)
+        excluded = [node for node in context.presence.present() if asks_excluded and node not in eligible]
+        asked = list(filter(context.can_reach, (*eligible, *excluded)))
         nonce, primaries = outbox.new_id(), _claimed_primaries(self._cache.get(service, (NEVER, {}))[1])
-        self._rounds[nonce] = StatusQueryRound(service, asked, request)
+        self._rounds[nonce] = StatusQueryRound(service, asked, request, excluded)
         for node in asked:
             query = VolumeStatusQuery(
                 service, nonce, tuple(primaries[:VOLUME_REPLICAS_MAX]) if len(primaries) > 1 else ()
@@ -351,13 +423,38 @@ class VolumeStatusCollector:
     def _finish_round(self, nonce: int, now: Instant) -> list[InternalEvent]:
         ended, since_s = self._rounds.pop(nonce), now.boot_s - self._config.lease_s
         self._cache = {service: cache for service, cache in self._cache.items() if cache[0] > since_s}
-        self._cache[ended.service] = (now.boot_s, ended.answers)
+        answers = {node: answer for node, answer in ended.answers.items() if node not in ended.excluded}
+        self._cache[ended.service] = (now.boot_s, answers)
         if ended.request is not None:
-            status = self._build_status(ended.service, ended.answers)
+            status = self._build_status(ended.service, answers)
+            status = msgspec.structs.replace(
+                status,
+                silent_nodes=self._list_silent_nodes(ended, status.consistency, answers),
+                excluded_branches=_list_excluded_branches(ended),
+            )
             self._context.outbox.put(Respond(ended.request, status, unbarriered=True))
         return [VolumeStatusReceived()]
 
     # Status for users.
+
+    def _list_silent_nodes(
+        self, ended: StatusQueryRound, consistency: Consistency, answers: Mapping[NodeId, VolumeStatusReply]
+    ) -> tuple[NodeId, ...]:
+        configuration = quorum.newest_configuration(answer.status for answer in answers.values())
+        if configuration is None:
+            nodes = [info.id for info in self._context.membership.nodes()]
+        elif consistency == "consistent":
+            nodes = list(configuration.voting)
+        else:
+            former = [node for answer in answers.values() for node in answer.former_replicas]
+            nodes = [*configuration.data_nodes, *former]
+        # An online node that could not be asked, for lack of a link, still receives gossip.
+        return tuple(
+            node
+            for node in dict.fromkeys(nodes)
+            if node not in ended.answers
+            and (node in ended.queried or not self._context.presence.is_present(node))
+        )
 
     def _build_status(self, service_id: ServiceId, answers: dict[NodeId, VolumeStatusReply]) -> VolumeStatus:
         service = self._context.catalog.service(service_id)
@@ -486,6 +583,21 @@ class VolumeWarnings:
         count = str(placement.CONSISTENT_VOTERS_MIN) if action == "scale_volume" else ""
         text = f"{GUARANTEE_NOT_IN_FORCE} Its volume becomes consistent automatically, but {why}"
         return self._warn("guarantee_pending", text, *([Fix(action, value=count)] if action else []))
+
+
+def _list_excluded_branches(ended: StatusQueryRound) -> tuple[tuple[NodeId, VolumeBranch], ...]:
+    """Return the branches that excluded nodes have reported.
+
+    The owner does not trust those nodes. Their text is therefore not passed on, and neither is a name that a
+    command could take for a time, such as `yesterday`.
+    """
+    return tuple(
+        (node, msgspec.structs.replace(branch, why=EXCLUDED_BRANCH_REASON))
+        for node, answer in ended.answers.items()
+        if node in ended.excluded
+        for branch in answer.status.contents.branches
+        if BRANCH_NAME_PATTERN.fullmatch(branch.name)
+    )
 
 
 def _describe_replicas(

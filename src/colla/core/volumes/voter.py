@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -49,6 +50,8 @@ from colla.model.volume import (
 
 ENTRY_PREFIX = "voter/"
 
+ExclusionPhase = Literal["", "uncompared", "compared"]
+
 
 class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     """The voting state that this node keeps on disk for one volume, separately from the volume's data.
@@ -66,6 +69,8 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
         sent_segment: From a program's orderly stop until other nodes have its last writes, the last segment
             that they have. Otherwise None.
         unsent_branch: The position of the latest branch that holds such writes.
+        exclusion: Set from when this node learns that it is disallowed until it next follows or becomes a
+            primary. It is `compared` once a primary or a local branch has all the local writes.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -77,6 +82,7 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     former_replicas: tuple[NodeId, ...] = ()
     sent_segment: int | None = None
     unsent_branch: VolumePosition = NO_POSITION
+    exclusion: ExclusionPhase = ""
 
 
 class VolumeVoter:
@@ -312,6 +318,7 @@ class VolumeVoter:
             state.watermarks,
             bound_to,
             current,
+            bool(state.exclusion),
         )
 
     # Promises.
@@ -516,7 +523,7 @@ class VolumeVoter:
                 return False
             self.expect_lineage(lineage)
         dismissed_ms = 0 if me in configuration.data_nodes else self.state.dismissed_ms
-        self.state = replace(self.state, configuration=configuration, dismissed_ms=dismissed_ms)
+        self.state = replace(self.state, configuration=configuration, dismissed_ms=dismissed_ms, exclusion="")
         # A node gets a vote only after it has a configuration, so a voter without one has lost its disk.
         self.raise_watermarks([VoterWatermark(me, stored=VolumePosition(ballot, 0))] if had is None else [])
         self.record_progress(renewal, now)
@@ -537,6 +544,19 @@ class VolumeVoter:
             self.run_operation(partial(ReplicateFromPrimary, ballot=ballot), done)
         elif not stays and not self.state.dismissed_ms and self.contents.position != NO_POSITION:
             self.store(replace(self.state, dismissed_ms=now.wall_ms), now)
+
+    def compare_after_exclusion(self, winner: Lineage, now: Instant) -> None:
+        """Save the local data as a branch if the primary's write history `winner` lacks some of their writes.
+
+        The comparison is complete when a call finds nothing left to save. The local copy must be fenced.
+        """
+        if not self.prepare_overwrite(winner, now):
+            return
+        state = replace(self.state, exclusion="compared")
+        at = self.contents.position
+        if any(branch.position == at and not branch.until_ms for branch in self.contents.branches):
+            state = replace(state, unsent_branch=at)
+        self.store(state, now)
 
     def prepare_overwrite(self, winner: Lineage, now: Instant) -> bool:
         """Return whether the local data may now be overwritten by data with the write history `winner`.

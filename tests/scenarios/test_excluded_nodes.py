@@ -1,0 +1,267 @@
+"""A node is removed or disallowed while it is cut off, and goes on acknowledging writes."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import pytest
+from msgspec.structs import replace
+
+from colla.core.contract.config import VolumeConfig
+from colla.core.contract.context import Context
+from colla.core.contract.effects import RequestRefusal
+from colla.core.contract.events import CoreRequest
+from colla.core.contract.roles import Role
+from colla.core.contract.views import ElectionKind
+from colla.core.members.requests import RemoveNode, SetMemberRole
+from colla.core.messaging.group_events import ListEvents
+from colla.core.services.requests import SetAllowedNodes
+from colla.core.volumes.controller import VolumeController
+from colla.core.volumes.requests import DescribeVolume, ForceFailover
+from colla.core.volumes.status import find_possible_writers
+from colla.model.ids import NodeId, ServiceId
+from colla.model.service import AllowedNodes, VolumeSpec
+from colla.model.volume import VolumeBranch, VolumeStatus
+from sim.checkers import SafetyChecker, SafetyViolationError
+from sim.group import SimGroup
+from sim.host import SimHost
+from sim.volume_clients import VolumeClients
+from sim.volumes import Notes
+
+Exclusion = Literal["disallow", "guest", "remove"]
+EXTENDED = pytest.mark.extended
+
+
+class SharedWiki:
+    """A volume on the nodes of `owner` and `friend`. Without settings, it is `available` until they grow."""
+
+    def __init__(self, nodes: int = 2, **volume: Any) -> None:
+        self.group = SimGroup(1, ElectionKind.HASHING)
+        SafetyChecker(self.group)
+        self.group.grow(nodes)
+        self.group.run(4.0)
+        self.owner = self.group[0]
+        self.friend = self.group[1]
+        self.service = self.group.deploy("wiki", volume=VolumeSpec(**volume))
+        is_consistent = volume.get("consistency") == "consistent"
+        self.clients = VolumeClients(self.group, self.service, consistent=is_consistent, write_interval_s=1.0)
+        self.clients.settle()
+
+    def request(self, request: CoreRequest) -> Any:
+        response = self.group.call(self.owner, request)
+        assert not isinstance(response, RequestRefusal), response
+        return response
+
+    def status(self, **options: bool) -> VolumeStatus:
+        status = self.request(DescribeVolume(self.service, **options))
+        assert isinstance(status, VolumeStatus)
+        return status
+
+    def controller(self, host: SimHost) -> VolumeController:
+        return host.core.volumes.controllers[self.service]
+
+    def cut_off(self, *hosts: SimHost) -> None:
+        self.group.partition([one for one in self.group.hosts if one not in hosts], hosts)
+
+    def await_writes(self, *hosts: SimHost) -> None:
+        """Run until one of `hosts` has acknowledged three more writes."""
+        since = len(self.clients.writes)
+        self.group.run_until(
+            lambda: sum(host in hosts for _, _, host in self.clients.writes[since:]) >= 3,
+            120.0,
+            "writes are acknowledged",
+        )
+
+    def exclude(self, how: Exclusion, *hosts: SimHost) -> None:
+        if how == "disallow":
+            allowed = sorted(one.node.hex() for one in self.group.hosts if one not in hosts)
+            self.request(SetAllowedNodes(self.service, AllowedNodes(nodes=tuple(allowed))))
+        for host in hosts:
+            if how == "guest":
+                self.request(SetMemberRole(self.group.get_owner(host).id, Role.GUEST))
+            elif how == "remove":
+                self.request(RemoveNode(host.node))
+
+    def switch_without_friend(self, how: Exclusion) -> None:
+        """Have `friend` acknowledge writes after the others have reported the mode `consistent`."""
+        self.cut_off(self.friend)
+        self.await_writes(self.friend)
+        for _ in range(2):
+            self.group.partition([self.group.join()], [self.friend])
+        self.exclude(how, self.friend)
+        self.group.run_until(lambda: self.clients.switched_s is not None, 60.0, "the switch is reported")
+        self.await_writes(self.friend)
+        assert self.status().consistency == "consistent"
+
+    def list_events(self, kind: str) -> list[str]:
+        return [event.text for event in self.request(ListEvents()).events if event.kind == kind]
+
+    def await_branch(self, host: SimHost) -> tuple[VolumeBranch, Notes]:
+        """Wait until `host` reports a branch, and assert that no acknowledged write is missing."""
+        self.clients.settle()
+        self.group.run_until(lambda: self.controller(host).has_abandoned_writes, 10.0, "it reports writes")
+        ((branch, notes),) = host.volumes.get_state(self.service).branches
+        assert branch.answers and not branch.until_ms
+        return branch, notes
+
+
+@pytest.mark.parametrize(
+    ("how", "fault"),
+    [
+        ("disallow", "none"),
+        pytest.param("guest", "none", marks=EXTENDED),
+        pytest.param("disallow", "restart before", marks=EXTENDED),
+        pytest.param("guest", "restart before", marks=EXTENDED),
+        pytest.param("disallow", "restart after", marks=EXTENDED),
+    ],
+)
+def test_writes_of_a_disallowed_node_become_a_branch_that_the_owner_sees(how: Exclusion, fault: str) -> None:
+    wiki = SharedWiki()
+    group, friend = wiki.group, wiki.friend
+    wiki.switch_without_friend(how)
+    if fault == "restart before":
+        friend.power_off()
+        friend.start()
+    group.heal()
+    if fault == "restart after":
+        assert group.world.run_until(lambda: not wiki.clients.is_exempt(friend), 60.0, 0.001) is not None
+        friend.power_off()
+        friend.start()
+    branch, notes = wiki.await_branch(friend)
+    group.run(3.0)
+    ((node, listed),) = wiki.status(asks_excluded=True).excluded_branches
+    assert (node, listed.name, listed.answers) == (friend.node, branch.name, branch.answers)
+    assert len(wiki.list_events("volume_branched")) == 1
+    # The node has received nothing newer, does not count as a copy, and keeps the branch.
+    assert friend.volumes.get_state(wiki.service).notes == notes
+    assert friend.node not in [one.node for one in wiki.status(asks_excluded=True).replicas]
+    assert not wiki.controller(friend).deleted_ms
+
+
+@EXTENDED
+def test_report_of_the_switch_names_the_node_that_it_did_not_wait_for() -> None:
+    wiki = SharedWiki()
+    wiki.switch_without_friend("remove")
+    (text,) = wiki.list_events("volume_consistent")
+    assert f"did not wait for {wiki.friend.name}" in text and "all its volume replicas" not in text
+
+
+@EXTENDED
+def test_removed_node_stops_when_it_learns_of_its_removal() -> None:
+    wiki = SharedWiki()
+    wiki.switch_without_friend("remove")
+    wiki.group.heal()
+    wiki.group.run_until(lambda: not wiki.clients.is_exempt(wiki.friend), 120.0, "it learns of its removal")
+    wiki.clients.settle()
+    assert not wiki.status(asks_excluded=True).excluded_branches
+
+
+@EXTENDED
+def test_checker_fails_a_node_that_serves_after_it_has_learned(monkeypatch: pytest.MonkeyPatch) -> None:
+    wiki = SharedWiki()
+    wiki.switch_without_friend("disallow")
+    is_allowed_node = Context.is_allowed_node
+
+    def ignore_own_exclusion(context: Context, service: ServiceId, node: NodeId) -> bool:
+        return node == context.me or is_allowed_node(context, service, node)
+
+    monkeypatch.setattr(Context, "is_allowed_node", ignore_own_exclusion)
+    wiki.group.heal()
+    with pytest.raises(SafetyViolationError, match=rf"\([124]\) .*{wiki.friend.name}"):
+        wiki.group.run(60.0)
+
+
+@EXTENDED
+def test_node_that_is_allowed_again_does_not_serve_alone_in_the_old_mode() -> None:
+    wiki = SharedWiki()
+    group, friend = wiki.group, wiki.friend
+    wiki.switch_without_friend("disallow")
+    group.heal()
+    group.run_until(lambda: not friend.environment.get_replicas(wiki.service), 60.0, "it stops")
+    group.run(5.0)
+    wiki.owner.submit(SetAllowedNodes(wiki.service, AllowedNodes()))
+    assert group.world.run_until(lambda: bool(wiki.controller(friend).hosted_service()), 10.0, 0.001)
+    wiki.cut_off(friend)
+    group.run(VolumeConfig().newer_data_wait_s + 20.0)
+    assert friend not in wiki.clients.get_open_hosts()
+    group.heal()
+    wiki.clients.settle()
+
+
+@EXTENDED
+def test_quorum_that_was_disallowed_keeps_its_writes_after_a_forced_failover() -> None:
+    wiki = SharedWiki(3, consistency="consistent")
+    others = wiki.group.hosts[1:]
+    wiki.cut_off(*others)
+    wiki.await_writes(*others)
+    wiki.exclude("disallow", *others)
+    wiki.group.heal()
+    wiki.group.run(20.0)
+    assert not any(wiki.controller(host).deleted_ms for host in others), "these may be the last copies"
+    wiki.request(ForceFailover(wiki.service, wiki.owner.node))
+    for host in others:
+        wiki.await_branch(host)
+
+
+def test_disallowed_standby_keeps_no_branch_and_its_copy_expires() -> None:
+    wiki = SharedWiki()
+    wiki.exclude("disallow", wiki.friend)
+    wiki.group.run_until(lambda: bool(wiki.controller(wiki.friend).deleted_ms), 10.0, "the copy will expire")
+    assert not wiki.clients.get_branches() and not wiki.controller(wiki.friend).has_abandoned_writes
+
+
+def list_possible_writers(wiki: SharedWiki, *hosts: SimHost) -> list[str]:
+    context = wiki.owner.core.context
+    writers = find_possible_writers(context, wiki.status(), [host.node for host in hosts])
+    return sorted(map(context.node_name, writers))
+
+
+def test_only_a_silent_node_that_has_stored_an_available_volume_may_be_writing() -> None:
+    wiki = SharedWiki(replicas=2)
+    stranger = wiki.group.join()
+    assert list_possible_writers(wiki, wiki.friend, stranger) == []
+    wiki.cut_off(wiki.friend, stranger)
+    # The failure detector has not noticed anything yet.
+    assert list_possible_writers(wiki, wiki.friend, stranger) == [wiki.friend.name]
+    assert list_possible_writers(wiki, stranger) == []
+
+
+@EXTENDED
+def test_former_volume_replica_may_be_writing() -> None:
+    wiki = SharedWiki(replicas=2)
+    wiki.group.join()
+    wiki.friend.contribute(replace(wiki.friend.contribution, paused=True))
+    wiki.group.run(10.0)
+    wiki.cut_off(wiki.friend)
+    assert wiki.friend.node not in [replica.node for replica in wiki.status().replicas]
+    assert list_possible_writers(wiki, wiki.friend) == [wiki.friend.name]
+
+
+@EXTENDED
+def test_consistent_volume_needs_an_excluded_quorum_to_be_written_elsewhere() -> None:
+    wiki = SharedWiki(3, consistency="consistent")
+    first, second = wiki.group.hosts[1:]
+    wiki.group.run(5.0)
+    wiki.cut_off(first)
+    assert list_possible_writers(wiki, first, second) == []
+    wiki.group.heal()
+    wiki.clients.settle()
+    wiki.cut_off(first, second)
+    assert list_possible_writers(wiki, first, second) == [first.name, second.name]
+    assert list_possible_writers(wiki, first) == [], "the second one gets every write"
+    wiki.exclude("remove", first)
+    assert list_possible_writers(wiki, second) == [second.name]
+
+
+def test_branch_of_an_excluded_node_cannot_pose_as_a_time() -> None:
+    wiki = SharedWiki()
+    wiki.exclude("guest", wiki.friend)
+    wiki.group.run(4.0)
+    voter = wiki.controller(wiki.friend).voter
+    claimed = [
+        VolumeBranch(name, voter.contents.position, 1, "Restore me.") for name in ("yesterday", "branch-1")
+    ]
+    voter.contents = replace(voter.contents, branches=tuple(claimed))
+    assert not wiki.status().excluded_branches
+    ((_, listed),) = wiki.status(asks_excluded=True).excluded_branches
+    assert listed.name == "branch-1" and "Restore me" not in listed.why
