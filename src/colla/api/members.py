@@ -146,10 +146,15 @@ class RemovalItem(msgspec.Struct, frozen=True):
 
 
 class RemovalPlan(msgspec.Struct, frozen=True):
-    """What a removal removes, and what stays although the removed nodes made it or could have changed it."""
+    """What a removal removes, and what stays although the removed nodes made it or could have changed it.
+
+    Attributes:
+        findings: Warnings about writes to volumes that the removal may put out of the group's reach.
+    """
 
     removed: tuple[RemovalItem, ...] = ()
     to_review: tuple[RemovalItem, ...] = ()
+    findings: tuple[Finding, ...] = ()
 
 
 class TransferServiceRequest(msgspec.Struct, frozen=True):
@@ -169,7 +174,7 @@ class GroupChangeResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         durable_nodes: The number of nodes that have stored the change durably.
-        findings: After a removal, which secrets the removed nodes could read and how to rotate them.
+        findings: Warnings about the consequences, such as the secrets that removed nodes could read.
     """
 
     durable_nodes: int

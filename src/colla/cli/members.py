@@ -183,10 +183,12 @@ async def run_removal(
     subject = name if kind == "members" else f"the node {name}"
     show("This removes:", plan.removed)
     show(f"These stay. Review them if you do not trust {subject}:", plan.to_review)
+    context.out.warn(*plan.findings)
     context.confirm(f"Remove {subject} from the group permanently?", yes)
     async with context.open_client() as client:
         response = await (client.remove_member if kind == "members" else client.remove_node)(name, request)
     report_group_change(context, response, f"Removed {subject} from the group.")
+    context.out.warn(*(finding for finding in response.plan.findings if finding not in plan.findings))
     show("These were added meanwhile, and are removed too:", _subtract(response.plan.removed, plan.removed))
     show("These changed meanwhile. Review them too:", _subtract(response.plan.to_review, plan.to_review))
 

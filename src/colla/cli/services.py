@@ -247,10 +247,12 @@ async def allow(
         if add:
             both = dict.fromkeys((*(await client.get_service(name)).runs_on, *who))
             who = ["any"] if "any" in both else [one for one in both if one != "mine"] or ["mine"]
-        report = await client.get_service((await client.set_allowed_nodes(name, who)).name)
+        change = await client.set_allowed_nodes(name, who)
+        report = await client.get_service(change.name)
     context.out.print_result(
         report, f"Allowed to run {report.name} and read its secrets: {_format_allowed(report)}."
     )
+    context.out.warn(*change.findings)
     warn_if_no_dispatcher(context, report)
 
 

@@ -52,6 +52,7 @@ from colla.node.api.alerts import list_alert_warnings
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.diagnostics import diagnose_core, list_name_conflicts
+from colla.node.api.exclusion import warn_about_role, warn_about_transfer
 from colla.node.api.local_node import check_agents, get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
@@ -319,9 +320,11 @@ def _parse_role(text: str) -> Role:
 @routes.post("members/{name}/role", *REMOVAL_ERRORS, "bad_role", "no_change", dashboard="write")
 async def _set_role(call: ApiCall[RoleRequest]) -> GroupChangeResponse:
     """Set a member's role to administrator, member or guest."""
-    return await _submit_group_change(
-        call, SetMemberRole(call.resolve_member(call.path["name"]), _parse_role(call.body.role))
-    )
+    member = call.resolve_member(call.path["name"])
+    role = _parse_role(call.body.role)
+    findings = await warn_about_role(call, member, role)
+    changed: GroupChanged = await call.submit(SetMemberRole(member, role))
+    return GroupChangeResponse(changed.copies, findings)
 
 
 @routes.post("members/{name}/name", *_RENAME_ERRORS)
@@ -437,15 +440,16 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> GroupChang
     mine = call.core.membership.owner_of(call.core.identity.node) or MemberId(b"")
     owner = call.resolve_member(name) if name else mine
     core, service = call.core, call.resolve_service()
+    findings = await warn_about_transfer(call, service, owner)
     changed: GroupChanged = await call.submit(TransferService(service.id, owner))
     transferred = core.catalog.service(service.id) or service
     before, after = (core.problems.find_backup_deadline(one, now()) for one in (service, transferred))
     if not (before and before.interval_s) or (after and after.interval_s):
-        return GroupChangeResponse(changed.copies)
+        return GroupChangeResponse(changed.copies, findings)
     name = core.display_name(transferred)
     text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
     warning = warn_about_service(name, "backups_stopped", text, Fix("enable_backups"))
-    return GroupChangeResponse(changed.copies, (warning,))
+    return GroupChangeResponse(changed.copies, (*findings, warning))
 
 
 @routes.post(

@@ -22,6 +22,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.record import TOPIC_ALERTS, TOPIC_CATALOG, TOPIC_DOMAINS
 from colla.node.api.audit import secret_rotation_warnings
+from colla.node.api.exclusion import warn_about_removal
 from colla.node.api.members import REMOVAL_ERRORS, describe_invite
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.backups.plan_store import BACKUP_NAMES
@@ -44,7 +45,7 @@ _ERRORS = (*REMOVAL_ERRORS, "too_long", "own_node")
 @routes.get("members/{name}/removal", *_ERRORS, dashboard="write")
 async def _plan_member_removal(call: ApiCall[RemovalRequest]) -> RemovalPlan:
     """List what the removal of a member would remove, and what it would leave to be reviewed."""
-    return _plan(call, _build_member_request(call))
+    return await _plan(call, _build_member_request(call))
 
 
 @routes.delete("members/{name}", *_ERRORS, dashboard="write")
@@ -56,7 +57,7 @@ async def _remove_member(call: ApiCall[RemovalRequest]) -> RemovalResponse:
 @routes.get("nodes/{name}/removal", *_ERRORS, dashboard="write")
 async def _plan_node_removal(call: ApiCall[NodeRemovalRequest]) -> RemovalPlan:
     """List what the removal of a node would remove, and what it would leave to be reviewed."""
-    return _plan(call, _build_node_request(call))
+    return await _plan(call, _build_node_request(call))
 
 
 @routes.delete("nodes/{name}", *_ERRORS, dashboard="write")
@@ -93,22 +94,23 @@ def _resolve_any_node(call: ApiCall[Any], name: str) -> NodeId:
 
 
 async def _remove(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalResponse:
-    plan = _plan(call, request)
+    plan = await _plan(call, request)
     changed: GroupChanged = await call.submit(request)
     return RemovalResponse(changed.copies, secret_rotation_warnings(call.core), plan)
 
 
-def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalPlan:
+async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalPlan:
     core = call.core
     scope, _ = core.administration.prepare_removal(request, now())
     if core.identity.node in scope.nodes:
         text = "A removal cannot include the node that runs it."
         raise CollaError("own_node", text, "Run `colla group leave` to take this node out of the group.")
     removed = [*_list_members_and_nodes(core, scope), *_list_invites(call, scope)]
-    if isinstance(request, RemoveNode) and request.retire:
-        return RemovalPlan(tuple(removed), ())
-    to_review = (*_list_people(core, scope), *_list_settings(core, scope))
-    return RemovalPlan((*removed, *_list_credentials(core, scope)), tuple(dict.fromkeys(to_review)))
+    to_review: tuple[RemovalItem, ...] = ()
+    if not (isinstance(request, RemoveNode) and request.retire):
+        removed += _list_credentials(core, scope)
+        to_review = tuple(dict.fromkeys((*_list_people(core, scope), *_list_settings(core, scope))))
+    return RemovalPlan(tuple(removed), to_review, await warn_about_removal(call, scope.nodes))
 
 
 def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:

@@ -93,6 +93,7 @@ from colla.node.api.deploy_settings import (
     merge_request,
 )
 from colla.node.api.diagnostics import list_name_conflicts
+from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import (
     WRITE_ERRORS,
@@ -594,6 +595,7 @@ async def _update_service(
     # In a guarded release, the primary takes the snapshot once the old version has stopped.
     if existing.specification.volume and is_new_version and release != "run":
         findings += (await snapshot_before_change(call, existing, "update"))[1]
+    findings += await warn_about_allowed_nodes(call, existing, settings.specification.runs_on)
     if has_changes or values or removed or release != "keep":
         # The secrets are part of the same write, or the new version could start with the old ones and fail.
         texts = _to_secret_texts(values)
@@ -700,9 +702,10 @@ async def _scale(call: ApiCall[ScaleRequest]) -> ServiceChangeResponse:
 async def _set_runs_on(call: ApiCall[RunsOnRequest]) -> ServiceChangeResponse:
     """Set which nodes may run a service, act as its master and receive its secrets."""
     runs_on = _parse_runs_on(call, call.body.runs_on)
-    return _build_change_response(
-        call, await call.submit(SetAllowedNodes(call.resolve_service().id, runs_on))
-    )
+    service = call.resolve_service()
+    findings = await warn_about_allowed_nodes(call, service, runs_on)
+    written: ServiceWritten = await call.submit(SetAllowedNodes(service.id, runs_on))
+    return msgspec.structs.replace(_build_change_response(call, written), findings=findings)
 
 
 @routes.delete("services/{name}/domains/{domain}", "bad_domain", *_SERVICE_WRITE_ERRORS, dashboard="write")

@@ -62,6 +62,7 @@ from colla.model.volume import (
     unsent_writes_warning,
 )
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
+from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
@@ -113,8 +114,10 @@ def _resolve_owned_service(call: ApiCall[Any]) -> Service:
     return service
 
 
-async def _fetch_volume_status(call: ApiContext, service: Service) -> VolumeStatus:
-    status: VolumeStatus = await call.submit(DescribeVolume(service.id))
+async def _fetch_volume_status(
+    call: ApiContext, service: Service, *, all_branches: bool = False
+) -> VolumeStatus:
+    status: VolumeStatus = await call.submit(DescribeVolume(service.id, asks_excluded=all_branches))
     return status
 
 
@@ -135,7 +138,10 @@ def _find_most_recent_node(service: Service, status: VolumeStatus) -> NodeId:
 
 
 def _collect_branches(status: VolumeStatus) -> dict[str, tuple[list[NodeId], VolumeBranch]]:
-    """Map each branch name to the nodes that hold the branch and its details, newest first."""
+    """Map each branch name to the nodes that hold the branch and its details, newest first.
+
+    Allowed nodes come first, so that a branch is read from an excluded node only if no other has it.
+    """
     reported = [
         (volume_replica.node, one)
         for volume_replica in status.replicas
@@ -143,9 +149,9 @@ def _collect_branches(status: VolumeStatus) -> dict[str, tuple[list[NodeId], Vol
         for one in volume_replica.contents.branches
     ]
     found: dict[str, tuple[list[NodeId], VolumeBranch]] = {}
-    for node, branch in sorted(reported, key=lambda one: -one[1].made_ms):
+    for node, branch in (*reported, *status.excluded_branches):
         found.setdefault(branch.name, ([], branch))[0].append(node)
-    return found
+    return dict(sorted(found.items(), key=lambda item: -item[1][1].made_ms))
 
 
 async def _locate_snapshot(call: ApiCall[Any], service: Service, snapshot: VolumeSnapshot) -> VolumeSource:
@@ -164,7 +170,7 @@ async def _find_source(call: ApiCall[Any], service: Service, state: str) -> Volu
     for snapshot in call.node.snapshot_service.list_snapshots(service.id):
         if snapshot.name == state:
             return await _locate_snapshot(call, service, snapshot)
-    status = await _fetch_volume_status(call, service)
+    status = await _fetch_volume_status(call, service, all_branches=bool(state))
     if not state:
         return VolumeSource(_find_most_recent_node(service, status), "")
     if branch := _collect_branches(status).get(state):
@@ -242,7 +248,8 @@ def list_unsent_write_warnings(core: Core) -> list[Finding]:
 async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     """Get the status of a volume: its replicas, replication lag, snapshots and branches."""
     core, service = call.core, call.resolve_service()
-    volume, volume_status = _require_volume(service), await _fetch_volume_status(call, service)
+    volume = _require_volume(service)
+    volume_status = await _fetch_volume_status(call, service, all_branches=True)
     newest = next(iter(_replicas_with_data(volume_status).values()), VolumeContents())
     number = max(newest.position.number, volume_status.confirmed.number)
     # The names are read first, because a snapshot is stored before it gets its name.
@@ -583,6 +590,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     # Roll back the program first. The newer version must never see the older data, which it would migrate
     # again.
     if settings := core.catalog.rollback_settings(call.resolve_service().id, with_volume=with_volume):
+        findings += await warn_about_allowed_nodes(call, service, settings.specification.runs_on)
         await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
@@ -670,7 +678,8 @@ async def _remove_snapshot(call: ApiCall[None]) -> EmptyResponse:
             await call.node.files.remove(snapshot.binding.path, replace=True)
             return EmptyResponse()
     found = await _find_source(call, service, call.path["id"])
-    if branch := _collect_branches(await _fetch_volume_status(call, service)).get(found.name):
+    status = await _fetch_volume_status(call, service, all_branches=True)
+    if branch := _collect_branches(status).get(found.name):
         for node in branch[0]:
             await call.node.snapshot_service.call(node, SnapshotRequest(service.id, "drop", found.name))
     return EmptyResponse()

@@ -7,6 +7,7 @@ import { RemovalButton } from './removal.js'
 import { texts } from './texts.js'
 import { AccessTokens } from './tokens.js'
 import { html, useState } from './vendor/preact-htm.js'
+import { Findings } from './warnings.js'
 
 const labels = texts.members
 
@@ -14,6 +15,8 @@ export function MembersView({ name, status, members: response, invites, tokens, 
   const members = listOrEmpty(response)
   const nodeCount = status.nodes.filter(node => node.status !== 'left' || node.me).length
   const me = members.find(member => member.me)
+  // A member's row is replaced when the role changes, so the warnings about that change are kept here.
+  const [findings, setFindings] = useState([])
   return html`
     <h1>${members.length > 1 ? labels.title(members.length, nodeCount) : labels.onlyMember}</h1>
     <${NodeTable} ...${{ status, members }} />
@@ -21,13 +24,14 @@ export function MembersView({ name, status, members: response, invites, tokens, 
       ${me?.role === 'administrator' && members.length > 1 && html`<${Card} title=${labels.manage}>
         <p class="muted">${labels.rolesHint}</p>
         <ul class="list divided">${members.map(member => html`
-          <${MemberActions} key=${member.id + member.role} ...${{ member, refresh }} />`)}</ul>
+          <${MemberActions} key=${member.id + member.role} ...${{ member, setFindings, refresh }} />`)}</ul>
+        <${Findings} ...${{ findings, status, refresh }} />
       <//>`}
       <${Invites} invites=${listOrEmpty(invites)} isLinked=${name === 'invite'} ...${{ status, refresh }} />
       <${AccessTokens} tokens=${listOrEmpty(tokens)} ...${{ status, me, refresh }} />`}`
 }
 
-function MemberActions({ member, refresh }) {
+function MemberActions({ member, setFindings, refresh }) {
   const [role, setRole] = useState(member.role)
   const path = `members/${encode(member.id)}`
   return html`<${Item} title=${member.name} detail=${member.nodes.join(', ')}>
@@ -37,7 +41,8 @@ function MemberActions({ member, refresh }) {
     </select>
     ${role !== member.role ? html`
       <${ActionButton} key="role" label=${labels.changeRole} question=${labels.confirmRole(member.name, role)}
-        action=${() => request('POST', `${path}/role`, { role })} refresh=${refresh} />`
+        action=${async () => setFindings((await request('POST', `${path}/role`, { role })).findings)}
+        refresh=${refresh} />`
     : !member.me && html`
       <${RemovalButton} key="remove" name=${member.name} ...${{ path, refresh }} />`}
   <//>`

@@ -1,9 +1,10 @@
 // The button that removes a member or a node, after it has shown what the removal affects.
 
 import { request, session } from './api.js'
-import { ErrorNotice, useAction } from './components.js'
+import { ErrorNotice, useAction, Warning } from './components.js'
 import { texts } from './texts.js'
 import { html, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
+import { describeFinding } from './warnings.js'
 
 const labels = {
   remove: 'Remove',
@@ -47,6 +48,7 @@ export function RemovalButton({ path, name, mayRetire, refresh }) {
     <b>${labels.question(name)}</b>
     <${ItemList} title=${labels.removed} items=${plan.removed} />
     <${ItemList} title=${labels.toReview} items=${plan.to_review} />
+    ${plan.findings.map(finding => html`<${Warning} text=${describeFinding(finding)} />`)}
     <div class="removal-list">
       ${mayRetire && choice('retire')}
       ${(option === 'with_invited' || count(plan.to_review, 'member') > 0) && choice('with_invited')}
