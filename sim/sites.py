@@ -27,7 +27,8 @@ def find_spread_problem(group: SimGroup, clients: VolumeClients) -> str:
         return "there is no primary, or the voters are changing"
     service, voter_set = members[0].core.catalog.service(clients.service), configuration.voter_set
     assert service is not None
-    sites = {host.node: host.contribution.site for host in members if host.core.own.stable}
+    allowed = [host for host in members if service.allows_node(host.node, group.get_owner(host).id)]
+    sites = {host.node: host.contribution.site for host in allowed if host.core.own.stable}
     copies = Counter(sites[node] for node in voter_set.voters if node in sites)
     if len(copies) < min(service.volume_replicas, len(set(sites.values()))):
         return f"the voters are at too few sites: {dict(copies)}"

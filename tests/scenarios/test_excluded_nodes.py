@@ -29,7 +29,6 @@ from sim.volume_clients import VolumeClients
 from sim.volumes import Notes
 
 Exclusion = Literal["disallow", "guest", "remove"]
-EXTENDED = pytest.mark.extended
 
 
 class SharedWiki:
@@ -109,10 +108,10 @@ class SharedWiki:
     ("how", "fault"),
     [
         ("disallow", "none"),
-        pytest.param("guest", "none", marks=EXTENDED),
-        pytest.param("disallow", "restart before", marks=EXTENDED),
-        pytest.param("guest", "restart before", marks=EXTENDED),
-        pytest.param("disallow", "restart after", marks=EXTENDED),
+        ("guest", "none"),
+        ("disallow", "restart before"),
+        ("guest", "restart before"),
+        ("disallow", "restart after"),
     ],
 )
 def test_writes_of_a_disallowed_node_become_a_branch_that_the_owner_sees(how: Exclusion, fault: str) -> None:
@@ -138,7 +137,6 @@ def test_writes_of_a_disallowed_node_become_a_branch_that_the_owner_sees(how: Ex
     assert not wiki.controller(friend).deleted_ms
 
 
-@EXTENDED
 def test_report_of_the_switch_names_the_node_that_it_did_not_wait_for() -> None:
     wiki = SharedWiki()
     wiki.switch_without_friend("remove")
@@ -146,7 +144,6 @@ def test_report_of_the_switch_names_the_node_that_it_did_not_wait_for() -> None:
     assert f"did not wait for {wiki.friend.name}" in text and "all its volume replicas" not in text
 
 
-@EXTENDED
 def test_removed_node_stops_when_it_learns_of_its_removal() -> None:
     wiki = SharedWiki()
     wiki.switch_without_friend("remove")
@@ -156,7 +153,6 @@ def test_removed_node_stops_when_it_learns_of_its_removal() -> None:
     assert not wiki.status(asks_excluded=True).excluded_branches
 
 
-@EXTENDED
 def test_checker_fails_a_node_that_serves_after_it_has_learned(monkeypatch: pytest.MonkeyPatch) -> None:
     wiki = SharedWiki()
     wiki.switch_without_friend("disallow")
@@ -171,7 +167,6 @@ def test_checker_fails_a_node_that_serves_after_it_has_learned(monkeypatch: pyte
         wiki.group.run(60.0)
 
 
-@EXTENDED
 def test_node_that_is_allowed_again_does_not_serve_alone_in_the_old_mode() -> None:
     wiki = SharedWiki()
     group, friend = wiki.group, wiki.friend
@@ -188,7 +183,6 @@ def test_node_that_is_allowed_again_does_not_serve_alone_in_the_old_mode() -> No
     wiki.clients.settle()
 
 
-@EXTENDED
 def test_quorum_that_was_disallowed_keeps_its_writes_after_a_forced_failover() -> None:
     wiki = SharedWiki(3, consistency="consistent")
     others = wiki.group.hosts[1:]
@@ -226,7 +220,6 @@ def test_only_a_silent_node_that_has_stored_an_available_volume_may_be_writing()
     assert list_possible_writers(wiki, stranger) == []
 
 
-@EXTENDED
 def test_former_volume_replica_may_be_writing() -> None:
     wiki = SharedWiki(replicas=2)
     wiki.group.join()
@@ -237,7 +230,6 @@ def test_former_volume_replica_may_be_writing() -> None:
     assert list_possible_writers(wiki, wiki.friend) == [wiki.friend.name]
 
 
-@EXTENDED
 def test_consistent_volume_needs_an_excluded_quorum_to_be_written_elsewhere() -> None:
     wiki = SharedWiki(3, consistency="consistent")
     first, second = wiki.group.hosts[1:]
