@@ -145,16 +145,14 @@ async def test_home_with_only_ipv6_gets_a_new_prefix(internet: HomeInternet) -> 
 
 
 @pytest.mark.nightly
-async def test_addresses_and_home_relay_change_while_the_others_are_off(internet: HomeInternet) -> None:
-    first, *others = await internet.start_group(*CLOSED_HOMES)
+async def test_addresses_and_a_relay_change_while_the_others_are_off(internet: HomeInternet) -> None:
+    _, *others = await internet.start_group(*CLOSED_HOMES)
     await start_wiki(internet)
     async with internet.background_writes(internet.running_nodes, WRITE_PAUSE_S):
         await internet.wait_for_more_notes(5)
         for home in others:
             await asyncio.to_thread(home.node.cut_power)
-        addresses = (await first.node.ask(lambda client: client.get_node())).addresses
-        (home_relay,) = [relay for relay in internet.relays if f"relay:{relay.url}" in addresses]
-        home_relay.stop()
+        internet.relays[0].stop()  # This is the relay that all nodes have announced.
         for home in internet.homes:
             home.renumber()
         for home in others:
@@ -164,7 +162,7 @@ async def test_addresses_and_home_relay_change_while_the_others_are_off(internet
 
 @pytest.mark.nightly
 async def test_home_returns_with_a_new_address_after_an_outage(internet: HomeInternet) -> None:
-    """The outage is long enough for dials and for iroh's connection to the relay to back off."""
+    """The outage is long enough for dials and for the connections to the relays to back off."""
     homes = await internet.start_group(*CLOSED_HOMES)
     await start_wiki(internet)
     async with internet.background_writes(internet.running_nodes, WRITE_PAUSE_S):
@@ -238,7 +236,6 @@ async def test_changes_of_the_relay_list_take_effect_while_nodes_run(internet: H
     await start_wiki(internet)
     old_relays = list(internet.relays)
     new_relay = internet.add_relay("relay3")
-    ports = [(await node.ask(lambda client: client.get_node())).port for node in internet.nodes]
 
     async def expect_clients(count: int) -> None:
         await eventually(lambda: new_relay.count_clients() == count, f"{count} nodes use the new relay")
@@ -253,7 +250,6 @@ async def test_changes_of_the_relay_list_take_effect_while_nodes_run(internet: H
     await expect_clients(2)
     await first.node.ask(lambda client: client.change_public_relays(relays=()))
     await expect_clients(0)
-    assert [(await node.ask(lambda client: client.get_node())).port for node in internet.nodes] == ports
 
 
 @pytest.mark.nightly

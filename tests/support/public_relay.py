@@ -3,9 +3,9 @@
 Like a real one, it admits every key, relays over HTTPS, and offers QUIC address discovery on UDP port 7842.
 It also relays over plain HTTP. It can drop, delay or replay packets, and it counts what it has relayed.
 
-iroh trusts only the certificate authorities that are compiled into it. `RelayAuthority` therefore makes a
-copy of iroh's library in which the key of one authority is replaced by a throwaway key. Only the processes
-that a test starts with that copy trust the stand-in.
+For address discovery, iroh trusts only the certificate authorities that are compiled into it.
+`RelayAuthority` therefore makes a copy of iroh's library in which the key of one authority is replaced by a
+throwaway key. Only the processes that a test starts with that copy trust the stand-in.
 
 Source: draft-ietf-quic-address-discovery, as `iroh-relay/src/quic.rs` uses it.
 """
@@ -62,7 +62,12 @@ class RelayFault(enum.StrEnum):
 
 
 class RelayAuthority:
-    """A certificate authority for stand-in relays. `library` is a copy of iroh's library that trusts it."""
+    """A certificate authority for stand-in relays.
+
+    Attributes:
+        root: A file with its certificate, for `SSL_CERT_FILE`.
+        library: A copy of iroh's library that trusts it.
+    """
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -71,12 +76,21 @@ class RelayAuthority:
         blocks = Path(certifi.where()).read_text().split("\n\n")
         (block,) = [block for block in blocks if f'"{REPLACED_ROOT}"' in block]
         self._replaced = x509.load_pem_x509_certificate(block.encode())
+        self._name = x509.Name(
+            x509.NameAttribute(part.oid, str(part.value).replace(REPLACED_ROOT, TEST_ROOT), part._type)
+            for part in self._replaced.subject
+        )
+        usage = x509.KeyUsage(
+            *[False] * 5, key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False
+        )
+        self.root = directory / "relay-root.pem"
+        self.root.write_bytes(self._sign(self._name, self._key, x509.BasicConstraints(True, None), usage))
         self.library = directory / IROH_LIBRARY.name
         self.library.write_bytes(self._patch(IROH_LIBRARY.read_bytes()))
 
     def wrap(self, prefix: Sequence[str]) -> list[str]:
-        """Extend the command prefix of a namespace, so that this environment's iroh trusts the authority."""
-        return bind_mount(prefix, self.library, IROH_LIBRARY)
+        """Extend the command prefix of a namespace, so that its nodes trust the authority."""
+        return [*bind_mount(prefix, self.library, IROH_LIBRARY), "env", f"SSL_CERT_FILE={self.root}"]
 
     def patch_library(self, library: Path) -> None:
         """Make another copy of iroh's library trust the authority, such as that of an installed release."""
@@ -87,26 +101,31 @@ class RelayAuthority:
     def issue(self, host: str) -> Path:
         """Write a certificate and its key for a DNS name or an IP address to one file, and return that."""
         key = ec.generate_private_key(ec.SECP256R1())
-        issuer = x509.Name(
-            x509.NameAttribute(part.oid, str(part.value).replace(REPLACED_ROOT, TEST_ROOT), part._type)
-            for part in self._replaced.subject
-        )
         try:
             name: x509.GeneralName = x509.IPAddress(ipaddress.ip_address(host))
         except ValueError:
             name = x509.DNSName(host)
-        now = datetime.datetime.now(datetime.UTC)
-        margin = datetime.timedelta(days=7)
-        certificate = (
-            x509.CertificateBuilder(issuer, x509.Name([]), key.public_key(), 1, now - margin, now + margin)
-            .add_extension(x509.SubjectAlternativeName([name]), critical=True)
-            .sign(self._key, hashes.SHA384())
-        )
+        certificate = self._sign(x509.Name([]), key, x509.SubjectAlternativeName([name]))
         pem = serialization.Encoding.PEM
         secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         path = self._directory / f"{host}.pem"
-        path.write_bytes(certificate.public_bytes(pem) + secret)
+        path.write_bytes(certificate + secret)
         return path
+
+    def _sign(
+        self, subject: x509.Name, key: ec.EllipticCurvePrivateKey, *critical: x509.ExtensionType
+    ) -> bytes:
+        now = datetime.datetime.now(datetime.UTC)
+        margin = datetime.timedelta(days=7)
+        serial = x509.random_serial_number()
+        builder = x509.CertificateBuilder(
+            self._name, subject, key.public_key(), serial, now - margin, now + margin
+        )
+        own_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+        issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        for extension in (*critical, own_id, issuer_id):
+            builder = builder.add_extension(extension, critical=extension in critical)
+        return builder.sign(self._key, hashes.SHA384()).public_bytes(serialization.Encoding.PEM)
 
     def _patch(self, library: bytes) -> bytes:
         encoding = (serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint)

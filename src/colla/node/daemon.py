@@ -485,6 +485,7 @@ class NodeDaemon:
             await self.replicas.wait_all_attached(ENVIRONMENTS_WAIT_S)
             for work in (
                 self._watch_addresses,
+                self.links.watch_public_address,
                 self.forwarding.run,
                 trim_periodically,
                 self.scrubber.run,
@@ -750,7 +751,6 @@ class NodeDaemon:
     async def _watch_addresses(self) -> None:
         while True:
             self._addresses_dirty.clear()
-            self.links.report_observed_addresses()
             current_addresses = AddressesChanged(
                 self.links.my_addresses(), self.links.is_reachable(), self.forwarding.list_forwarded_links()
             )

@@ -116,6 +116,11 @@ def normalize_relay_url(text: str) -> str | None:
     return f"{parts.scheme}://{host}/" if port in (None, default_port) else f"{parts.scheme}://{host}:{port}/"
 
 
+def get_relay_host(url: str) -> str:
+    """Return the host of a normalized relay URL, without the final dot that a DNS name may have."""
+    return (urlsplit(url).hostname or "").rstrip(".")
+
+
 async def resolve_public_relay(text: str) -> str | None:
     """Check the untrusted URL of a relay server, and return the form of it that is safe to connect to.
 

@@ -1,18 +1,13 @@
 """Opens a QUIC connection to a peer by trying all of its addresses and relays together.
 
-iroh remembers every address and relay that a dial has named for a peer, until a minute after their last
-connection, and sends the first packets of each later dial to all of them.
-
 Invariants:
-- Public relays are tried only after the peer's own addresses have had a moment to answer, so that nodes that
-  can reach each other tell no outsider about it.
 - Of several connections that succeed, one is returned and the others are closed.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
 import iroh
@@ -20,12 +15,10 @@ import msgspec
 
 from colla.model.ids import NodeId
 from colla.node.links import LinkError
-from colla.node.links.addresses import ADDRESSES_MAX, resolve, resolve_public_relay
+from colla.node.links.addresses import ADDRESSES_MAX, resolve
 from colla.node.links.endpoint import describe_error
 from colla.tasks import spawn_awaited
 
-SLOW_DIAL_S = 0.3
-"""A dial that takes longer than this may be blocked by a NAT."""
 ABANDONED = 3
 """The close code of a connection that is not needed. `link.py` and `iroh_links.py` have the others."""
 
@@ -36,37 +29,30 @@ class DialPlan(msgspec.Struct, frozen=True):
     Attributes:
         numeric: Addresses as `ip:port`.
         names: DNS names with their ports.
-        relays: The URLs of relays inside the group that this node uses.
-        other_relays: URLs that the peer has named. They are tried only if they are on the public Internet.
-        public_relays: The URLs of the public relays, any of which may be the peer's home relay.
+        open_relay: Prepares the loopback relay and returns its URL, or None if there is no relay to try.
     """
 
     numeric: tuple[str, ...]
     names: tuple[tuple[str, int], ...]
-    relays: tuple[str, ...]
-    other_relays: tuple[str, ...]
-    public_relays: tuple[str, ...]
+    open_relay: Callable[[], Awaitable[str]] | None
 
 
 async def connect_any(endpoint: iroh.Endpoint, peer: NodeId, plan: DialPlan, alpn: bytes) -> iroh.Connection:
     """Dial `peer` in all ways of `plan` concurrently and return the first connection that succeeds.
 
-    iroh tries all numeric addresses and one relay together. DNS names and further relays are tried in
-    parallel, so that a slow resolver or a dead relay causes no delay. The caller must set a timeout, because
-    iroh tries a dead address for 30 s.
+    iroh tries all numeric addresses together. DNS names are tried in parallel, so that a slow resolver causes
+    no delay. The caller must set a timeout, because iroh tries a dead address for 30 s.
 
     Raises:
         LinkError: Every attempt failed.
     """
     attempts: list[Coroutine[Any, Any, iroh.Connection]] = []
-    if plan.numeric or plan.relays:
-        attempts.append(_connect(endpoint, peer, plan.numeric, plan.relays[0] if plan.relays else None, alpn))
-    attempts += [_connect(endpoint, peer, (), relay, alpn) for relay in plan.relays[1:]]
-    attempts += [_connect_by_other_relay(endpoint, peer, relay, alpn) for relay in plan.other_relays]
+    if plan.numeric:
+        attempts.append(_connect(endpoint, peer, plan.numeric, None, alpn))
     if plan.names:
         attempts.append(_connect_by_name(endpoint, peer, plan.names, alpn))
-    if plan.public_relays:
-        attempts.append(_connect_by_public_relays(endpoint, peer, plan.public_relays, alpn))
+    if plan.open_relay is not None:
+        attempts.append(_connect_by_relay(endpoint, peer, plan.open_relay, alpn))
     if not attempts:
         raise LinkError("no address is known for the peer")
     return await _first_success(attempts)
@@ -114,24 +100,10 @@ async def _connect(
     return await endpoint.connect(target, alpn)
 
 
-async def _connect_by_other_relay(
-    endpoint: iroh.Endpoint, peer: NodeId, relay: str, alpn: bytes
+async def _connect_by_relay(
+    endpoint: iroh.Endpoint, peer: NodeId, open_relay: Callable[[], Awaitable[str]], alpn: bytes
 ) -> iroh.Connection:
-    url = await resolve_public_relay(relay)
-    if url is None:
-        raise LinkError(f"the relay {relay} is not on the public Internet")
-    return await _connect(endpoint, peer, (), url, alpn)
-
-
-async def _connect_by_public_relays(
-    endpoint: iroh.Endpoint, peer: NodeId, relays: Sequence[str], alpn: bytes
-) -> iroh.Connection:
-    await asyncio.sleep(SLOW_DIAL_S)
-    # A dial names only one relay. These are dropped at once, and only make iroh remember the others, because
-    # one full attempt per relay would repeat its packets to every relay.
-    for relay in relays[1:]:
-        await endpoint.connect_pending(iroh.EndpointAddr(iroh.EndpointId.from_bytes(peer), relay, []), alpn)
-    return await _connect(endpoint, peer, (), relays[0], alpn)
+    return await _connect(endpoint, peer, (), await open_relay(), alpn)
 
 
 async def _connect_by_name(

@@ -1,17 +1,13 @@
 """Connects two nodes that cannot reach each other through a neighbor of both, called the *forwarder*.
 
 The two nodes have an ordinary QUIC connection, so the forwarder can neither read nor forge their traffic.
-Each of them runs a relay server on loopback that admits only its own key. iroh sends the packets there, and
-this module passes them over a link to the forwarder, which passes them over another link to the far end. The
-forwarder needs no open port. iroh treats the path like any relayed one: it tries hole punching at once and
-then every minute, and moves the connection to a direct path without interrupting it.
+iroh sends the packets to the loopback relay of `relay_client.py`, and this module passes them over a link to
+the forwarder, which passes them over another link to the far end. The forwarder needs no open port.
 
-A node looks for a forwarder when a dial is slow or a link is silent. It sends a probe through the nodes that
-offer forwarding and uses the first one that brings a reply. It keeps probing that one, and changes to another
-if the replies stop, or if replies arrive but the connection receives nothing.
-
-A node also looks for a forwarder while a link goes through a public relay. iroh cannot move a connection from
-one relay to another, so the link is then replaced.
+A node looks for a forwarder when a dial is slow, or a link is silent or goes through a public relay. It sends
+a probe through the nodes that offer forwarding and uses the first one that brings a reply. It keeps probing
+that one, and changes to another if the replies stop, or if replies arrive but the connection receives
+nothing.
 
 Invariants:
 - A node forwards only while its contribution allows it, and only between nodes of the group.
@@ -20,7 +16,6 @@ Invariants:
 - A forwarder can forge probes and replies. It therefore keeps a route against other forwarders only while the
   connection receives packets, and a route that this node does not need blocks nothing.
 - Forwarding causes dials only at a bounded rate, and those dials do not look for forwarders.
-- The address of the loopback relay is never announced or stored.
 """
 
 from __future__ import annotations
@@ -34,7 +29,6 @@ from math import inf
 from typing import Protocol
 
 from colla.core.node import Core
-from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError
@@ -47,7 +41,6 @@ from colla.node.links.packet_streams import (
     SpareUpload,
     read_packets,
 )
-from colla.node.links.relays import RelayServer
 from colla.tasks import BackgroundTasks
 
 logger = logging.getLogger("colla.forwarding")
@@ -68,11 +61,6 @@ SEARCH_AFTER_S, SILENT_AFTER_S = 6.0, 7.0
 
 QUIC sends a keep-alive every 5 s, and would itself close the link only after 30 s.
 """
-LEAVE_RELAY_AFTER_S, LEAVE_RELAY_AFTER_S_MAX = 5.0, 3600.0
-"""How long a link stays at a public relay although a forwarder is ready, in case hole punching succeeds.
-
-The time doubles whenever the new link ends up at the public relay again, since each attempt breaks streams.
-"""
 PROBES_PER_ROUND_MAX = 4
 ROUTES_MAX = 256
 """The most routes. Probes create only half of them, so that forged ones leave room for this node's own."""
@@ -81,7 +69,6 @@ DIAL_PAUSE_S = 30.0
 DIALS_MAX = 4
 REOPEN_PAUSE_S = 0.5
 """The pause after a stream failed, as it does to a node of a version without forwarding."""
-RELAY_CONNECT_TIMEOUT_S = 2.0
 
 
 class ForwardingPolicy(Protocol):
@@ -140,8 +127,6 @@ class _Route:
         working_s: When the link last received a packet, or else when `forwarder` was chosen.
         failed_s: When each forwarder last brought replies but no packets.
         cursor: The position in the list of forwarders at which the next round of probes starts.
-        relayed_s: For how many seconds the link has gone through a public relay while there was a forwarder.
-        leave_relay_after_s: The value of `relayed_s` at which the link is replaced.
     """
 
     created_s: float
@@ -152,8 +137,6 @@ class _Route:
     working_s: float = -inf
     failed_s: dict[NodeId, float] = field(default_factory=dict)
     cursor: int = 0
-    relayed_s: float = 0.0
-    leave_relay_after_s: float = LEAVE_RELAY_AFTER_S
 
     def is_needed(self, now_s: float) -> bool:
         return now_s - self.needed_s <= ROUTE_TIMEOUT_S
@@ -179,9 +162,8 @@ class PacketForwarding:
         """For each link, the number of received packets and the seconds for which it has not changed."""
         self._dialing: dict[NodeId, None] = {}
         self._dialed_s: dict[NodeId, float] = {}
-        self._relay = RelayServer(lambda node: node == links.node_id, self._on_own_packet)
-        self._relay_lock = asyncio.Lock()
         self._tasks = BackgroundTasks()
+        links.set_forwarding(self._on_own_packet)
 
     async def run(self) -> None:
         """Watch the links for silence and maintain the routes, until canceled."""
@@ -193,10 +175,9 @@ class PacketForwarding:
                 self._maintain(peer, route)
 
     async def close(self) -> None:
-        """Stop sending, and close the loopback relay."""
+        """Stop sending."""
         self._routes.clear()
         await self._tasks.cancel_and_wait()
-        await self._relay.close()
 
     def list_forwarded_links(self) -> tuple[tuple[NodeId, NodeId], ...]:
         """Return the links that depend on a forwarder now, as sorted pairs of (peer, forwarder)."""
@@ -276,9 +257,10 @@ class PacketForwarding:
             self._links.live_counters.count_drop("forwarding_refused")
         elif packet.payload:
             if source in self._routes:
-                is_batch = packet.kind is PacketKind.BATCH
-                self._relay.deliver(self._links.node_id, source, packet.payload, is_batch=is_batch)
-        elif self._policy.is_member(source) and self._is_neighbor(forwarder) and await self._connect_relay():
+                self._links.deliver_forwarded(source, packet.payload, packet.kind is PacketKind.BATCH)
+        elif self._policy.is_member(source) and self._is_neighbor(forwarder):
+            if not await self._links.connect_loopback_relay():
+                return
             if packet.kind is PacketKind.PROBE:
                 self._on_probe(source, forwarder)
             else:
@@ -313,21 +295,6 @@ class PacketForwarding:
         route.replied_s = route.working_s = self._clock()
         self._links.set_forwarder(peer, forwarder)
 
-    async def _connect_relay(self) -> bool:
-        """Start the loopback relay and connect iroh to it, if necessary. Return whether it is connected."""
-        async with self._relay_lock:
-            if self._relay.has_client.is_set():
-                return True
-            try:
-                if not self._relay.port:
-                    await self._relay.start("127.0.0.1", 0)
-                async with asyncio.timeout(RELAY_CONNECT_TIMEOUT_S):
-                    url = f"http://127.0.0.1:{self._relay.port}/"
-                    await self._links.connect_loopback_relay(url, self._relay.has_client)
-            except (CollaError, TimeoutError) as error:
-                logger.warning("cannot use a forwarder yet: %s", str(error) or "the loopback relay is slow")
-            return self._relay.has_client.is_set()
-
     # -- maintaining routes -----------------------------------------------------------------------------
 
     def _check_links(self, elapsed_s: float) -> None:
@@ -340,7 +307,7 @@ class PacketForwarding:
             packets_before, silent_s = before.get(peer, (-1, 0.0))
             silent_s = silent_s + elapsed_s if packets == packets_before else 0.0
             self._silence[peer] = (packets, silent_s)
-            path = self._links.path(peer) if self._links.has_public_relays else None
+            path = self._links.path(peer) if self._links.has_relays else None
             is_at_public_relay = path is not None and path.public_relay
             is_seeking = silent_s >= SEARCH_AFTER_S or is_at_public_relay
             route = self._need_route(peer) if is_seeking else self._routes.get(peer)
@@ -349,18 +316,11 @@ class PacketForwarding:
             is_forwarded = not self._is_neighbor(peer)
             if is_forwarded:
                 route.needed_s = self._clock()
-            has_forwarder = route.forwarder is not None
-            route.relayed_s = route.relayed_s + elapsed_s if is_at_public_relay and has_forwarder else 0.0
+            has_other_path = is_forwarded or route.forwarder is not None or self._links.has_relays
             if not silent_s:
                 route.working_s = self._clock()
-            if silent_s >= SILENT_AFTER_S and (
-                is_forwarded or has_forwarder or self._links.has_public_relays
-            ):
+            elif silent_s >= SILENT_AFTER_S and has_other_path:
                 self._links.replace_link(peer, "the path is silent")
-            elif route.relayed_s >= route.leave_relay_after_s and self._links.node_id < peer:
-                route.relayed_s = 0.0
-                route.leave_relay_after_s = min(2 * route.leave_relay_after_s, LEAVE_RELAY_AFTER_S_MAX)
-                self._links.replace_link(peer, "a forwarder can replace the public relay")
 
     def _maintain(self, peer: NodeId, route: _Route) -> None:
         now_s = self._clock()

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
-import gc
 import itertools
 import logging
 import secrets
@@ -29,7 +28,6 @@ import iroh
 import msgspec
 
 from colla.fair_pool import MEMBERS, FairPool, SharePath
-from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.model.keys import SecretKey
 from colla.node.links import (
@@ -45,12 +43,13 @@ from colla.node.links import (
 from colla.node.links.addresses import (
     ADDRESSES_MAX,
     classify_addresses,
+    get_relay_host,
     has_internet_route,
     host_names,
     is_on_lan,
     is_public_ip,
 )
-from colla.node.links.dialing import ABANDONED, SLOW_DIAL_S, DialPlan, connect_known
+from colla.node.links.dialing import ABANDONED, DialPlan, connect_any, connect_known
 from colla.node.links.endpoint import bind_endpoint, describe_error
 from colla.node.links.link import (
     UNTRUSTED_LINKS_MAX,
@@ -63,7 +62,8 @@ from colla.node.links.link import (
 )
 from colla.node.links.port_mapping import PortMapping
 from colla.node.links.reachability import Reachability
-from colla.node.links.relay_client import RelayClient, dial_nobody, get_relay_host
+from colla.node.links.relay_client import FORWARDER, RelayClient
+from colla.node.links.relay_connection import PacketHandler
 from colla.tasks import BackgroundTasks
 
 logger = logging.getLogger("colla.links")
@@ -73,6 +73,8 @@ REDIAL_PAUSE_S = 1.0
 """After a failed dial, `send` waits this long before dialing the peer again. `dial` is not limited."""
 DUPLICATE_WAIT_S = 1.0
 """How long to wait for the other link before forcing a connection that the peer rejected as a duplicate."""
+SLOW_DIAL_S = 0.3
+"""A dial that takes longer than this may be blocked by a NAT."""
 NAT_MAPPING_TIMEOUT_S = 300.0
 """How long a NAT may admit packets from an address after a packet was sent there. Most expire sooner."""
 NEW_ADDRESS_WINDOW_S = 60.0
@@ -87,18 +89,8 @@ DATAGRAMS_WAITING_MAX = 16
 """How many datagrams are buffered while a link is being opened. Older ones are stale anyway."""
 NOT_ACCEPTED, LIMIT_EXCEEDED = 4, 5
 """Connection close codes, in addition to those in `link.py` and `dialing.py`."""
-REBIND_TIMEOUT_S = 10.0
-"""How long a replaced endpoint may take to free the UDP port, before the new one takes another port."""
-REBIND_PAUSE_S = 0.1
-FORWARDER_FIRST_S = 2.5
-"""How long a peer's dial through a public relay is ignored while a forwarder could carry it instead."""
-FORWARDER_RETRY_S = 30.0
-"""How long after that the public relay is accepted, so that a forwarder that drops packets blocks nothing."""
-OBSERVED_STREAM = "observed"
-"""The kind of the stream on which a node tells a peer the `ip:port` that its packets come from."""
-OBSERVED_PAUSE_S = 2.0
-"""A peer's reports are ignored for this long after one, because each may cause an announcement."""
-OBSERVED_TIMEOUT_S = 5.0
+ADDRESS_PROBE_INTERVAL_S = 25.0
+"""How often a node without address discovery asks a peer for its own public address."""
 HANDSHAKES_MAX = 256
 """The limit on incoming connections whose handshake is still in progress. Addresses share it fairly."""
 HANDSHAKES_PER_ADDRESS_MAX = 64
@@ -110,6 +102,7 @@ _HELLO = struct.Struct(f"!5s{INCARNATION_BYTES}s{INCARNATION_BYTES}sQ?")
 OBSERVED_ADDRESS_BYTES_MAX = 64
 _REPLY = struct.Struct(f"!B{INCARNATION_BYTES}sQ{OBSERVED_ADDRESS_BYTES_MAX}s")
 _MAGIC = b"colla"
+_PROBE_MAGIC = b"where"
 HELLO_BYTES = _HELLO.size
 REPLY_BYTES = _REPLY.size
 UNKNOWN_INCARNATION = bytes(INCARNATION_BYTES)
@@ -140,16 +133,19 @@ class LinkHello(msgspec.Struct, frozen=True):
         serial: The number of this connection if the sender has the lower node ID, and so assigns the numbers.
             Otherwise, the last number that the sender knew.
         forced: Use this connection even if the receiver believes that another one exists.
+        is_probe: The sender has a link already, and only wants the observed address in the reply.
     """
 
     incarnation: bytes
     known_incarnation: bytes
     serial: int
     forced: bool
+    is_probe: bool = False
 
     def encode(self) -> bytes:
         """Return the fixed-size wire encoding."""
-        return _HELLO.pack(_MAGIC, self.incarnation, self.known_incarnation, self.serial, self.forced)
+        magic = _PROBE_MAGIC if self.is_probe else _MAGIC
+        return _HELLO.pack(magic, self.incarnation, self.known_incarnation, self.serial, self.forced)
 
 
 class LinkReply(msgspec.Struct, frozen=True):
@@ -183,9 +179,9 @@ def decode_hello(data: bytes) -> LinkHello:
     if len(data) != HELLO_BYTES:
         raise ValueError("the hello message has the wrong length")
     magic, incarnation, known_incarnation, serial, forced = _HELLO.unpack(data)
-    if magic != _MAGIC:
+    if magic not in (_MAGIC, _PROBE_MAGIC):
         raise ValueError("the first message is not a colla hello")
-    return LinkHello(incarnation, known_incarnation, serial, forced)
+    return LinkHello(incarnation, known_incarnation, serial, forced, magic == _PROBE_MAGIC)
 
 
 def decode_reply(data: bytes) -> LinkReply:
@@ -323,7 +319,6 @@ class PeerLinkState:
         "dial_task",
         "failed_at",
         "forwarder",
-        "forwarder_first_at",
         "ip",
         "last_sent_at",
         "link",
@@ -331,9 +326,8 @@ class PeerLinkState:
         "negotiation",
         "node_id",
         "observed_address",
-        "observed_at",
+        "probed_at",
         "queue",
-        "reported_address",
         "tracked",
     )
 
@@ -365,12 +359,8 @@ class PeerLinkState:
         """The IP address that the link comes from, or "relay"."""
         self.observed_address = ""
         """This node's `ip:port` as the peer has last observed it."""
-        self.observed_at = -inf
-        """The event loop time at which the peer last reported that on a stream."""
-        self.reported_address = ""
-        """The peer's `ip:port` as this node has last reported it on the current link."""
-        self.forwarder_first_at = -inf
-        """The event loop time from which the peer's dials through public relays were last ignored."""
+        self.probed_at = -inf
+        """The event loop time at which the peer was last asked for that."""
         self.accept_timer: asyncio.TimerHandle | None = None
         self.forwarder: NodeId | None = None
         """The neighbor through which packets for the loopback relay reach the peer, if one is known."""
@@ -442,19 +432,18 @@ class LinkListener:
     The limits apply in total, per IP address, and per key for connections that come through a relay. The
     callback `on_hello(connection, control, hello, origin)` answers the hello and returns whether the
     connection is kept. `control` is the connection's first stream, and `origin` is the peer's `ip:port` or
-    "relay". `choose_relayed_share(url, peer)` returns the share of the limits to which a relayed connection
-    is charged, or None to ignore it.
+    "relay". `is_member` tells whether a key is that of a node of the group.
     """
 
     def __init__(
         self,
         on_hello: HelloHandler,
-        choose_relayed_share: Callable[[str, NodeId], SharePath | None],
+        is_member: Callable[[NodeId], bool],
         background: BackgroundTasks,
         counters: LinkCounters,
     ) -> None:
         self._on_hello = on_hello
-        self._choose_relayed_share = choose_relayed_share
+        self._is_member = is_member
         self._background = background
         self._counters = counters
         self._handshakes: Counter[SharePath] = Counter()
@@ -465,12 +454,12 @@ class LinkListener:
         while (incoming := await endpoint.accept_next()) is not None:
             remote = await incoming.remote_addr()
             origin = remote.addr if isinstance(remote, iroh.IncomingAddr.IP) else RELAYED
-            share: SharePath | None = (ip_of(origin),)
+            share: SharePath = (ip_of(origin),)
             if isinstance(remote, iroh.IncomingAddr.RELAY):
-                share = self._choose_relayed_share(remote.url, NodeId(remote.endpoint_id.to_bytes()))
-            if share is None:
-                await incoming.ignore()
-            elif not self._start_handshake(incoming, origin, share):
+                # Only the relay vouches for this key so far.
+                peer = NodeId(remote.endpoint_id.to_bytes())
+                share = (MEMBERS if self._is_member(peer) else RELAYED, peer)
+            if not self._start_handshake(incoming, origin, share):
                 self._counters.count_drop("handshakes_full")
                 await incoming.refuse()
 
@@ -524,22 +513,26 @@ class IrohLinks:
             that strangers share, also before it is accepted.
     """
 
-    def __init__(self, secret: SecretKey, alpn: bytes, events: LinkEvents, host: str) -> None:
+    def __init__(
+        self,
+        endpoint: iroh.Endpoint,
+        secret: SecretKey,
+        port: int,
+        alpn: bytes,
+        events: LinkEvents,
+        host: str,
+    ) -> None:
         self.node_id = NodeId(secret.public)
-        self.port = 0
-        self.is_member: Callable[[NodeId], bool] = lambda _: False
-        self._secret = secret
-        self._host = host
-        self._endpoint: iroh.Endpoint | None = None
-        self._is_bound = asyncio.Event()
-        """Clear while the endpoint is being replaced."""
-        self._is_closed = False
+        self.port = port
+        self._endpoint: iroh.Endpoint | None = endpoint
         self._alpn = alpn
         self._events = events
-        self._relays = RelayClient(alpn, events.on_addresses_changed)
+        self.is_member: Callable[[NodeId], bool] = lambda _: False
+        on_changed = events.on_addresses_changed
+        self._relays = RelayClient(endpoint, secret, alpn, self._is_known, on_changed)
         self._public_hosts: tuple[str, ...] = ()
         """The hosts of all relays that are known to be public, whether or not this node may use them."""
-        self._reachability = Reachability(self._relays, host, events.on_addresses_changed)
+        self._reachability = Reachability(endpoint, self._relays, host, port, on_changed)
         self._incarnation = secrets.token_bytes(INCARNATION_BYTES)
         self._next_serial = itertools.count(1).__next__
         self._peers: dict[NodeId, PeerLinkState] = {}
@@ -551,8 +544,6 @@ class IrohLinks:
         self._closing_links = BackgroundTasks()
         """Tasks that are closing links gracefully. `close` waits for them."""
         self._loop = asyncio.get_running_loop()
-        self._loopback_relay = ""
-        """The URL of the relay in this process that leads to forwarders, once it has been needed."""
 
     @classmethod
     async def bind(
@@ -566,18 +557,13 @@ class IrohLinks:
         Raises:
             CollaError: `port_in_use`, `cannot_bind` or `wrong_iroh_version`.
         """
-        links = cls(secret, group_alpn, events, bind_host)
-        await links._bind_endpoint(port)
+        endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host)
+        links = cls(endpoint, secret, bound, group_alpn, events, bind_host)
+        listener = LinkListener(
+            links._on_hello, lambda node: links.is_member(node), links._background, links._counters
+        )
+        links._background.spawn_restarting(partial(listener.accept_connections, endpoint))
         return links
-
-    async def _bind_endpoint(self, port: int) -> None:
-        endpoint, self.port = await bind_endpoint(self._secret, port, self._alpn, self._host)
-        self._endpoint = endpoint
-        self._relays.attach(endpoint)
-        self._reachability.attach(endpoint, self.port)
-        listener = LinkListener(self._on_hello, self._choose_relayed_share, self._background, self._counters)
-        self._background.spawn_restarting(partial(listener.accept_connections, endpoint))
-        self._is_bound.set()
 
     # -- the `Links` interface --------------------------------------------------------------------------
 
@@ -592,7 +578,7 @@ class IrohLinks:
             self._counters.count_drop("too_long")
             return
         peer_state = self._peers.get(peer)
-        if peer_state is None or self._is_closed:
+        if peer_state is None or self._endpoint is None:
             self._counters.count_drop("unreachable")
             return
         link = peer_state.link if peer_state.link is not None and not peer_state.link.peer_finished else None
@@ -630,7 +616,7 @@ class IrohLinks:
             return False
         peer_state.add_reported_addresses(addresses, self._loop.time())
         deadline = self._loop.time() + timeout_s
-        while not self._is_closed and (remaining := deadline - self._loop.time()) > 0:
+        while self._endpoint is not None and (remaining := deadline - self._loop.time()) > 0:
             if peer_state.link is not None and not peer_state.link.peer_finished:
                 return True
             task = peer_state.dial_task or self._start_dial(peer_state)
@@ -700,7 +686,7 @@ class IrohLinks:
 
     def my_addresses(self) -> tuple[str, ...]:
         """Return the addresses at which other nodes may reach this node, most promising first."""
-        return () if self._is_closed else self._reachability.addresses()
+        return self._reachability.addresses()
 
     def list_own_hosts(self) -> tuple[str, ...]:
         """Return the IP addresses and host names that may lead back to this node or to its router.
@@ -716,17 +702,13 @@ class IrohLinks:
 
     def describe_network(self) -> NetworkFacts:
         """Return what is known about this node's connection to the Internet. No packet is sent."""
-        paths = (self.path(peer) for peer, state in self._peers.items() if state.link is not None)
-        direct = (path.address for path in paths if path is not None and path.direct)
-        has_public_link = any(
-            all(map(is_public_ip, host_names((address,)))) and not is_on_lan(address) for address in direct
-        )
+        has_public_link = bool(self._list_direct_internet_peers())
         relays = self._relays
         return NetworkFacts(
             has_internet_route(),
             relays.public,
             relays.state,
-            relays.home if relays.home in relays.public else "",
+            relays.home,
             self._reachability.judge_udp(has_public_link=has_public_link),
             self._reachability.judge_nat(),
         )
@@ -742,11 +724,15 @@ class IrohLinks:
         """
         peer_state = self._peers.get(peer)
         paths = peer_state.link.paths() if peer_state is not None and peer_state.link is not None else ()
-        if peer_state is not None and paths and self._is_forwarded(paths[0]):
+        if peer_state is None or not paths:
+            return None
+        if paths[0].direct:
+            return paths[0]
+        hop = self._relays.get_next_hop(peer)
+        if hop in (FORWARDER, ""):
             return PathInfo(False, "", paths[0].rtt_ms, forwarded=True, forwarder=peer_state.forwarder)
-        if paths and paths[0].address.removeprefix(RELAY_PREFIX) in self._relays.public:
-            return msgspec.structs.replace(paths[0], public_relay=True)
-        return paths[0] if paths else None
+        is_public = hop in self._relays.public
+        return PathInfo(False, RELAY_PREFIX + hop, paths[0].rtt_ms, public_relay=is_public)
 
     def counters(self) -> LinkCounters:
         """Return a copy of the current traffic counters."""
@@ -775,135 +761,102 @@ class IrohLinks:
 
         Idempotent.
         """
-        if self._is_closed:
+        endpoint, self._endpoint = self._endpoint, None
+        if endpoint is None:
             return
-        self._is_closed = True
-        await self._close_endpoint("the node has stopped")
-        self._peers.clear()
-
-    async def _close_endpoint(self, reason: str) -> None:
-        endpoint = self._endpoint
-        self._endpoint = None
-        self._is_bound.clear()
-        self._reachability.release()
-        self._relays.release()
-        self.close_all(reason)
+        self.close_all("the node has stopped")
         await self._closing_links.wait()
         # iroh waits for dials to dead addresses to drain. That is unnecessary, because every link is closed
         # by now.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                if endpoint is not None:
-                    await endpoint.close()
+                await endpoint.close()
         await self._background.cancel_and_wait()
+        await self._relays.close()
+        self._peers.clear()
+        self._reachability.release()
         # iroh keeps the socket open until the last Python object that holds one of its handles is freed.
         del endpoint
-
-    async def _replace_endpoint(self) -> None:
-        """Close all links, and listen with a new endpoint on the same port. Dials wait for it."""
-        await self._close_endpoint("the public relays have changed")
-        for peer_state in self._peers.values():
-            # A task that was canceled before its first step has not cleared this itself.
-            if peer_state.dial_task is not None and peer_state.dial_task.done():
-                peer_state.dial_task = None
-        deadline = self._loop.time() + REBIND_TIMEOUT_S
-        while self._endpoint is None and not self._is_closed:
-            gc.collect()  # The tracebacks of canceled dials hold handles of the old endpoint.
-            await asyncio.sleep(REBIND_PAUSE_S)
-            is_late = self._loop.time() > deadline
-            if is_late:
-                logger.warning("UDP port %d is still in use; using another until the next start", self.port)
-            try:
-                await self._bind_endpoint(0 if is_late else self.port)
-            except CollaError as error:
-                logger.debug("cannot listen again yet: %s", error)
 
     # -- relays and addresses of this node ---------------------------------------------------------------
 
     async def use_relay(self, url: str) -> bool:
         """Register with the member's relay at `url`, through which nodes can reach this one indirectly.
 
-        Returns whether any relay, not necessarily this one, is connected within five seconds. Attempts
-        continue until `drop_relay` is called. If the URL is invalid or eight relays are in use, nothing is
-        added and the result is False.
+        Returns whether it is connected within five seconds. Attempts continue until `drop_relay` is called.
+        If the URL is invalid or eight relays are in use, nothing is added and the result is False.
         """
         return await self._relays.use_member_relay(url)
 
     async def drop_relay(self, url: str) -> None:
         """Stop using the member's relay at `url`."""
-        await self._relays.drop_member_relay(url)
+        self._relays.drop_member_relay(url)
 
-    async def set_public_relays(self, urls: Sequence[str], known: Iterable[str] = ()) -> None:
-        """Register at one of these public relays, and look for peers at all of them.
-
-        If a relay is no longer among them, all links are closed and opened again. iroh stays connected to its
-        home relay, and keeps sending to every relay at which it has looked for a peer, so only a new endpoint
-        leaves a relay alone.
+    def set_public_relays(self, urls: Sequence[str], known: Iterable[str] = ()) -> None:
+        """Register at these public relays, look for peers at them, and leave all others.
 
         Args:
             urls: The normalized URLs of the relays that this node may use.
             known: The URLs of other public relays, which are not dialed even if a peer names them.
         """
         self._public_hosts = tuple(map(get_relay_host, known))
-        if tuple(urls) == self._relays.public:
-            return
-        if any(url not in urls for url in self._relays.public):
-            await self._replace_endpoint()
-        await self._relays.set_public_relays(urls)
-        for peer_state in self._peers.values():
-            peer_state.address_added.set()
+        if tuple(urls) != self._relays.public:
+            self._relays.set_public_relays(urls)
+            for peer_state in self._peers.values():
+                peer_state.address_added.set()
 
     @property
-    def has_public_relays(self) -> bool:
-        """Whether a dial also looks for the peer at public relays."""
-        return bool(self._relays.public)
+    def has_relays(self) -> bool:
+        """Whether a dial also looks for the peer at relays."""
+        return self._relays.has_relays
 
-    async def check_relays(self) -> None:
-        """Find out whether the relays answer, and stay connected to them. Call this every few seconds."""
-        await self._relays.check()
+    async def watch_public_address(self) -> None:
+        """Keep this node's public address current where address discovery does not, until canceled."""
+        while True:
+            await asyncio.sleep(ADDRESS_PROBE_INTERVAL_S)
+            if self._relays.home and not self._list_direct_internet_peers():
+                # No peer can confirm them, and they would hide what the relay discovers.
+                await self._reachability.forget_observed_addresses()
+            elif not self._reachability.knows_public_address():
+                await self.probe_public_address()
 
-    def report_observed_addresses(self) -> None:
-        """Tell each directly linked peer its `ip:port`, if it has changed. Call this every few seconds.
+    async def probe_public_address(self) -> None:
+        """Ask the next peer outside the LAN for the address at which it observes this node.
 
-        A QUIC connection survives when a router gets a new address, so the node behind it would not notice.
+        A link may survive when the router gets a new address, and iroh then tells neither side. Only a new
+        connection shows the address, so this opens one and closes it again.
         """
-        for peer_state in self._peers.values():
-            link = peer_state.link
-            path = self.path(peer_state.node_id) if peer_state.accepted else None
-            if link is not None and path and path.direct and path.address != peer_state.reported_address:
-                peer_state.reported_address = path.address
-                self._background.spawn(self._send_observed_address(peer_state, link, path.address))
-
-    async def _send_observed_address(self, peer_state: PeerLinkState, link: IrohLink, address: str) -> None:
+        peers = [state for state in self._list_direct_internet_peers() if state.accepted]
+        if self._endpoint is None or not peers:
+            return
+        peer_state = min(peers, key=lambda state: state.probed_at)
+        peer_state.probed_at = self._loop.time()
+        plan = DialPlan(classify_addresses(peer_state.addresses).numeric, (), None)
+        hello = LinkHello(self._incarnation, UNKNOWN_INCARNATION, 0, forced=False, is_probe=True)
         try:
-            async with asyncio.timeout(OBSERVED_TIMEOUT_S), contextlib.AsyncExitStack() as stack:
-                stream = await link.open_stream(OBSERVED_STREAM)
-                stack.push_async_callback(stream.abort)
-                await stream.write(address.encode() + b"\n")
-                await stream.read(1)
-        except (LinkError, TimeoutError):
-            # The peer may not have accepted this node yet, so the next round tries again.
-            peer_state.reported_address = ""
+            async with asyncio.timeout(DIAL_TIMEOUT_S), contextlib.AsyncExitStack() as stack:
+                connection = await connect_any(self._endpoint, peer_state.node_id, plan, self._alpn)
+                stack.callback(connection.close, ABANDONED, b"the probe has ended")
+                control = await connection.open_bi()
+                await control.send().write_all(hello.encode())
+                reply = decode_reply(await control.recv().read_exact(REPLY_BYTES))
+        except (TimeoutError, LinkError, iroh.IrohError, ValueError) as error:
+            logger.debug("%s reported no address: %s", short_id(peer_state.node_id), describe_error(error))
+            return
+        peer_state.observed_address = reply.observed_address
+        self._learn_address(peer_state)
 
-    async def _receive_observed_address(self, peer_state: PeerLinkState, stream: IrohStream) -> None:
-        line = b""
-        try:
-            async with asyncio.timeout(OBSERVED_TIMEOUT_S):
-                while not line.endswith(b"\n"):
-                    part = await stream.read(OBSERVED_ADDRESS_BYTES_MAX)
-                    line += part
-                    if not part or len(line) > OBSERVED_ADDRESS_BYTES_MAX:
-                        self._counters.count_drop("malformed")
-                        return
-                if self._loop.time() - peer_state.observed_at >= OBSERVED_PAUSE_S:
-                    peer_state.observed_at = self._loop.time()
-                    peer_state.observed_address = line.decode(errors="replace").strip()
-                    self._learn_address(peer_state)
-                    await stream.finish()
-        except (LinkError, TimeoutError) as error:
-            logger.debug("%s did not report an address: %s", short_id(peer_state.node_id), error)
-        finally:
-            await stream.abort()
+    def _list_direct_internet_peers(self) -> list[PeerLinkState]:
+        """Return the peers that have a direct link which leaves this node's LANs."""
+        paths = ((state, self.path(peer)) for peer, state in self._peers.items())
+        return [
+            state
+            for state, path in paths
+            if path is not None
+            and path.direct
+            and all(map(is_public_ip, host_names((path.address,))))
+            and not is_on_lan(path.address)
+        ]
 
     async def add_external_address(self, address: str) -> None:
         """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it."""
@@ -927,20 +880,17 @@ class IrohLinks:
         """The traffic counters themselves, for counting drops."""
         return self._counters
 
-    async def connect_loopback_relay(self, url: str, connected: asyncio.Event) -> None:
-        """Make iroh connect to the relay at `url`, and wait for `connected`. The caller sets a timeout.
+    def set_forwarding(self, forward: PacketHandler) -> None:
+        """Set the function that sends packets to a peer through its forwarder, if it has one."""
+        self._relays.forward = forward
 
-        Adding it to iroh's relays would make it the home relay, in place of one that other nodes can reach.
-        iroh also connects to any relay that a dial names, until a minute after the last packet.
-        """
-        if self._endpoint is None:
-            return
-        self._loopback_relay = url
-        attempt = self._background.spawn(dial_nobody(self._endpoint, url, self._alpn))
-        try:
-            await connected.wait()
-        finally:
-            attempt.cancel()
+    async def connect_loopback_relay(self) -> bool:
+        """Make iroh ready for forwarded packets, and return whether it is."""
+        return await self._relays.connect_loopback()
+
+    def deliver_forwarded(self, source: NodeId, payload: bytes, is_batch: bool) -> None:
+        """Pass packets to iroh that a forwarder has brought from `source`."""
+        self._relays.deliver(FORWARDER, source, payload, is_batch)
 
     def set_forwarder(self, peer: NodeId, forwarder: NodeId | None) -> None:
         """Record the neighbor that leads to `peer`. While there is one, dials also try the loopback relay."""
@@ -963,32 +913,46 @@ class IrohLinks:
         }
 
     def replace_link(self, peer: NodeId, reason: str) -> None:
-        """Close the link to `peer` at once and dial again, keeping the queued frames.
+        """Close the silent link to `peer` at once and dial again, keeping the queued frames.
 
         A new address of this node may be why the link failed, so the public relays are asked for it.
         """
         peer_state = self._peers.get(peer)
         if peer_state is not None and peer_state.link is not None:
+            if (path := self.path(peer)) is not None and not path.direct:
+                self._relays.distrust_hop(peer)
             peer_state.link.fail(ABANDONED, reason)
             self._background.spawn(self._relays.rediscover_address())
             if peer_state.dial_task is None:
                 self._start_dial(peer_state)
 
-    def _is_forwarded(self, path: PathInfo) -> bool:
-        return path.address == RELAY_PREFIX + self._loopback_relay
+    def _is_known(self, peer: NodeId) -> bool:
+        """Return whether `peer` is a node of the group, or one that this node is dialing or has accepted."""
+        state = self._peers.get(peer)
+        is_expected = state is not None and (state.accepted or state.dial_task is not None)
+        return is_expected or self.is_member(peer)
 
     # -- dialing ----------------------------------------------------------------------------------------
 
     def _plan_dial(self, peer_state: PeerLinkState) -> DialPlan:
         targets = classify_addresses(peer_state.addresses)
-        members = self._relays.member_relays
-        # A node that is registered at a public relay is also connected to all of the members' relays.
-        relays = [url for url in members if url in targets.relays or self.has_public_relays]
-        if peer_state.forwarder is not None:
-            relays.append(self._loopback_relay)
-        unused = (url for url in targets.relays if url not in members and url not in self._relays.public)
-        others = tuple(itertools.islice(filter(self._may_be_member_relay, unused), OTHER_RELAYS_MAX))
-        return DialPlan(targets.numeric, targets.names, tuple(relays), others, self._relays.public)
+        used = (*self._relays.member_relays, *self._relays.public)
+        unused = (url for url in targets.relays if url not in used and self._may_be_member_relay(url))
+        for url in itertools.islice(unused, OTHER_RELAYS_MAX):
+            self._relays.borrow_relay(url)
+        if peer_state.forwarder is None and not self.has_relays:
+            return DialPlan(targets.numeric, targets.names, None)
+        return DialPlan(targets.numeric, targets.names, partial(self._open_relay, peer_state))
+
+    async def _open_relay(self, peer_state: PeerLinkState) -> str:
+        """Return the URL of the loopback relay, once it is ready to look for the peer."""
+        if peer_state.forwarder is None:
+            # Nodes that can reach each other need not tell a relay about it.
+            await asyncio.sleep(SLOW_DIAL_S)
+        if not await self._relays.connect_loopback():
+            raise LinkError("the loopback relay is not ready")
+        self._relays.search(peer_state.node_id)
+        return self._relays.loopback_url
 
     def _may_be_member_relay(self, url: str) -> bool:
         """Return whether a relay that a peer has named runs on the host of a node, and is not a public one.
@@ -1003,7 +967,7 @@ class IrohLinks:
         if peer_state.dial_task is not None:
             return
         pausing = self._loop.time() < peer_state.failed_at + REDIAL_PAUSE_S
-        if self._is_closed or not (peer_state.addresses or self.has_public_relays) or pausing:
+        if self._endpoint is None or not (peer_state.addresses or self.has_relays) or pausing:
             self._counters.count_drop("unreachable", peer_state.drop_pending_frames())
             return
         self._start_dial(peer_state)
@@ -1055,7 +1019,6 @@ class IrohLinks:
 
     async def _connect_and_negotiate(self, peer_state: PeerLinkState, forced: bool) -> LinkVerdict:
         """Connect, send a hello, and adopt the connection as the link if the peer agrees."""
-        await self._is_bound.wait()
         endpoint = self._endpoint
         if endpoint is None:
             raise LinkError("the links are closed")
@@ -1102,23 +1065,6 @@ class IrohLinks:
 
     # -- accepting connections --------------------------------------------------------------------------
 
-    def _choose_relayed_share(self, url: str, peer: NodeId) -> SharePath | None:
-        """Return the share of the handshake limit for a relayed connection, or None to ignore it.
-
-        Only the relay vouches for `peer` so far. A dial sends its first packets on all paths, and the one
-        that is answered becomes the connection's, so ignoring the public relay selects the forwarder.
-        """
-        if not self.is_member(peer):
-            return (RELAYED, peer)
-        peer_state = self._peers.get(peer)
-        if url in self._relays.public and peer_state is not None and peer_state.forwarder is not None:
-            now = self._loop.time()
-            if now - peer_state.forwarder_first_at > FORWARDER_RETRY_S:
-                peer_state.forwarder_first_at = now
-            if now - peer_state.forwarder_first_at < FORWARDER_FIRST_S:
-                return None
-        return (MEMBERS, url, peer)
-
     async def _on_hello(
         self, connection: iroh.Connection, control: iroh.BiStream, hello: LinkHello, origin: str
     ) -> bool:
@@ -1128,6 +1074,11 @@ class IrohLinks:
         peer = NodeId(connection.remote_id().to_bytes())
         peer_state = self._peers.get(peer)
         ip = ip_of(origin)
+        observed_address = "" if origin == RELAYED else origin
+        if hello.is_probe:
+            reply = LinkReply(LinkVerdict.DUPLICATE, self._incarnation, 0, observed_address)
+            await control.send().write_all(reply.encode())
+            return False
         if peer_state is None or not peer_state.accepted:
             rejection = self._rejection_reason(peer, ip)
             if rejection:
@@ -1141,7 +1092,6 @@ class IrohLinks:
         since = self._loop.time() - NAT_MAPPING_TIMEOUT_S
         if not any(peer.has_sent_to(ip, since) for peer in self._peers.values()):
             self._reachability.on_unsolicited_connection(ip)
-        observed_address = "" if origin == RELAYED else origin
         reply = msgspec.structs.replace(
             peer_state.negotiation.on_hello(hello), observed_address=observed_address
         )
@@ -1160,7 +1110,6 @@ class IrohLinks:
             return False
         peer_state.ip = ip
         self._adopt(peer_state, connection, control)
-        peer_state.reported_address = observed_address
         return True
 
     def _rejection_reason(self, peer: NodeId, ip: str) -> str:
@@ -1190,7 +1139,6 @@ class IrohLinks:
         link.accepted = peer_state.accepted
         peer_state.link = link
         peer_state.dial_failed = False
-        peer_state.reported_address = ""
         peer_state.link_up.set()
         peer_state.cancel_accept_timer()
         if old is not None:
@@ -1202,7 +1150,9 @@ class IrohLinks:
         link.start()
         if not peer_state.accepted:
             self._restrict_untrusted(peer_state, link)
-        addresses = tuple(path.address for path in link.paths() if not self._is_forwarded(path))
+        addresses = tuple(path.address for path in link.paths() if path.direct)
+        if (hop := self._relays.get_next_hop(peer_state.node_id)) in self._relays.member_relays:
+            addresses += (RELAY_PREFIX + hop,)
         peer_state.remember_addresses(addresses)
         if peer_state.forwarder is not None:
             self._events.on_addresses_changed()
@@ -1266,10 +1216,7 @@ class IrohLinks:
 
     def on_stream(self, link: IrohLink, kind: str, stream: IrohStream) -> None:
         """Pass a stream of protocol `kind` that a peer in the group opened to this node's handler."""
-        if kind == OBSERVED_STREAM and link.peer in self._peers:
-            self._background.spawn(self._receive_observed_address(self._peers[link.peer], stream))
-        else:
-            self._events.on_stream_opened(link.peer, kind, stream)
+        self._events.on_stream_opened(link.peer, kind, stream)
 
     # -- helpers ----------------------------------------------------------------------------------------
 
@@ -1280,7 +1227,7 @@ class IrohLinks:
         """
         peer_state = self._peers.get(peer)
         if peer_state is None:
-            if peer == self.node_id or self._is_closed:
+            if peer == self.node_id or self._endpoint is None:
                 return None
             if len(self._peers) >= PEERS_MAX:
                 self._counters.count_drop("too_many_peers")

@@ -41,10 +41,17 @@ The oldest is evicted, because some NATs pick a new port each time.
 class Reachability:
     """Tracks this node's own addresses, and whether it is reachable from the Internet.
 
-    It shares the iroh endpoint from `attach` until `release`.
+    It shares the iroh endpoint until `release` is called.
     """
 
-    def __init__(self, relays: RelayClient, bind_host: str, on_changed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        endpoint: iroh.Endpoint,
+        relays: RelayClient,
+        bind_host: str,
+        port: int,
+        on_changed: Callable[[], None],
+    ) -> None:
         """`on_changed` is called when `addresses` or `is_reachable` changes, unless only iroh sees that."""
         self._relays = relays
         self._on_changed = on_changed
@@ -55,22 +62,14 @@ class Reachability:
 
         The evidence holds only for that network.
         """
-        self._endpoint: iroh.Endpoint | None = None
+        self._endpoint: iroh.Endpoint | None = endpoint
         self._bind_host = bind_host
-        self._port = 0
+        self._port = port
         self._external: dict[str, None] = {}
         self._hinted: dict[str, None] = {}
         """The observed addresses that iroh was told for hole punching, because it had not discovered them."""
         self._candidates: tuple[str, ...] = ()
         """The configured and mapped addresses that iroh was last told to use for hole punching."""
-
-    def attach(self, endpoint: iroh.Endpoint, port: int) -> None:
-        """Start to use a new endpoint that is bound to `port`. Peers will report its addresses again."""
-        self._endpoint = endpoint
-        self._port = port
-        self._external = {}
-        self._hinted = {}
-        self._candidates = ()
 
     def release(self) -> None:
         """Drop the reference to the endpoint, so that its port can be freed."""
@@ -80,8 +79,10 @@ class Reachability:
         """Return the addresses at which other nodes may reach this node, most promising first.
 
         The order is: configured by the owner, forwarded by the router, observed by peers (the newest first),
-        observed by public relays, local, and through a relay.
+        observed by public relays, local, and through a relay. The result is empty after `release`.
         """
+        if self._endpoint is None:
+            return ()
         if self._bind_host == "0.0.0.0":
             advertised, virtual = local_ips()
             hidden = {format_address(ip, self._port) for ip in virtual}
@@ -138,13 +139,23 @@ class Reachability:
         self._mapping = mapping
         self._on_changed()
 
+    def knows_public_address(self) -> bool:
+        """Return whether this node would see a new public IPv4 address without asking a peer."""
+        own = [ip for ip in local_ips()[0] if ":" not in ip]
+        return not own or any(map(is_public_ip, own)) or bool(self._list_discovered())
+
+    async def forget_observed_addresses(self) -> None:
+        """Stop advertising every address at which a peer had observed this node."""
+        for address in list(self._external):
+            await self.remove_external_address(address)
+
     def judge_udp(self, *, has_public_link: bool) -> UdpState:
         """Return whether UDP gets out. `has_public_link` tells whether a direct link leaves the LAN."""
         if has_public_link or self._list_discovered():
             return UdpState.WORKS
         # iroh does not say where an address came from, so a discovered one is hidden if it is known anyway.
-        may_be_hidden = self._candidates or any(map(is_public_ip, local_ips()[0]))
-        if self._relays.home in self._relays.public and self._relays.is_settled and not may_be_hidden:
+        may_be_hidden = self._hinted or self._candidates or any(map(is_public_ip, local_ips()[0]))
+        if self._relays.home and self._relays.is_settled and not may_be_hidden:
             return UdpState.BLOCKED
         return UdpState.UNKNOWN
 

@@ -1,91 +1,187 @@
-"""Keeps this node registered at its relays, and knows whether they answer.
+"""Carries the packets that iroh cannot send directly, through a forwarder, a member's relay or a public one.
 
-iroh registers at one relay of those that it is given, the *home relay*: the nearest one that answers. It
-connects to any other relay when a dial names it, and stays there until a minute after the last packet. Public
-relays also offer address discovery, which tells a node the public address of its UDP port, as STUN does.
+iroh knows only one relay, the *loopback relay* in this process, which admits only this node. It treats that
+path like any relayed one: it tries hole punching at once and then every minute, and moves the connection to a
+direct path without interrupting it. This module chooses the *next hop* of each packet that iroh sends there,
+and can change it without interrupting the connection either.
+
+A node stays registered at all of its relays, so nobody needs to know at which one to find it. Packets for a
+peer go to the hop through which the peer's packets have last arrived, or to all hops if none has arrived
+lately. Now and then, a copy goes to the hops that are preferred to the current one.
 
 Invariants:
-- While public relays are in use, one of them is the home relay, because a joining node cannot use a member's
-  relay. The members' relays are then kept connected by dials.
-- iroh is never given a public relay that `set_public_relays` has not named.
+- A forwarder is preferred to a member's relay, and that to a public relay.
+- A hop can forge the sender of a packet, but QUIC authenticates it. A hop under which a link has become
+  silent is therefore ranked last for a while.
+- Strangers together get a small share of the packets that are passed to iroh.
+- The address of the loopback relay is never announced or stored.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
+import logging
 import secrets
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from functools import partial
 from math import inf
-from urllib.parse import urlsplit
+from typing import NamedTuple
 
 import iroh
 
-from colla.model.ids import KEY_BYTES
+from colla.model.errors import CollaError
+from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.keys import SecretKey
 from colla.node.links import RelayState
-from colla.node.links.addresses import normalize_relay_url
+from colla.node.links.addresses import format_address, get_relay_host, normalize_relay_url
+from colla.node.links.link import LinkTokenBucket
+from colla.node.links.relay_connection import PacketHandler, RelayConnection
+from colla.node.links.relays import RelayServer
+from colla.tasks import BackgroundTasks
 
+logger = logging.getLogger("colla.relay")
+
+FORWARDER = "forwarder"
+"""The name of the hop that is the peer's forwarder. A relay's name is its URL."""
 DISCOVERY_PORT = 7842
 """The UDP port on which iroh's relays offer address discovery."""
+REDISCOVERY_PAUSE_S = 10.0
+"""The least time between two requests to repeat address discovery."""
 ONLINE_TIMEOUT_S = 5.0
-CHECK_TIMEOUT_S = 1.0
-"""How long one check waits for iroh to confirm the home relay. It does so at once if that is connected."""
 CONNECTING_S = 10.0
 """How long relays may stay silent before they count as not answering."""
 MEMBER_RELAYS_MAX = 8
-KEEP_CONNECTED_S = 30.0
-"""How often a member's relay is dialed while it cannot be the home relay."""
-REDISCOVERY_PAUSE_S = 10.0
-"""The least time between two requests to repeat address discovery."""
+BORROWED_S = 60.0
+"""How long a relay that only a peer has named is used after the last dial or packet."""
+MAINTAIN_INTERVAL_S = 5.0
+LOOPBACK_TIMEOUT_S = 2.0
+LOOPBACK_REFRESH_S = 30.0
+"""How often iroh is made to use the loopback relay. It disconnects a minute after its last packet."""
+SWITCH_AFTER_S = 2.0
+"""A hop that has brought nothing for this long gives way to any other one that brings a packet."""
+SEARCH_AFTER_S = 5.5
+"""Packets go to all hops after this long without one from the peer. QUIC sends one every 5 s."""
+UPGRADE_INTERVAL_S = 2.0
+DISTRUST_S = 300.0
+CHOICES_MAX = 1024
+"""Beyond this many peers, the oldest choice of a hop is forgotten, and made again when it is needed."""
+STRANGER_BYTES_BURST = 1024.0 * 1024
+STRANGER_BYTES_PER_S = 256.0 * 1024
+STRANGER_PACKET_BYTES_MIN = 1200
+"""Each message of a stranger counts as at least this large."""
 
 
-def get_relay_host(url: str) -> str:
-    """Return the host of a normalized relay URL, without the final dot that a DNS name may have."""
-    return (urlsplit(url).hostname or "").rstrip(".")
+class HopRank(IntEnum):
+    """The order in which hops are preferred, the lowest first."""
+
+    FORWARDER = 0
+    MEMBER_RELAY = 1
+    PUBLIC_RELAY = 2
+    DISTRUSTED = 3
 
 
-async def dial_nobody(endpoint: iroh.Endpoint, url: str, alpn: bytes) -> None:
-    """Make iroh connect to the relay at `url`, by dialing a key that nobody has. Cancel this to end it."""
-    nobody = iroh.EndpointId.from_bytes(SecretKey(secrets.token_bytes(KEY_BYTES)).public)
-    await endpoint.connect(iroh.EndpointAddr(nobody, url, []), alpn)
+@dataclass(slots=True)
+class _HopChoice:
+    """The next hop of the packets for one peer. Times are those of the event loop.
+
+    Attributes:
+        heard_s: When the peer's last packet arrived through `hop`.
+        copied_s: When the preferred hops last got a copy of a packet.
+        distrusted_s: When the link last became silent under each hop.
+    """
+
+    hop: str
+    heard_s: float = -inf
+    copied_s: float = -inf
+    distrusted_s: dict[str, float] = field(default_factory=dict)
+
+
+class _Registration(NamedTuple):
+    connection: RelayConnection
+    task: asyncio.Task[None]
+
+
+def make_discovery_config(url: str) -> iroh.RelayConfig:
+    """Return the entry with which iroh uses the address discovery of a public relay, but not the relay.
+
+    Only iroh can discover the address of its UDP socket. If it also registered at the relay, it would take
+    the place of this node's own connection. So the entry has a scheme that iroh cannot connect to. With such
+    a scheme, iroh would take an IP address for a DNS name, so that gets an unusable port instead.
+    """
+    host = get_relay_host(url)
+    try:
+        unusable = f"https://{format_address(str(ipaddress.ip_address(host)), 0)}/"
+    except ValueError:
+        unusable = f"quic://{host}./"
+    return iroh.RelayConfig(url=unusable, quic_port=DISCOVERY_PORT)
 
 
 class RelayClient:
-    """The relays that this node uses: those that members contribute, and the public ones.
+    """This node's connections to relays, and the choice of the next hop for each peer.
 
-    It shares the iroh endpoint from `attach` until `release`.
+    It shares the iroh endpoint until `close` is called.
 
     Attributes:
         public: The normalized URLs of the public relays in use.
-        home: The URL of the relay that has admitted this node and is still connected, or "".
+        forward: Sends packets to a peer through its forwarder, and does nothing if it has none.
     """
 
-    def __init__(self, alpn: bytes, on_changed: Callable[[], None]) -> None:
-        """`on_changed` is called when the result of `list_advertised` may have changed."""
+    def __init__(
+        self,
+        endpoint: iroh.Endpoint,
+        secret: SecretKey,
+        alpn: bytes,
+        is_known: Callable[[NodeId], bool],
+        on_changed: Callable[[], None],
+    ) -> None:
+        """Create the client. It opens no socket until it gets a relay or a forwarder.
+
+        Args:
+            is_known: Tells whether a key is that of a peer that this node wants to hear from.
+            on_changed: Called when a relay has connected or disconnected.
+        """
         self.public: tuple[str, ...] = ()
-        self.home = ""
+        self.forward: PacketHandler = lambda *_: None
+        self._endpoint: iroh.Endpoint | None = endpoint
+        self._secret = secret
+        self._node_id = NodeId(secret.public)
         self._alpn = alpn
+        self._is_known = is_known
         self._on_changed = on_changed
         self._clock = asyncio.get_running_loop().time
-        self._endpoint: iroh.Endpoint | None = None
         self._members: dict[str, None] = {}
-        self._inserted: dict[str, None] = {}
-        """The relays among which iroh chooses the home relay."""
-        self._changed_s = self._clock()
-        """When the home relay was last found or lost, or the public relays changed."""
+        self._borrowed_s: dict[str, float] = {}
+        """When each relay that only a peer has named was last needed."""
+        self._registrations: dict[str, _Registration] = {}
+        self._choices: dict[NodeId, _HopChoice] = {}
+        self._stranger_quota = LinkTokenBucket(STRANGER_BYTES_BURST, STRANGER_BYTES_PER_S, self._clock())
+        self._loopback = RelayServer(lambda node: node == self._node_id, self._on_own_packet)
+        self._loopback_lock = asyncio.Lock()
+        self._loopback_used_s = -inf
+        self._nobody = NodeId(SecretKey(secrets.token_bytes(KEY_BYTES)).public)
+        self._nobody_dialed = asyncio.Event()
+        self._discovery: dict[str, iroh.RelayConfig] = {}
+        """The entries that iroh has, by the URL of their relay."""
         self._rediscovered_s = -inf
-        self._dialed_s = -inf
+        self._changed_s = self._clock()
+        """When the public relays were last changed, or the first of them connected, or the last was lost."""
+        self._was_registered = False
+        self._is_dirty = asyncio.Event()
+        self._connection_changed = asyncio.Event()
+        self._tasks = BackgroundTasks()
+        self._tasks.spawn_restarting(self._maintain)
 
-    def attach(self, endpoint: iroh.Endpoint) -> None:
-        """Start to use a new endpoint. It gets the relays at the next change or `check`."""
-        self._endpoint = endpoint
-
-    def release(self) -> None:
-        """Drop the reference to the endpoint, so that its port can be freed."""
+    async def close(self) -> None:
+        """Leave all relays, and drop the reference to the endpoint, so that its port can be freed."""
         self._endpoint = None
-        self._inserted = {}
-        self._set_home("")
+        await self._tasks.cancel_and_wait()
+        await self._loopback.close()
+
+    # -- which relays are used ------------------------------------------------------------------------------
 
     @property
     def member_relays(self) -> tuple[str, ...]:
@@ -93,26 +189,30 @@ class RelayClient:
         return tuple(self._members)
 
     @property
+    def home(self) -> str:
+        """The URL of the first public relay that is connected, or ""."""
+        return next(filter(self._is_connected, self.public), "")
+
+    @property
     def state(self) -> RelayState:
         """Whether a public relay answers."""
         if not self.public:
             return RelayState.UNUSED
-        if self.home in self.public:
+        if self.home:
             return RelayState.CONNECTED
         return RelayState.NO_ANSWER if self.is_settled else RelayState.CONNECTING
 
     @property
     def is_settled(self) -> bool:
-        """Whether iroh has had enough time since the last change to connect and to discover its address."""
+        """Whether there has been time since the last change to connect and to discover the address."""
         return self._clock() - self._changed_s >= CONNECTING_S
 
     def list_advertised(self) -> tuple[str, ...]:
-        """Return the URLs of the relays at which other nodes can expect to find this one."""
-        home = (self.home,) if self.home else ()
-        return (*home, *self.member_relays[:1]) if self.public else home
+        """Return the URLs of one public relay and one member's relay at which this node is registered."""
+        return tuple(filter(None, (self.home, next(filter(self._is_connected, self._members), ""))))
 
     async def use_member_relay(self, url: str) -> bool:
-        """Start to use a member's relay, and return whether any relay is connected within five seconds.
+        """Start to use a member's relay, whose URL is safe, and return whether it connects in five seconds.
 
         If the URL is invalid or eight such relays are in use, nothing is added and the result is False.
         """
@@ -120,76 +220,214 @@ class RelayClient:
         if wanted is None or (wanted not in self._members and len(self._members) >= MEMBER_RELAYS_MAX):
             return False
         self._members[wanted] = None
-        self._dialed_s = -inf
-        await self.check(ONLINE_TIMEOUT_S)
-        return bool(self.home)
+        self._update_registrations()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ONLINE_TIMEOUT_S):
+                while not self._is_connected(wanted):
+                    self._connection_changed.clear()
+                    await self._connection_changed.wait()
+                return await self.connect_loopback()
+        return False
 
-    async def drop_member_relay(self, url: str) -> None:
+    def drop_member_relay(self, url: str) -> None:
         """Stop using the member's relay at `url`."""
         self._members.pop(normalize_relay_url(url) or "", None)
-        await self._update_endpoint()
+        self._update_registrations()
 
-    async def set_public_relays(self, urls: Sequence[str]) -> None:
+    def borrow_relay(self, url: str) -> None:
+        """Use a relay that a peer has named for a minute, if it is on the Internet and a limit allows it."""
+        if url in self._borrowed_s or len(self._borrowed_s) < MEMBER_RELAYS_MAX:
+            self._borrowed_s[url] = self._clock()
+            self._update_registrations()
+
+    def set_public_relays(self, urls: Sequence[str]) -> None:
         """Use the public relays at these normalized URLs, in place of the earlier ones."""
         self.public = tuple(urls)
         self._changed_s = self._clock()
-        await self._update_endpoint()
+        self._update_registrations()
 
-    async def check(self, timeout_s: float = CHECK_TIMEOUT_S) -> None:
-        """Update `home`, and keep the members' relays connected. Call this every few seconds."""
-        await self._update_endpoint()
-        if self._endpoint is None or not self._inserted:
-            return
-        was_lost = self.state is RelayState.NO_ANSWER
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._endpoint.online()
-        except TimeoutError:
-            self._set_home("")
-        else:
-            # iroh names its home relay before that has admitted the node, and after it was removed.
-            home = self._endpoint.addr().relay_url() if self._endpoint is not None else None
-            self._set_home(home if home in self._inserted else "")
-        if was_lost and self.home:
-            await self.rediscover_address()
-        if self.public and self._members and self._clock() - self._dialed_s >= KEEP_CONNECTED_S:
-            self._dialed_s = self._clock()
-            await asyncio.gather(*map(self._keep_connected, self._members))
+    def _is_connected(self, url: str) -> bool:
+        return url in self._registrations and self._registrations[url].connection.is_connected
+
+    def _update_registrations(self) -> None:
+        wanted = dict.fromkeys((*self.public, *self._members, *self._borrowed_s))
+        for url in [url for url in self._registrations if url not in wanted]:
+            self._registrations.pop(url).task.cancel()
+            self._on_connection_changed()
+        for url in wanted:
+            if url not in self._registrations and self._endpoint is not None:
+                on_packet = partial(self.deliver, url)
+                connection = RelayConnection(
+                    url, self._secret, on_packet, self._on_connection_changed, is_checked=url in self._members
+                )
+                self._registrations[url] = _Registration(
+                    connection, self._tasks.spawn_restarting(connection.run)
+                )
+                self._is_dirty.set()
+
+    def _on_connection_changed(self) -> None:
+        if bool(self.home) != self._was_registered:
+            self._was_registered = bool(self.home)
+            self._changed_s = self._clock()
+        self._is_dirty.set()
+        self._connection_changed.set()
+        self._on_changed()
+
+    async def _maintain(self) -> None:
+        was_registered = False
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(MAINTAIN_INTERVAL_S if self._registrations else None):
+                    await self._is_dirty.wait()
+            self._is_dirty.clear()
+            now_s = self._clock()
+            self._borrowed_s = {
+                url: at_s for url, at_s in self._borrowed_s.items() if now_s - at_s < BORROWED_S
+            }
+            self._update_registrations()
+            for registration in self._registrations.values():
+                registration.connection.ping_if_quiet()
+            if self._registrations:
+                await self.connect_loopback()
+            await self._update_discovery()
+            if self.home and not was_registered:
+                await self.rediscover_address()
+            was_registered = bool(self.home)
+
+    # -- address discovery ----------------------------------------------------------------------------------
 
     async def rediscover_address(self) -> None:
         """Ask the public relays for this node's address now. iroh alone may take a minute to see a change."""
-        if self._endpoint is None or not self.public:
+        config = self._discovery.get(self.home)
+        if self._endpoint is None or config is None:
             return
         if self._clock() - self._rediscovered_s >= REDISCOVERY_PAUSE_S:
             self._rediscovered_s = self._clock()
             # iroh repeats all of its probes whenever its list of relays is written to.
-            await self._endpoint.insert_relay(self._configure(self.public[0]))
+            await self._endpoint.insert_relay(config)
 
-    def _set_home(self, url: str) -> None:
-        if url != self.home:
-            self.home = url
-            self._changed_s = self._clock()
-            self._on_changed()
+    async def _update_discovery(self) -> None:
+        """Give iroh the public relays that have been connected, and so have passed the check of their URL."""
+        endpoint = self._endpoint
+        before = self._discovery
+        urls = [url for url in self.public if url in before or self._is_connected(url)]
+        wanted = {url: before.get(url) or make_discovery_config(url) for url in urls}
+        if before and not wanted:
+            # With an empty list, iroh would not probe again, and so never close its discovery connection.
+            wanted = {self.loopback_url: iroh.RelayConfig(url=self.loopback_url)}
+        if endpoint is None or list(wanted) == list(before):
+            return
+        self._discovery = wanted
+        for url in before:
+            if url not in wanted:
+                await endpoint.remove_relay(before[url].url)
+        for config in wanted.values():
+            await endpoint.insert_relay(config)
 
-    def _configure(self, url: str) -> iroh.RelayConfig:
-        # Members' relays offer no address discovery, and iroh would wait for it.
-        return iroh.RelayConfig(url=url, quic_port=DISCOVERY_PORT if url in self.public else None)
+    # -- the loopback relay ---------------------------------------------------------------------------------
 
-    async def _update_endpoint(self) -> None:
-        wanted: Iterable[str] = self.public or self.member_relays
-        for url in wanted:
-            if url not in self._inserted and self._endpoint is not None:
-                self._inserted[url] = None
-                await self._endpoint.insert_relay(self._configure(url))
-        for url in list(self._inserted):
-            if url not in wanted and self._endpoint is not None:
-                del self._inserted[url]
-                await self._endpoint.remove_relay(url)
-        if self.home not in self._inserted:
-            self._set_home("")
+    @property
+    def loopback_url(self) -> str:
+        """The URL under which iroh knows the loopback relay. Its port is 0 until `connect_loopback`."""
+        return f"http://127.0.0.1:{self._loopback.port}/"
 
-    async def _keep_connected(self, url: str) -> None:
-        if self._endpoint is not None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_TIMEOUT_S):
-                    await dial_nobody(self._endpoint, url, self._alpn)
+    @property
+    def has_relays(self) -> bool:
+        """Whether this node uses any relay, whether or not it answers."""
+        return bool(self._registrations)
+
+    async def connect_loopback(self) -> bool:
+        """Start the loopback relay and connect iroh to it, if necessary. Return whether it is connected."""
+        async with self._loopback_lock:
+            is_fresh = self._clock() - self._loopback_used_s < LOOPBACK_REFRESH_S
+            if self._endpoint is None or (is_fresh and self._loopback.has_client.is_set()):
+                return self._loopback.has_client.is_set()
+            try:
+                if not self._loopback.port:
+                    await self._loopback.start("127.0.0.1", 0)
+                async with asyncio.timeout(LOOPBACK_TIMEOUT_S):
+                    await self._dial_nobody(self._endpoint)
+            except (CollaError, TimeoutError) as error:
+                logger.warning("cannot use relays yet: %s", str(error) or "the loopback relay is slow")
+            return self._loopback.has_client.is_set()
+
+    async def _dial_nobody(self, endpoint: iroh.Endpoint) -> None:
+        """Make iroh send a packet to the loopback relay. It connects to any relay that a dial names."""
+        self._nobody_dialed.clear()
+        target = iroh.EndpointAddr(iroh.EndpointId.from_bytes(self._nobody), self.loopback_url, [])
+        pending = await endpoint.connect_pending(target, self._alpn)
+        await self._nobody_dialed.wait()
+        del pending  # This ends the dial.
+
+    # -- packets --------------------------------------------------------------------------------------------
+
+    def get_next_hop(self, peer: NodeId) -> str:
+        """Return the hop through which the packets of `peer` have last arrived, or ""."""
+        return self._choices[peer].hop if peer in self._choices else ""
+
+    def search(self, peer: NodeId) -> None:
+        """Send the next packets for `peer` to all hops, because a dial has had no answer yet."""
+        if peer in self._choices:
+            self._choices[peer].heard_s = -inf
+        for registration in self._registrations.values():
+            registration.connection.ping_if_quiet(SEARCH_AFTER_S)
+
+    def distrust_hop(self, peer: NodeId) -> None:
+        """Rank the current hop for `peer` last for a while, because the link has become silent."""
+        if (choice := self._choices.get(peer)) is not None:
+            now_s = self._clock()
+            recent = {name: at_s for name, at_s in choice.distrusted_s.items() if now_s - at_s < DISTRUST_S}
+            choice.distrusted_s = recent | {choice.hop: now_s}
+
+    def deliver(self, hop: str, source: NodeId, payload: bytes, is_batch: bool) -> None:
+        """Pass packets to iroh that `hop` has brought, and claims to be from `source`."""
+        now_s = self._clock()
+        cost_bytes = max(len(payload), STRANGER_PACKET_BYTES_MIN)
+        if not self._is_known(source) and not self._stranger_quota.take(cost_bytes, now_s):
+            return
+        choice = self._choices.get(source)
+        if choice is None:
+            if len(self._choices) >= CHOICES_MAX:
+                strangers = (peer for peer in self._choices if not self._is_known(peer))
+                del self._choices[next(strangers, next(iter(self._choices)))]
+            choice = self._choices[source] = _HopChoice(hop)
+        if (
+            hop == choice.hop
+            or now_s - choice.heard_s > SWITCH_AFTER_S
+            or self._rank(choice, hop) < self._rank(choice, choice.hop)
+        ):
+            choice.hop = hop
+            choice.heard_s = now_s
+        if hop in self._borrowed_s and self._is_known(source):
+            self._borrowed_s[hop] = now_s
+        self._loopback.deliver(self._node_id, source, payload, is_batch=is_batch)
+
+    def _on_own_packet(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
+        self._loopback_used_s = self._clock()
+        if peer == self._nobody:
+            self._nobody_dialed.set()
+            return
+        for hop in self._choose_hops(peer):
+            if hop == FORWARDER:
+                self.forward(peer, payload, is_batch)
+            else:
+                self._registrations[hop].connection.send(peer, payload, is_batch)
+
+    def _choose_hops(self, peer: NodeId) -> Sequence[str]:
+        now_s = self._clock()
+        choice = self._choices.get(peer)
+        hops = (FORWARDER, *filter(self._is_connected, self._registrations))
+        if choice is None or now_s - choice.heard_s > SEARCH_AFTER_S or choice.hop not in hops:
+            return hops
+        if now_s - choice.copied_s < UPGRADE_INTERVAL_S:
+            return (choice.hop,)
+        choice.copied_s = now_s
+        rank = self._rank(choice, choice.hop)
+        return (choice.hop, *(hop for hop in hops if self._rank(choice, hop) < rank))
+
+    def _rank(self, choice: _HopChoice, hop: str) -> HopRank:
+        if self._clock() - choice.distrusted_s.get(hop, -inf) < DISTRUST_S:
+            return HopRank.DISTRUSTED
+        if hop == FORWARDER:
+            return HopRank.FORWARDER
+        return HopRank.PUBLIC_RELAY if hop in self.public else HopRank.MEMBER_RELAY

@@ -21,7 +21,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol
 from urllib.parse import urlsplit
 
@@ -35,9 +35,8 @@ from colla.http.server import RedactingAppRunner
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SIGNATURE_BYTES, verify
-from colla.node.links.addresses import normalize_relay_url, resolve_public_relay
+from colla.node.links.addresses import get_relay_host, normalize_relay_url, resolve_public_relay
 from colla.node.links.port_mapping import PortMapper
-from colla.node.links.relay_client import get_relay_host
 from colla.node.links.relay_policy import find_public_relays, list_known_public_relays
 from colla.node.storage.settings import SettingsStore
 from colla.tasks import BackgroundTasks, spawn_linked
@@ -98,32 +97,39 @@ class RelayCounters(msgspec.Struct):
     malformed: int = 0
 
 
-class _RelayClient:
-    """A connected node and its queue of outgoing packets."""
+class MessageQueue:
+    """The messages that wait for one WebSocket, bounded in count and bytes."""
 
-    def __init__(self, node_id: NodeId, socket: web.WebSocketResponse, is_v2: bool) -> None:
-        self.node_id = node_id
-        self.socket = socket
-        self.is_v2 = is_v2
-        self.correspondents: dict[NodeId, None] = {}
+    def __init__(self) -> None:
         self._waiting: asyncio.Queue[bytes] = asyncio.Queue(PACKETS_MAX)
         self._bytes = 0
 
     def put(self, message: bytes) -> bool:
-        """Queue `message` for this client, or return False if its queue is full."""
+        """Queue `message`, or return False if the queue is full."""
         if self._waiting.full() or self._bytes + len(message) > BACKLOG_BYTES_MAX:
             return False
         self._waiting.put_nowait(message)
         self._bytes += len(message)
         return True
 
-    async def send_loop(self) -> None:
-        """Send queued messages for as long as the socket is open."""
+    async def send_loop(self, send: Callable[[bytes], Awaitable[None]]) -> None:
+        """Pass the queued messages to `send` for as long as the socket is open."""
         with contextlib.suppress(ConnectionError):  # The task that reads the socket notices that too.
             while True:
                 message = await self._waiting.get()
                 self._bytes -= len(message)
-                await self.socket.send_bytes(message)
+                await send(message)
+
+
+class _RelayClient(MessageQueue):
+    """A connected node and its queue of outgoing packets."""
+
+    def __init__(self, node_id: NodeId, socket: web.WebSocketResponse, is_v2: bool) -> None:
+        super().__init__()
+        self.node_id = node_id
+        self.socket = socket
+        self.is_v2 = is_v2
+        self.correspondents: dict[NodeId, None] = {}
 
 
 class RelayServer:
@@ -259,7 +265,7 @@ class RelayServer:
                 older.put(bytes((STATUS, SAME_ENDPOINT_CONNECTED)))
             else:
                 older.put(bytes((HEALTH,)) + b"another endpoint connected with the same id")
-        sender = spawn_linked(client.send_loop())
+        sender = spawn_linked(client.send_loop(client.socket.send_bytes))
         pinger = spawn_linked(self._ping(client))
         logger.debug("%s is connected", short_id(client.node_id))
         try:
@@ -355,8 +361,7 @@ class RelayUser(Protocol):
 
     async def use_relay(self, url: str) -> bool: ...
     async def drop_relay(self, url: str) -> None: ...
-    async def set_public_relays(self, urls: Sequence[str], known: Iterable[str]) -> None: ...
-    async def check_relays(self) -> None: ...
+    def set_public_relays(self, urls: Sequence[str], known: Iterable[str]) -> None: ...
 
 
 class RelayManager:
@@ -374,9 +379,6 @@ class RelayManager:
         self._url = ""
         self._used: dict[str, None] = {}
         self._tasks = BackgroundTasks()
-        self._public: dict[str, str | None] = {}
-        """Maps each allowed public relay to the URL at which it is contacted, or to None if there is none."""
-        self._public_checked_s = time.monotonic()
         self._public_wanted_s: dict[str, float] = {}
         """When each public relay in use was last allowed."""
         self._checked_urls: dict[str, str | None] = {}
@@ -466,34 +468,25 @@ class RelayManager:
             for url in [url for url in wanted if url not in self._used]:
                 # A relay that does not respond yet is recorded too. The links retry it until it is dropped.
                 self._used[url] = None
-                online = await self._links.use_relay(url)
-                logger.info("the relay %s %s", url, "is in use" if online else "is not responding yet")
+                if not await self._links.use_relay(url):
+                    logger.info("the relay %s is not responding yet", url)
             if self._relay is not None:
                 await self._relay.disconnect_disallowed()
             await asyncio.sleep(RECONCILE_INTERVAL_S)
 
     async def _follow_public_relays(self) -> None:
         while True:
-            known = list_known_public_relays(self._core(), self._settings.current)
-            await self._links.set_public_relays(await self._select_public_relays(), known)
-            await self._links.check_relays()
+            core = self._core()
+            settings = self._settings.current
+            allowed = find_public_relays(core, settings)
+            now_s = time.monotonic()
+            grace_s = 0.0 if allowed.state == "refused" else LEAVE_PUBLIC_RELAY_S
+            leaving = {url: at_s for url, at_s in self._public_wanted_s.items() if now_s - at_s < grace_s}
+            self._public_wanted_s = leaving | dict.fromkeys(allowed.urls, now_s)
+            self._links.set_public_relays(
+                list(self._public_wanted_s), list_known_public_relays(core, settings)
+            )
             await asyncio.sleep(RECONCILE_INTERVAL_S)
-
-    async def _select_public_relays(self) -> Sequence[str]:
-        allowed = find_public_relays(self._core(), self._settings.current)
-        before = self._public
-        is_stale = time.monotonic() - self._public_checked_s > CHECK_CACHE_S
-        # A node often starts before its network, so it checks again at once while it has no relay.
-        if tuple(before) != allowed.urls or is_stale or not any(before.values()):
-            found = await asyncio.gather(*map(resolve_public_relay, allowed.urls))
-            # A single DNS failure must not remove a relay.
-            self._public = {url: new or before.get(url) for url, new in zip(allowed.urls, found, strict=True)}
-            self._public_checked_s = time.monotonic()
-        now_s = time.monotonic()
-        grace_s = 0.0 if allowed.state == "refused" else LEAVE_PUBLIC_RELAY_S
-        leaving = {url: at_s for url, at_s in self._public_wanted_s.items() if now_s - at_s < grace_s}
-        self._public_wanted_s = leaving | dict.fromkeys(filter(None, self._public.values()), now_s)
-        return sorted(self._public_wanted_s)
 
     async def _select_relays(self) -> Sequence[str]:
         offered = self._offered_relays()

@@ -55,11 +55,9 @@ class MeshNode:
         self.replaced: list[NodeId] = []
         self.dialed: list[str] = []
         self.limit = 0
-        self.has_public_relays = False
+        self.has_relays = False
         self.upload = UploadLimiter(lambda: self.limit)
         self.forwarding: Any = PacketForwarding(self, mesh, self.upload)
-        self.forwarding._connect_relay = lambda: asyncio.sleep(0, True)
-        self.forwarding._relay.deliver = lambda _, __, data, is_batch: self.received.append((now_s(), data))
         self.task = asyncio.create_task(self.forwarding.run())
 
     def path(self, peer: NodeId) -> PathInfo | None:
@@ -84,6 +82,15 @@ class MeshNode:
         ours.set_priority = set_priority
         self.mesh[chr(peer[0])].forwarding.accept_stream(self.node_id, kind, theirs)
         return ours
+
+    def set_forwarding(self, forward: object) -> None:
+        pass
+
+    async def connect_loopback_relay(self) -> bool:
+        return True
+
+    def deliver_forwarded(self, source: NodeId, payload: bytes, is_batch: bool) -> None:
+        self.received.append((now_s(), payload))
 
     def set_forwarder(self, peer: NodeId, forwarder: NodeId | None) -> None:
         self.forwarders[chr(peer[0])] = chr(forwarder[0]) if forwarder else None
@@ -190,16 +197,16 @@ async def test_forwarder_that_passes_only_probes_is_replaced() -> None:
 
 
 @pytest.mark.parametrize(
-    ("forwarders", "has_public_relays", "is_replaced"),
+    ("forwarders", "has_relays", "is_replaced"),
     [("a", False, True), ("", True, True), ("", False, False)],
 )
 @in_virtual_time
 async def test_silent_link_is_replaced_only_if_there_is_another_path(
-    forwarders: str, has_public_relays: bool, is_replaced: bool
+    forwarders: str, has_relays: bool, is_replaced: bool
 ) -> None:
     mesh = Mesh("ab ac bc", forwarders)
     b, c = mesh["b"], mesh["c"]
-    b.has_public_relays = has_public_relays
+    b.has_relays = has_relays
     for keep_alives in range(4):
         b.packet_counts[c.node_id] = keep_alives
         await asyncio.sleep(5.0)
@@ -208,20 +215,18 @@ async def test_silent_link_is_replaced_only_if_there_is_another_path(
     assert bool(b.replaced) == is_replaced
 
 
-@pytest.mark.parametrize(("relayed", "replacements"), [(["bc"], 4), (["bc", "ac"], 0)])
+@pytest.mark.parametrize(("relayed", "forwarder"), [(["bc"], "a"), (["bc", "ac"], None)])
 @in_virtual_time
-async def test_link_leaves_public_relay_for_a_forwarder_with_backoff(
-    relayed: list[str], replacements: int
-) -> None:
-    """The link stays at the relay here. A forwarder that itself needs the relay is no gain."""
+async def test_link_at_a_public_relay_gets_a_forwarder(relayed: list[str], forwarder: str | None) -> None:
+    """A forwarder that itself needs the relay is no gain."""
     mesh = Mesh("ab ac bc", forwarders="a")
     mesh.relayed_links = set(map(frozenset, relayed))
     b, c = mesh["b"], mesh["c"]
-    b.has_public_relays = c.has_public_relays = True
-    for second in range(100):
-        b.packet_counts[c.node_id] = c.packet_counts[b.node_id] = second
+    b.has_relays = True
+    for second in range(20):
+        b.packet_counts[c.node_id] = second
         await asyncio.sleep(1.0)
-    assert len(b.replaced) == replacements and not c.replaced
+    assert b.forwarders.get("c") == forwarder and not b.replaced
 
 
 @pytest.mark.parametrize("change", ["withdrawn", "source removed", "target removed"])

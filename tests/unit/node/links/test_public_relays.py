@@ -12,19 +12,17 @@ from waiting import eventually
 from colla.model.keys import SecretKey
 from colla.node.links import PathInfo, RelayState, iroh_links
 from colla.node.links.endpoint import bind_endpoint
-from colla.node.links.iroh_links import IrohLinks
+from colla.node.links.iroh_links import IrohLinks, LinkListener
 from colla.node.links.relays import RelayServer
-
-pytestmark = pytest.mark.extended
-"""iroh waits for address discovery, which these relays do not offer, before it chooses a home relay."""
 
 ALPN = b"colla/test"
 STALE = "127.0.0.1:9"
 
 
 @pytest.fixture
-async def relays() -> AsyncIterator[dict[str, RelayServer]]:
-    """Yield two relays that admit everybody, by URL."""
+async def relays(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, RelayServer]]:
+    """Yield two relays that admit everybody, by URL. Loopback addresses count as public."""
+    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda ip, own: True)
     servers = [RelayServer(lambda _: True) for _ in range(2)]
     for server in servers:
         await server.start("127.0.0.1", 0)
@@ -34,22 +32,18 @@ async def relays() -> AsyncIterator[dict[str, RelayServer]]:
 
 
 async def wait_for_state(links: IrohLinks, state: RelayState) -> None:
-    async def has_state() -> bool:
-        await links.check_relays()
-        return links.describe_network().relay_state is state
-
-    await eventually(has_state, f"the relay state is {state}")
+    await eventually(lambda: links.describe_network().relay_state is state, f"the relay state is {state}")
 
 
 async def register(links: IrohLinks, *urls: str) -> None:
-    await links.set_public_relays(urls)
+    links.set_public_relays(urls)
     await wait_for_state(links, RelayState.CONNECTED)
 
 
 async def test_peer_is_found_at_any_relay_although_its_addresses_are_stale(relays, bind) -> None:
     first, second = relays
     (a, _), (b, _) = await bind(1), await bind(2)
-    await asyncio.gather(register(b, second), a.set_public_relays((first, second)))
+    await asyncio.gather(register(b, second), register(a, first, second))
     await eventually(lambda: a.dial(b.node_id, (STALE, f"relay:{first}")))
 
 
@@ -67,24 +61,30 @@ async def test_state_follows_the_relay(relays, bind, monkeypatch) -> None:
     await wait_for_state(a, RelayState.CONNECTED)
 
 
-async def test_removed_relay_is_left_alone_and_the_port_is_kept(relays, bind) -> None:
+async def test_removed_relay_is_left_at_once_and_the_link_stays(relays, bind) -> None:
     url = next(iter(relays))
     (a, _), (b, b_heard) = await bind(1), await bind(2)
     await asyncio.gather(register(a, url), register(b, url))
     a.set_accepted(b.node_id, True)
     b.set_accepted(a.node_id, True)
-    await eventually(lambda: a.dial(b.node_id, (f"relay:{url}",)))
-    stream = await a.open_stream(b.node_id, "test")
-    await stream.write(b"an open stream must not keep the port")
-    port = a.port
+    await eventually(lambda: a.dial(b.node_id, ()))
+    await eventually(lambda: a.path(b.node_id).direct, "hole punching succeeds")
 
-    await a.set_public_relays((), known=(url,))
+    a.set_public_relays((), known=(url,))
     await eventually(lambda: relays[url].counters().clients == 1, "only b is connected")
-    assert a.port == port
-    await eventually(lambda: a.dial(b.node_id, (f"127.0.0.1:{b.port}",)))
     a.send(b.node_id, b"directly", datagram=False)
     assert await b_heard.frames_from(a.node_id, 1) == [b"directly"]
-    assert relays[url].counters().clients == 1
+    assert not b_heard.closed
+
+
+async def test_relay_inside_the_nodes_networks_is_not_contacted(bind, monkeypatch) -> None:
+    monkeypatch.setattr("colla.node.links.relay_client.CONNECTING_S", 0.3)
+    relay = RelayServer(lambda _: True)
+    await relay.start("127.0.0.1", 0)
+    a, _ = await bind(1)
+    a.set_public_relays((f"http://127.0.0.1:{relay.port}/",))
+    await wait_for_state(a, RelayState.NO_ANSWER)
+    await relay.close()
 
 
 @pytest.mark.parametrize(("address", "is_known"), [("127.0.0.1:9", True), ("127.0.0.2:9", False)])
@@ -92,12 +92,11 @@ async def test_node_without_public_relays_dials_none_that_a_peer_names(
     relays, bind, monkeypatch, address: str, is_known: bool
 ) -> None:
     """The relay is either known to be public, or runs on no node's host."""
-    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda ip, own: True)
     url = next(iter(relays))
     (a, _), (b, _) = await bind(1), await bind(2)
     assert await b.use_relay(url)
     if is_known:
-        await a.set_public_relays((), known=(url,))
+        a.set_public_relays((), known=(url,))
     assert not await a.dial(b.node_id, (address, f"relay:{url}"), timeout_s=1.0)
     assert relays[url].counters().clients == 1
 
@@ -144,17 +143,20 @@ async def test_linked_strangers_leave_room_for_members_and_direct_joiners(relays
     assert await member.dial(target.node_id, (f"relay:{url}",))
 
 
-async def test_dialed_node_learns_its_address_and_each_change(bind, monkeypatch) -> None:
-    monkeypatch.setattr(iroh_links, "OBSERVED_PAUSE_S", 0.0)
-    (a, _), (b, _) = await bind(1), await bind(2)
+async def test_dialed_node_learns_each_new_address_and_keeps_its_link(bind, monkeypatch) -> None:
+    receive = LinkListener._receive
+    origins = ["192.88.99.1:4242"]
+    monkeypatch.setattr(
+        LinkListener, "_receive", lambda self, incoming, _: receive(self, incoming, origins[-1])
+    )
+    (a, a_heard), (b, b_heard) = await bind(1), await bind(2)
     a.set_accepted(b.node_id, True)
     b.set_accepted(a.node_id, True)
     assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
-    for address in ("192.0.2.7:4242", "192.0.2.8:4242"):
-        monkeypatch.setattr(a, "path", lambda _, address=address: PathInfo(True, address, 1))
-
-        def is_announced(address: str = address) -> bool:
-            a.report_observed_addresses()
-            return b.my_addresses() == (address, f"127.0.0.1:{b.port}")
-
-        await eventually(is_announced, f"b announces only {address}")
+    await b_heard.until(lambda: a.node_id in b_heard.up)
+    monkeypatch.setattr(b, "path", lambda _: PathInfo(True, origins[0], 1))
+    for address in ("192.88.99.7:4242", "192.88.99.8:4242"):
+        origins.append(address)
+        await b.probe_public_address()
+        await eventually(lambda: b.my_addresses()[:-1] == (origins[-1],), f"b announces only {address}")
+    assert not a_heard.closed and not b_heard.closed

@@ -56,8 +56,7 @@ async def test_relay_of_peer_is_dialed_only_if_external(relay, bind, monkeypatch
     assert not await a.dial(b.node_id, ("127.0.0.1:9", f"relay:{url}"), timeout_s=0.5)
     assert relay.counters().clients == 1
     monkeypatch.setattr("colla.http.destinations.is_external_address", lambda ip, own: True)
-    a.close_link(b.node_id, "the next dial checks the relay again")
-    assert await a.dial(b.node_id, ())
+    await eventually(lambda: a.dial(b.node_id, ()))
     await b_heard.until(lambda: a.node_id in b_heard.up)
 
 
@@ -229,11 +228,8 @@ class FakeLinks:
     async def drop_relay(self, url: str) -> None:
         self.used.remove(url)
 
-    async def set_public_relays(self, urls: list[str], known: object) -> None:
+    def set_public_relays(self, urls: list[str], known: object) -> None:
         self.public = urls
-
-    async def check_relays(self) -> None:
-        pass
 
 
 @pytest.fixture
@@ -346,11 +342,11 @@ async def test_public_relay_cannot_be_offered_to_a_node_that_refused_it(made: An
     assert not links.public
 
 
-async def test_public_relays_are_checked_and_outlast_their_removal_briefly(made: Any, monkeypatch) -> None:
+async def test_public_relay_outlasts_its_removal_briefly(made: Any, monkeypatch) -> None:
     relays, group, links = made
     monkeypatch.setattr(relay_module, "LEAVE_PUBLIC_RELAY_S", 600.0)
     relays._settings.current.public_relays = True
-    group.listed = ("https://192.88.99.2/", "https://10.0.0.1/")
+    group.listed = ("https://192.88.99.2/",)
     await relays.start("")
     await eventually(lambda: links.public == ["https://192.88.99.2/"])
     group.listed = ("https://192.88.99.3/",)

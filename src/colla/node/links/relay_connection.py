@@ -1,0 +1,210 @@
+"""One connection from this node to a relay server, which is reopened whenever it fails.
+
+It speaks the client's side of the protocol in `relays.py`. colla does not use iroh's own client for this,
+because there one relay that is down blocks the packets for all others, and a relay is never left for good.
+
+Invariants:
+- `send` never waits. A relay that is slow or down loses only its own packets.
+- A relay that another party has named is checked with `resolve_public_relay` before each attempt.
+
+Source: `iroh-relay/src/client.rs` and `iroh-relay/src/protos/handshake.rs`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import os
+import random
+import ssl
+from collections.abc import Callable
+
+import aiohttp
+import certifi
+from blake3 import blake3
+
+from colla.model.ids import KEY_BYTES, NodeId
+from colla.model.keys import SIGNATURE_BYTES, SecretKey
+from colla.node.links import LinkError
+from colla.node.links.addresses import resolve_public_relay
+from colla.node.links.relays import (
+    CHALLENGE_BYTES,
+    CHALLENGE_CONTEXT,
+    CLIENT_AUTH,
+    CLIENT_BATCH,
+    CLIENT_DATAGRAM,
+    CONFIRMED,
+    MESSAGE_BYTES_MAX,
+    PING,
+    PING_BYTES,
+    PONG,
+    PROTOCOLS,
+    RELAYED_BATCH,
+    RELAYED_DATAGRAM,
+    SERVER_CHALLENGE,
+    MessageQueue,
+)
+from colla.tasks import spawn_linked
+
+logger = logging.getLogger("colla.relay")
+
+CONNECT_TIMEOUT_S = 10.0
+RETRY_FIRST_S = 0.25
+RETRY_S_MAX = 15.0
+STABLE_S = 10.0
+"""A connection that has lasted this long restarts the backoff. A relay that hangs up at once does not."""
+QUIET_S = 20.0
+"""The relay is pinged after this long without a message. iroh's relays send a ping every 15 s."""
+PONG_TIMEOUT_S = 5.0
+
+PacketHandler = Callable[[NodeId, bytes, bool], None]
+"""Receives the other node, the payload, and whether that is a batch of packets."""
+
+
+@functools.cache
+def _load_tls_context() -> ssl.SSLContext:
+    """Trust the system's authorities and Mozilla's, because a bundled Python may not find the system's."""
+    context = ssl.create_default_context()
+    context.load_verify_locations(certifi.where())
+    return context
+
+
+class RelayConnection:
+    """Keeps this node registered at one relay while `run` is running.
+
+    Attributes:
+        is_connected: Whether the relay has admitted this node and still answers.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        secret: SecretKey,
+        on_packet: PacketHandler,
+        on_changed: Callable[[], None],
+        *,
+        is_checked: bool,
+    ) -> None:
+        """Create the connection without opening it.
+
+        Args:
+            url: The relay's normalized URL.
+            on_changed: Called when `is_connected` changes.
+            is_checked: Whether the caller has made sure that `url` is safe to connect to.
+        """
+        self.url = url
+        self.is_connected = False
+        self._secret = secret
+        self._on_packet = on_packet
+        self._on_changed = on_changed
+        self._is_checked = is_checked
+        self._clock = asyncio.get_running_loop().time
+        self._queue = MessageQueue()
+        self._heard_s = 0.0
+        self._is_pinged = False
+        self._deadline: asyncio.Timeout | None = None
+
+    def send(self, peer: NodeId, payload: bytes, is_batch: bool) -> bool:
+        """Queue packets for `peer`. Return False if they were dropped instead."""
+        kind = CLIENT_BATCH if is_batch else CLIENT_DATAGRAM
+        return self.is_connected and self._queue.put(bytes((kind,)) + peer + payload)
+
+    def ping_if_quiet(self, quiet_s: float = QUIET_S) -> None:
+        """Ping the relay if it has been quiet for so long, and reconnect unless it answers soon.
+
+        Call this every few seconds. A connection dies silently when this node gets a new address.
+        """
+        if self._deadline is not None and not self._is_pinged and self._clock() - self._heard_s >= quiet_s:
+            self._is_pinged = True
+            self._queue.put(bytes((PING,)) + os.urandom(PING_BYTES))
+            self._deadline.reschedule(self._clock() + PONG_TIMEOUT_S)
+
+    async def run(self) -> None:
+        """Connect, and reconnect with exponential backoff, until canceled."""
+        pause_s = RETRY_FIRST_S
+        while True:
+            started_s = self._clock()
+            try:
+                await self._connect_and_read()
+            except (aiohttp.ClientError, OSError) as error:
+                log = logger.info if self.is_connected else logger.debug
+                log("the relay %s is not responding: %s", self.url, str(error) or "it timed out")
+            finally:
+                was_stable = self.is_connected and self._clock() - started_s >= STABLE_S
+                self._deadline = None
+                self._set_connected(False)
+            pause_s = RETRY_FIRST_S if was_stable else min(2 * pause_s, RETRY_S_MAX)
+            await asyncio.sleep(random.uniform(0.5, 1.0) * pause_s)
+
+    async def _connect_and_read(self) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                url = self.url if self._is_checked else await resolve_public_relay(self.url)
+                if url is None:
+                    raise LinkError("its name cannot be resolved, or it is not on the public Internet")
+                tls = await asyncio.to_thread(_load_tls_context) if url.startswith("https:") else True
+                session = aiohttp.ClientSession(middlewares=(_refuse_redirect,))
+                await stack.enter_async_context(session)
+                socket = await session.ws_connect(
+                    url + "relay", protocols=PROTOCOLS, ssl=tls, max_msg_size=MESSAGE_BYTES_MAX
+                )
+                await self._authenticate(socket)
+            self._queue = MessageQueue()
+            stack.callback(spawn_linked(self._queue.send_loop(socket.send_bytes)).cancel)
+            self._deadline = await stack.enter_async_context(asyncio.timeout(None))
+            self._heard_s = self._clock()
+            self._is_pinged = False
+            self._set_connected(True)
+            logger.info("the relay %s is in use", self.url)
+            while True:
+                self._handle_message(await _receive(socket))
+
+    async def _authenticate(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        challenge = await _receive(socket)
+        if challenge[0] != SERVER_CHALLENGE or len(challenge) != 1 + CHALLENGE_BYTES:
+            raise LinkError("it does not speak iroh's relay protocol")
+        # The derived key keeps a relay from obtaining a signature that means anything elsewhere.
+        signature = self._secret.sign(blake3(challenge[1:], derive_key_context=CHALLENGE_CONTEXT).digest())
+        proof = self._secret.public + bytes((SIGNATURE_BYTES,)) + signature
+        await socket.send_bytes(bytes((CLIENT_AUTH,)) + proof)
+        if (await _receive(socket))[0] != CONFIRMED:
+            raise LinkError("it has refused this node")
+
+    def _handle_message(self, message: bytes) -> None:
+        self._heard_s = self._clock()
+        if self._is_pinged and self._deadline is not None and not self._deadline.expired():
+            self._is_pinged = False
+            self._deadline.reschedule(None)
+        kind = message[0]
+        if kind in (RELAYED_DATAGRAM, RELAYED_BATCH) and len(message) > 2 + KEY_BYTES:
+            source = NodeId(message[1 : 1 + KEY_BYTES])
+            self._on_packet(source, message[1 + KEY_BYTES :], kind == RELAYED_BATCH)
+        elif kind == PING and len(message) == 1 + PING_BYTES:
+            self._queue.put(bytes((PONG,)) + message[1:])
+
+    def _set_connected(self, is_connected: bool) -> None:
+        if is_connected != self.is_connected:
+            self.is_connected = is_connected
+            self._on_changed()
+
+
+async def _refuse_redirect(
+    request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Keep a relay from sending this node to an address that has not been checked."""
+    response = await handler(request)
+    if 300 <= response.status < 400:
+        response.close()
+        raise LinkError("it has answered with a redirect")
+    return response
+
+
+async def _receive(socket: aiohttp.ClientWebSocketResponse) -> bytes:
+    """Return the next message, which is not empty. Raises `LinkError` if the connection has ended."""
+    message = await socket.receive()
+    if message.type is not aiohttp.WSMsgType.BINARY or not message.data:
+        raise LinkError("it has closed the connection")
+    data: bytes = message.data
+    return data

@@ -1,0 +1,152 @@
+"""The choice among a forwarder, members' relays and public relays, and relays that misbehave."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from waiting import eventually
+
+from colla.model.ids import NodeId
+from colla.model.keys import SecretKey
+from colla.node.links import relay_connection
+from colla.node.links.relay_client import (
+    CHOICES_MAX,
+    DISTRUST_S,
+    FORWARDER,
+    SEARCH_AFTER_S,
+    SWITCH_AFTER_S,
+    UPGRADE_INTERVAL_S,
+    RelayClient,
+)
+from colla.node.links.relay_connection import RelayConnection
+from colla.node.links.relays import CONFIRMED, SERVER_CHALLENGE
+
+SECRET = SecretKey(bytes(32))
+PEER = NodeId(b"p" * 32)
+NEAR, FAR, MEMBER = "https://near.example/", "https://far.example/", "http://member.example/"
+
+
+class Hops:
+    """A `RelayClient` with a manual clock, whose hops only record what they are given."""
+
+    def __init__(self) -> None:
+        self.now_s = asyncio.get_running_loop().time()
+        self.delivered: list[NodeId] = []
+        self._used: list[str] = []
+        self.client: Any = RelayClient(None, SECRET, b"", lambda node: node == PEER, lambda: None)
+        self.client._clock = lambda: self.now_s
+        self.client._loopback.deliver = lambda _, source, __, is_batch: self.delivered.append(source)
+        self.client.forward = partial(self._record, FORWARDER)
+        self.client.public = (NEAR, FAR)
+        for url in (NEAR, FAR, MEMBER):
+            connection = SimpleNamespace(is_connected=True, send=partial(self._record, url))
+            self.client._registrations[url] = SimpleNamespace(connection=connection)
+
+    def _record(self, hop: str, *_: object) -> None:
+        self._used.append(hop)
+
+    def hear(self, *hops: str) -> None:
+        for hop in hops:
+            self.client.deliver(hop, PEER, b"packet", False)
+
+    def send(self) -> list[str]:
+        """Send one packet, and return the hops that got it."""
+        self._used = []
+        self.client._on_own_packet(PEER, b"packet", False)
+        return self._used
+
+
+@pytest.fixture
+async def hops() -> AsyncIterator[Hops]:
+    made = Hops()
+    yield made
+    await made.client.close()
+
+
+async def test_first_hop_that_answers_is_kept_until_it_is_silent(hops: Hops) -> None:
+    assert hops.send() == [FORWARDER, NEAR, FAR, MEMBER]
+    hops.hear(NEAR, FAR)
+    assert hops.send() == [NEAR, FORWARDER, MEMBER], "the preferred hops get a copy"
+    assert hops.send() == [NEAR]
+    hops.now_s += SEARCH_AFTER_S + 0.1
+    assert hops.send() == [FORWARDER, NEAR, FAR, MEMBER]
+    hops.hear(FAR)
+    assert hops.send()[0] == FAR
+    hops.client._registrations[FAR].connection.is_connected = False
+    assert hops.send() == [FORWARDER, NEAR, MEMBER]
+
+
+async def test_forwarder_is_preferred_to_a_members_relay_and_that_to_a_public_one(hops: Hops) -> None:
+    hops.hear(NEAR, MEMBER, NEAR)
+    assert hops.send() == [MEMBER, FORWARDER]
+    hops.hear(FORWARDER, MEMBER, NEAR)
+    hops.now_s += UPGRADE_INTERVAL_S
+    assert hops.send() == [FORWARDER]
+
+
+@pytest.mark.parametrize("liar", [FORWARDER, NEAR])
+async def test_hop_that_forges_packets_loses_the_link_after_it_fell_silent(hops: Hops, liar: str) -> None:
+    hops.hear(liar)
+    hops.client.distrust_hop(PEER)
+    hops.hear(liar, FAR, liar)
+    assert hops.client.get_next_hop(PEER) == FAR and liar not in hops.send()
+    hops.now_s += SWITCH_AFTER_S + 0.1
+    hops.hear(liar)
+    assert hops.send()[0] == liar, "it still serves if no other hop does"
+    hops.now_s += DISTRUST_S
+    hops.hear(liar, FAR)
+    assert hops.client.get_next_hop(PEER) == liar
+
+
+async def test_flood_of_strangers_costs_a_member_neither_packets_nor_its_hop(hops: Hops) -> None:
+    hops.hear(FAR)
+    for number in range(4 * CHOICES_MAX):
+        hops.now_s += 0.001
+        hops.client.deliver(NEAR, NodeId(number.to_bytes(32)), b"x", False)
+    assert CHOICES_MAX < len(hops.delivered) < 2 * CHOICES_MAX
+    assert hops.client.get_next_hop(PEER) == FAR and len(hops.client._choices) == CHOICES_MAX
+    hops.hear(FAR)
+    assert hops.delivered[-1] == PEER
+
+
+@pytest.mark.parametrize("fault", ["redirect", "garbage", "empty message", "text", "silence"])
+async def test_connection_to_a_misbehaving_relay_is_retried(fault: str, monkeypatch) -> None:
+    monkeypatch.setattr(relay_connection, "RETRY_FIRST_S", 0.01)
+    monkeypatch.setattr(relay_connection, "PONG_TIMEOUT_S", 0.01)
+    paths: list[str] = []
+
+    async def serve(request: web.BaseRequest) -> web.StreamResponse:
+        paths.append(request.path)
+        if fault == "redirect":
+            raise web.HTTPFound("/inside")
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        await socket.send_bytes(b"garbage" if fault == "garbage" else bytes((SERVER_CHALLENGE,)) + bytes(16))
+        async for _ in socket:
+            if not connection.is_connected:
+                await socket.send_bytes(bytes((CONFIRMED,)))
+            if fault == "empty message":
+                await socket.send_bytes(b"")
+            elif fault == "text":
+                await socket.send_str("text")
+        return socket
+
+    def has_retried() -> bool:
+        connection.ping_if_quiet(0.0 if fault == "silence" else 600.0)
+        return len(paths) > 1
+
+    async with RawTestServer(serve) as server:
+        url = f"http://127.0.0.1:{server.port}/"
+        connection = RelayConnection(url, SECRET, print, lambda: None, is_checked=True)
+        running = asyncio.create_task(connection.run())
+        await eventually(has_retried)
+        assert not running.done() and set(paths) == {"/relay"}
+        running.cancel()
+        await asyncio.wait((running,))
