@@ -103,8 +103,10 @@ async def measure_relayed_upload(internet: HomeInternet) -> int:
     return relayed
 
 
-@pytest.mark.extended
-async def test_closed_homes_meet_at_a_relay_and_link_directly(internet: HomeInternet) -> None:
+@pytest.mark.parametrize("host", ["{name}.example.", pytest.param("{address}", marks=pytest.mark.nightly)])
+async def test_closed_homes_meet_at_a_relay_and_link_directly(internet: HomeInternet, host: str) -> None:
+    """The names of iroh's own relays end with a dot, too."""
+    internet.relays = [internet.add_relay("only", host)]
     await internet.start_group(HomeKind.CLOSED, HomeKind.CARRIER_NAT)
     await internet.wait_for_paths("direct")
     assert internet.count_relayed_bytes() > 0
@@ -250,6 +252,10 @@ async def test_changes_of_the_relay_list_take_effect_while_nodes_run(internet: H
     await expect_clients(2)
     await first.node.ask(lambda client: client.change_public_relays(relays=()))
     await expect_clients(0)
+    await expect_no_interruption(internet, 10.0)
+    before = [relay.count_discovery_packets() for relay in internet.relays]
+    await expect_no_interruption(internet)
+    assert all(before) and [relay.count_discovery_packets() for relay in internet.relays] == before
 
 
 @pytest.mark.nightly

@@ -260,10 +260,15 @@ class HomeInternet(WikiCluster):
         self.set_record(f"{name}.example", address, self.connect_ipv6(prefix, "home0", address))
         return self._configure_host(prefix, self.backbone_address)
 
-    def add_relay(self, name: str) -> PublicRelay:
-        """Add and start a relay. It is in the default list of the homes that are added afterward."""
+    def add_relay(self, name: str, host: str = "{name}.example") -> PublicRelay:
+        """Add and start a relay. It is in the default list of the homes that are added afterward.
+
+        Args:
+            host: The host in its URL, with the placeholders `{name}` and `{address}`.
+        """
         prefix = self.add_server(name)
-        relay = PublicRelay(self.authority, prefix, f"{name}.example", self.network.addresses[name])
+        address = self.network.addresses[name]
+        relay = PublicRelay(self.authority, prefix, host.format(name=name, address=address), address)
         self.stack.callback(relay.stop)
         relay.start()
         self.relays.append(relay)

@@ -104,7 +104,7 @@ class RelayAuthority:
         try:
             name: x509.GeneralName = x509.IPAddress(ipaddress.ip_address(host))
         except ValueError:
-            name = x509.DNSName(host)
+            name = x509.DNSName(host.rstrip("."))
         certificate = self._sign(x509.Name([]), key, x509.SubjectAlternativeName([name]))
         pem = serialization.Encoding.PEM
         secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
@@ -188,6 +188,10 @@ class PublicRelay:
         """Return how many nodes are connected to the running relay."""
         return self._ask("")[1]
 
+    def count_discovery_packets(self) -> int:
+        """Return how many packets the address discovery of the running relay has received."""
+        return self._ask("")[2]
+
     def _ask(self, line: str) -> list[int]:
         assert self._process is not None and self._process.stdin and self._process.stdout
         print(line, file=self._process.stdin, flush=True)
@@ -237,6 +241,8 @@ class _AddressReporter(QuicConnectionProtocol):
     written after the frame of a ping.
     """
 
+    packets_received = 0
+
     def __init__(self, quic: QuicConnection, **more: Any) -> None:
         super().__init__(quic, **more)
         self._reported: tuple[Any, ...] = ()
@@ -248,6 +254,7 @@ class _AddressReporter(QuicConnectionProtocol):
 
     def datagram_received(self, data: Any, addr: Any) -> None:
         super().datagram_received(data, addr)
+        _AddressReporter.packets_received += 1
         if self._quic._handshake_complete and self._reported != self._quic._network_paths[0].addr:
             self._reported = self._quic._network_paths[0].addr
             self._quic.send_ping(1)
@@ -276,7 +283,7 @@ async def _run_relay(certificate: str) -> None:
     await serve("::", DISCOVERY_PORT, configuration=configuration, create_protocol=_AddressReporter)
     while line := await asyncio.to_thread(sys.stdin.readline):
         relay.fault = RelayFault(line.strip() or relay.fault)
-        print(relay.counters().bytes, relay.counters().clients, flush=True)
+        print(relay.counters().bytes, relay.counters().clients, _AddressReporter.packets_received, flush=True)
 
 
 if __name__ == "__main__":
