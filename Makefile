@@ -22,8 +22,8 @@ install: $(INSTALLED) ## install colla for the current user, as ~/.local/bin/col
 	@$(BIN)/python tools/bundle.py dist/install/colla.sh
 	@sh dist/install/colla.sh
 
-demo: $(INSTALLED) ## run six nodes, fail them one by one, and watch the services survive (VERBOSE=1, KEEP=1, SITE=directory)
-	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) \
+demo: $(INSTALLED) ## kill nodes under a wiki and a website, and watch both survive (VERBOSE=1, KEEP=1, SITE=directory, LONG=1)
+	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(filter-out 0 no false,$(LONG)),--long) \
 		$(if $(filter-out 0 no false,$(VERBOSE)),--verbose) $(if $(SITE),--site "$(SITE)")
 
 test: $(INSTALLED) ## run the quick tests and a sample of the others, in a few minutes (ARGS="tests/unit -k presence")

@@ -1,4 +1,7 @@
-"""`make demo`: runs six nodes, kills them in different patterns, and checks that services stay available.
+"""`make demo`: runs a group on this computer, kills its nodes, and checks that the services survive.
+
+`short_form` is what a new user sees, and it judges only correctness. `long_form` has more nodes, faults and
+load, and also limits the latency.
 
 Each simulated computer is a tree of real processes with its own data directory (`host_process`), controlled
 only through the real CLI and API. A separate process sends requests throughout (`load_generator`), and

@@ -26,17 +26,21 @@ async def demo(
     election: Annotated[
         ElectionName, typer.Option("--election", help="How masters are elected: hashing or contention.")
     ] = ElectionName.HASHING,
+    long: Annotated[
+        bool, typer.Option("--long", help="Run six nodes through more faults, with limits on latency.")
+    ] = False,
 ) -> None:
-    """Run six nodes and kill them in different patterns while two services stay available.
+    """Run four nodes, and kill some of them while clients use a wiki and a website.
 
-    The nodes are real processes in a temporary directory. The demo fails if a service is lost, or if a
-    request fails while a replica is running.
+    The nodes are real processes in a temporary directory. The demo fails if an acknowledged write is lost, an
+    answer is wrong, or a service does not come back. With --long, it also fails if a request is slow or is
+    turned away while a replica is running, so that form needs an idle computer.
 
     Examples:
         python -m demo --keep --verbose
-        python -m demo --site ./site --election contention
+        python -m demo --long --site ./site --election contention
     """
-    await run_demo(context.out, election.value, site, keep=keep, verbose=verbose)
+    await run_demo(context.out, election.value, site, keep=keep, verbose=verbose, long=long)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""The demo's group: five contributing nodes of three members, and a laptop that contributes nothing.
+"""The demo's group: contributing nodes of three members, and a laptop that contributes nothing.
 
-`DemoCluster` owns the simulated computers, the load generator and the observer. It deploys a website of a few
-hundred files and a Python program that reports which replica responded, using only `colla` commands.
+`DemoCluster` owns the simulated computers, the load generator and the observer. It deploys a website and, if
+its profile says so, a Python program that reports which replica responded, using only `colla` commands.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
+from typing import TypeVar
+from urllib.parse import quote
 
 import msgspec
 
@@ -23,9 +25,9 @@ from colla.api.invites import InviteRequest
 from colla.api.members import GroupStatusResponse
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
-from demo.hosts import DemoHost
+from demo.hosts import COMMAND_TIMEOUT_S, DemoHost
 from demo.load_generator import REQUEST_TIMEOUT_S, LoadPlan, LoadTarget, hash_body
-from demo.metrics import APP, SITE, ActResult, RequestLog, TotalOutage, WikiWriteStats
+from demo.metrics import APP, SITE, ActResult, MachineLoad, RequestLog, TotalOutage
 from demo.observer import (
     KILLED,
     NODE_OFFLINE,
@@ -33,14 +35,14 @@ from demo.observer import (
     DemoTimeline,
     GroupObserver,
     TimelineEvent,
+    describe_status,
     find_service,
     is_offline,
     is_online,
     list_running_nodes,
 )
 
-SITE_PAGES = 240
-SITE_PICTURES = 60
+PAGES_PER_PICTURE = 4
 PATHS_MAX = 400
 """The load generator cycles through at most this many files of the site."""
 FILE_BYTES_MAX = 256 * 1024
@@ -96,7 +98,7 @@ if __name__ == "__main__":
 '''
 
 
-def write_site(directory: Path, pages: int = SITE_PAGES, pictures: int = SITE_PICTURES) -> None:
+def write_site(directory: Path, pages: int, pictures: int) -> None:
     """Generate a website with an index, linked pages and pictures."""
     rng = random.Random(1)
     (directory / "pages").mkdir(parents=True)
@@ -146,8 +148,11 @@ def list_site_paths(directory: Path) -> dict[str, Path]:
     """
     found: dict[str, Path] = {}
     for path in sorted(directory.rglob("*")):
+        relative = path.relative_to(directory)
+        if any(part.startswith(".") for part in relative.parts):
+            continue  # A website does not serve hidden files.
         if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX and not path.is_symlink():
-            found[f"/{path.relative_to(directory).as_posix()}"] = path
+            found[f"/{quote(relative.as_posix())}"] = path
         if len(found) >= PATHS_MAX:
             break
     if not found:
@@ -158,20 +163,11 @@ def list_site_paths(directory: Path) -> dict[str, Path]:
 
 
 GROUP = "demo"
-REPLICAS = 3
 APP_EVERY_NTH_TICK = 5
 """The program gets fewer requests than the site, because its requests queue during a failover and then arrive
 at once, on a computer that all six nodes share.
 """
 FIRST_NODE, LAPTOP = "ana-nas", "ana-laptop"
-NODES = {
-    FIRST_NODE: "ana",
-    "ana-mini": "ana",
-    "ben-nas": "ben",
-    "ben-pi": "ben",
-    "cleo-vps": "cleo",
-    LAPTOP: "ana",
-}
 CONTRIBUTION_OPTIONS = (
     "--contribute",
     "all",
@@ -184,20 +180,60 @@ CONTRIBUTION_OPTIONS = (
     "--environments",
     "static,process",
 )
-START_TIMEOUT_S = 60.0
-REPAIR_TIMEOUT_S = 45.0
+PROBE_INTERVAL_S = 0.2
+
+T = TypeVar("T")
+
+
+class DemoProfile(msgspec.Struct, frozen=True):
+    """The size of a demo's group and load, and how long the demo waits for the group.
+
+    Attributes:
+        nodes: Node name -> owner. It includes `FIRST_NODE` and `LAPTOP`.
+        services: The stateless services under load: `SITE`, and perhaps `APP`.
+        replicas: The number of replicas of each of them.
+        site_pages: The size of the generated website.
+        request_interval_s: The time between two requests to the website.
+        status_interval_s: The time between two polls of the group's status.
+        start_timeout_s: How long nodes may take to come online, and services to start for the first time.
+        repair_timeout_s: How long each step of a recovery may take.
+        command_timeout_s: How long a `colla` command may take.
+    """
+
+    nodes: dict[str, str]
+    services: tuple[str, ...]
+    replicas: int
+    site_pages: int
+    request_interval_s: float
+    status_interval_s: float
+    start_timeout_s: float
+    repair_timeout_s: float
+    command_timeout_s: float = COMMAND_TIMEOUT_S
 
 
 class DemoCluster:
     """The demo's nodes and services, with the operations that acts perform on them."""
 
-    def __init__(self, root: Path, election: str, site: Path | None, *, quiet: bool, verbose: bool) -> None:
+    def __init__(
+        self,
+        root: Path,
+        profile: DemoProfile,
+        election: str,
+        site: Path | None,
+        *,
+        quiet: bool,
+        verbose: bool,
+    ) -> None:
+        self.profile = profile
         self.root = root
         self.election = election
         self.site = site if site is not None else root / "services" / SITE
         self.app = root / "services" / APP
         self._generates_site = site is None
-        self.nodes = {name: DemoHost(root, name, owner) for name, owner in NODES.items()}
+        self.nodes = {
+            name: DemoHost(root, name, owner, profile.command_timeout_s)
+            for name, owner in profile.nodes.items()
+        }
         self.laptop = self.nodes[LAPTOP]
         self.screen = DemoScreen(self.nodes, quiet=quiet, verbose=verbose)
         self.timeline = DemoTimeline(self.screen.print_event)
@@ -205,7 +241,7 @@ class DemoCluster:
         self.log = RequestLog(root / "requests.jsonl")
         self.acts: list[ActResult] = []
         self.outages: list[TotalOutage] = []
-        self.wiki_writes = WikiWriteStats()
+        self.machine_load = MachineLoad.measure()
         self.gateway = ""
         self._tasks: list[asyncio.Task[None]] = []
         self._load_generator: asyncio.subprocess.Process | None = None
@@ -235,21 +271,23 @@ class DemoCluster:
             "--no-lan",
             "--no-autostart",
         )
-        await first_node.run_colla("node", "contribute", *contribution)
         self.screen.print_detail(f"{FIRST_NODE} created the group (election: {self.election}).")
+        others = [node for node in self.contributors if node is not first_node]
+        owners = dict.fromkeys(node.owner for node in others)
         await asyncio.gather(
+            first_node.run_colla("node", "contribute", *contribution),
             self._join_laptop(port),
-            self._join(self.nodes["ana-mini"], FIRST_NODE, contribution),
-            self._join_ben(contribution),
-            self._join(self.nodes["cleo-vps"], FIRST_NODE, contribution),
+            *(
+                self._join_in_turn([node for node in others if node.owner == owner], contribution)
+                for owner in owners
+            ),
         )
-        self._start_task(self.observer.poll_status())
+        self._start_task(self.observer.poll_status(self.profile.status_interval_s))
         for node in self.nodes.values():
             self._start_task(self.observer.follow_events(node))
         await self.wait_until_online()
-        self.screen.print_line(
-            "Five nodes of ana, ben and cleo contribute resources. A laptop only sends requests."
-        )
+        names = join_names([node.name for node in self.contributors])
+        self.screen.print_line(f"{names} run the services. {LAPTOP} only sends requests.")
 
     async def _join_laptop(self, port: str) -> None:
         await self._join(self.laptop, FIRST_NODE, (), port)
@@ -263,10 +301,12 @@ class DemoCluster:
         )
         return (*CONTRIBUTION_OPTIONS, "--unsandboxed")
 
-    async def _join_ben(self, contribution: tuple[str, ...]) -> None:
-        """Join Ben's first node with Ana's invite, and his second node with his own invite."""
-        await self._join(self.nodes["ben-nas"], FIRST_NODE, contribution)
-        await self._join(self.nodes["ben-pi"], "ben-nas", contribution)
+    async def _join_in_turn(self, nodes: list[DemoHost], contribution: tuple[str, ...]) -> None:
+        """Join a member's first node with Ana's invite, and each further one with the member's own."""
+        inviter = FIRST_NODE
+        for node in nodes:
+            await self._join(node, inviter, contribution)
+            inviter = node.name
 
     async def _join(
         self, node: DemoHost, inviter: str, contribution: tuple[str, ...], port: str = "0"
@@ -283,33 +323,40 @@ class DemoCluster:
     # -- services and load -----------------------------------------------------------------------------------
 
     async def deploy_services(self) -> None:
-        """Deploy both services from the laptop, and start the load generator."""
+        """Deploy the profile's services from the laptop, and start the load generator."""
         if self._generates_site:
-            await asyncio.to_thread(write_site, self.site)
-        await asyncio.to_thread(write_app, self.app)
-        count = ("--replicas", str(REPLICAS))
-        for name, directory, arguments in (
-            (SITE, self.site, ()),
-            (APP, self.app, ("--env", "GREETING=hello")),
-        ):
-            await self.laptop.run_colla("deploy", str(directory), "--name", name, *count, *arguments)
-            self.screen.print_detail(
-                f"{name} is deployed from the laptop, and {REPLICAS} replicas are ready.", "green"
-            )
-        await self.wait_for_replicas(time.time())
-        await self._start_load()
-        self.screen.print_line(
-            f"Deployed a website and a Python app with {REPLICAS} replicas each, under constant load.",
-            "green",
+            pages = self.profile.site_pages
+            await asyncio.to_thread(write_site, self.site, pages, pages // PAGES_PER_PICTURE)
+        count = ("--replicas", str(self.profile.replicas))
+        await self.deploy(SITE, self.site, *count)
+        if APP in self.profile.services:
+            await asyncio.to_thread(write_app, self.app)
+            await self.deploy(APP, self.app, *count, "--env", "GREETING=hello")
+        await self.observer.wait_for(
+            f"{join_names(self.profile.services)} to start",
+            self.has_all_replicas,
+            self.profile.start_timeout_s,
         )
+        await self._start_load()
+
+    async def deploy(self, name: str, directory: Path, *options: str) -> None:
+        """Deploy a service from the laptop. The caller waits for its replicas, with the profile's timeout."""
+        await self.laptop.run_colla("deploy", str(directory), "--name", name, "--no-wait", *options)
+        self.screen.print_detail(f"{name} is deployed from the laptop.", "green")
+
+    def format_url(self, service: str) -> str:
+        """Return the address at which a browser on this computer reaches a service."""
+        return f"http://{service}.localhost:{self.gateway.rpartition(':')[2]}/"
 
     async def _start_load(self) -> None:
         paths = await asyncio.to_thread(list_site_paths, self.site)
         pages = tuple((path, hash_body(file.read_bytes())) for path, file in paths.items())
+        targets = (LoadTarget(SITE, pages), LoadTarget(APP, (("/", ""),), APP_EVERY_NTH_TICK))
         plan = LoadPlan(
             self.gateway,
-            (LoadTarget(SITE, pages), LoadTarget(APP, (("/", ""),), APP_EVERY_NTH_TICK)),
+            tuple(target for target in targets if target.service in self.profile.services),
             str(self.root / "requests.jsonl"),
+            self.profile.request_interval_s,
         )
         path = self.root / "load_plan.json"
         path.write_bytes(msgspec.json.encode(plan))
@@ -352,13 +399,13 @@ class DemoCluster:
         await asyncio.gather(*(self.nodes[name].start_node() for name in names))
         await self.wait_until_online()
 
-    async def wait_until_online(self, timeout_s: float = START_TIMEOUT_S) -> float:
+    async def wait_until_online(self) -> float:
         """Wait until the laptop sees every running node as online, and return the Unix time of that."""
         names = [item.name for item in self.nodes.values() if item.is_on]
         return await self.observer.wait_for(
             f"{', '.join(names)} to be online",
             lambda status: all(is_online(status, name) for name in names),
-            timeout_s,
+            self.profile.start_timeout_s,
         )
 
     async def wait_until_offline(self, names: tuple[str, ...], since_s: float) -> float:
@@ -369,34 +416,34 @@ class DemoCluster:
         await self.observer.wait_for(
             f"{', '.join(names)} to be offline",
             lambda status: all(is_offline(status, name) for name in names),
-            REPAIR_TIMEOUT_S,
+            self.profile.repair_timeout_s,
         )
         # Another node may have detected the failure before the laptop's status showed it.
         seen = [self.timeline.find_first(NODE_OFFLINE, since_s, about=(name,)) for name in names]
         return max((item for item in seen if item is not None), default=time.time())
 
-    async def wait_for_replicas(self, since_s: float, names: tuple[str, ...] = (SITE, APP)) -> float:
-        """Wait until each named service has as many replicas as the running nodes allow.
+    def has_all_replicas(self, status: GroupStatusResponse) -> bool:
+        """Return whether each of the profile's services has as many replicas as the running nodes allow."""
+        desired = min(self.profile.replicas, len(self.contributors))
+        return all(self.count_replicas(name, status) >= desired for name in self.profile.services)
+
+    async def wait_for_replicas(self, since_s: float) -> float:
+        """Wait until `has_all_replicas` holds.
 
         Returns:
             The seconds since `since_s`, or 0 if no replica is missing.
         """
-        desired = min(REPLICAS, len(self.contributors))
-
-        def has_all_replicas(status: GroupStatusResponse) -> bool:
-            return all(self.count_replicas(name, status) >= desired for name in names)
-
-        if has_all_replicas(self.status):
+        if self.observer.latest is not None and self.has_all_replicas(self.observer.latest):
             return 0.0
-        return (
-            await self.observer.wait_for(
-                f"{desired} replicas of {', '.join(names)}", has_all_replicas, REPAIR_TIMEOUT_S
-            )
-            - since_s
+        description = f"the replicas of {join_names(self.profile.services)}"
+        ready_s = await self.observer.wait_for(
+            description, self.has_all_replicas, self.profile.repair_timeout_s
         )
+        return ready_s - since_s
 
-    async def wait_for_masters(self, names: tuple[str, ...] = (SITE, APP)) -> float:
-        """Wait until each named service has a master on a running node, and return the Unix time of that."""
+    async def wait_for_masters(self) -> float:
+        """Wait until each of the profile's services has a running master, and return that Unix time."""
+        names = self.profile.services
 
         def has_live_master(status: GroupStatusResponse, name: str) -> bool:
             found = find_service(status, name)
@@ -405,8 +452,25 @@ class DemoCluster:
         return await self.observer.wait_for(
             f"a running master of {', '.join(names)}",
             lambda status: all(has_live_master(status, name) for name in names),
-            REPAIR_TIMEOUT_S,
+            self.profile.repair_timeout_s,
         )
+
+    async def poll_until(self, description: str, probe: Callable[[], Awaitable[T | None]]) -> T:
+        """Call `probe` until it returns a true value, and return that value.
+
+        Raises:
+            CollaError: `timeout`, with `description` and the last known status.
+        """
+        timeout_s = self.profile.repair_timeout_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    if found := await probe():
+                        return found
+                    await asyncio.sleep(PROBE_INTERVAL_S)
+        except TimeoutError:
+            text = f"Timed out after {timeout_s:.0f} s waiting for {description}."
+            raise CollaError("timeout", text, describe_status(self.observer.latest, self.nodes)) from None
 
     def count_replicas(self, service: str, status: GroupStatusResponse) -> int:
         """Count the replicas of a service on nodes that have not been killed."""
@@ -443,6 +507,12 @@ class DemoCluster:
     def remove_files(self) -> None:
         """Remove all files of the demo."""
         shutil.rmtree(self.root, ignore_errors=True)
+
+
+def join_names(names: Sequence[str]) -> str:
+    """Return a phrase such as `a, b and c`."""
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _find_free_port() -> int:

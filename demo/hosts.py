@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import sys
 import time
 from pathlib import Path
 
 import msgspec
 
+from colla.api.deploy_keys import KEY_VARIABLE
 from colla.api.paths import LOG_NAME
 from colla.client.client import Client
 from colla.model.errors import CollaError
@@ -20,14 +22,24 @@ LINE_BYTES_MAX = 16 << 20
 COMMAND_TIMEOUT_S = 90.0
 
 
+def build_environment() -> dict[str, str]:
+    """Return the variables of a host's processes, which must not contact or install anything outside it."""
+    # With a deploy key, `colla deploy` would deploy to the user's real group.
+    inherited = {name: value for name, value in os.environ.items() if name != KEY_VARIABLE}
+    return inherited | {"COLLA_PORT_MAPPING": "off", "COLLA_AUTOSTART": "off"}
+
+
 class DemoHost:
     """One simulated computer, which runs the node `name` of the member `owner`."""
 
-    def __init__(self, root: Path, name: str, owner: str) -> None:
+    def __init__(
+        self, root: Path, name: str, owner: str, command_timeout_s: float = COMMAND_TIMEOUT_S
+    ) -> None:
         self.name = name
         self.owner = owner
         self.home = root / name
         self.is_on = False
+        self._command_timeout_s = command_timeout_s
         self._process: asyncio.subprocess.Process | None = None
         self._reader: asyncio.Task[None] | None = None
         self._ids = itertools.count(1)
@@ -56,6 +68,7 @@ class DemoHost:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             limit=LINE_BYTES_MAX,
+            env=build_environment(),
             start_new_session=True,
         )
         self._reader = asyncio.create_task(self._read_results(self._process))
@@ -81,15 +94,20 @@ class DemoHost:
         """Run a `colla` command on this host with the input `stdin`, and return its output.
 
         Raises:
-            CollaError: `failed` with the command's error message, or `killed` if the host is killed first.
+            CollaError: `failed` with the command's error message, `timeout`, or `killed` if the host is
+                killed first.
         """
         request = HostRequest("run", next(self._ids), arguments, stdin)
         self._waiting[request.id] = asyncio.get_running_loop().create_future()
         self._send(request)
-        result = await asyncio.wait_for(self._waiting[request.id], COMMAND_TIMEOUT_S)
+        hint = f"See its log: {self.home}/*/{LOG_NAME}"
+        try:
+            result = await asyncio.wait_for(self._waiting[request.id], self._command_timeout_s)
+        except TimeoutError:
+            text = f"`colla {arguments[0]}` on {self.name} took more than {self._command_timeout_s:.0f} s."
+            raise CollaError("timeout", text, hint) from None
         if result.code:
             message = " ".join((result.errors or result.output).split())
-            hint = f"See its log: {self.home}/*/{LOG_NAME}"
             raise CollaError(
                 "failed", f"`colla {arguments[0]}` on {self.name} failed ({result.code}): {message}", hint
             )
@@ -103,13 +121,15 @@ class DemoHost:
     async def kill(self) -> float:
         """Kill all of the host's processes without warning, and return the Unix time of that."""
         at_s = time.time()
-        if self._process is None or not self.is_on:
+        if self._process is None:
             return at_s
-        self.is_on = False
-        self._send(HostRequest("kill"))
+        if self.is_on:
+            self.is_on = False
+            self._send(HostRequest("kill"))
+        # An earlier call may have been interrupted while the processes were still exiting.
         await self._process.wait()
         if self._reader is not None:
-            await self._reader
+            await asyncio.shield(self._reader)
         return at_s
 
     async def leave_running(self) -> None:

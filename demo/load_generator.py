@@ -23,6 +23,10 @@ REQUEST_TIMEOUT_S = 10.0
 IN_FLIGHT_MAX = 2000
 """The limit on unfinished requests. With more, this process itself would be the bottleneck."""
 ERROR_CHARACTERS_MAX = 200
+NO_RESPONSE = 0
+"""The status of a request that timed out, or whose connection failed."""
+TURNED_AWAY_STATUSES = (502, 503, 504)
+"""The statuses with which a gateway reports that it got no answer from the service."""
 
 
 class LoadTarget(msgspec.Struct, frozen=True):
@@ -53,6 +57,16 @@ class RequestRecord(msgspec.Struct, frozen=True, array_like=True):
     replica: str
     error: str
 
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether the request timed out or was turned away."""
+        return self.status == NO_RESPONSE or self.status in TURNED_AWAY_STATUSES
+
+    @property
+    def is_wrong(self) -> bool:
+        """Whether the request was answered with a wrong status or body."""
+        return bool(self.error) and not self.is_unanswered
+
 
 def hash_body(data: bytes) -> str:
     """Return the hash with which a response body is verified."""
@@ -60,24 +74,35 @@ def hash_body(data: bytes) -> str:
 
 
 async def send_request(
-    session: aiohttp.ClientSession, plan: LoadPlan, target: LoadTarget, number: int
-) -> RequestRecord:
-    """Send the request of tick `number` to `target` and return its outcome."""
-    path, digest = target.paths[number % len(target.paths)]
-    headers = {"Host": f"{target.service}.localhost"}
+    session: aiohttp.ClientSession,
+    gateway: str,
+    service: str,
+    path: str,
+    digest: str,
+    data: str | None = None,
+) -> tuple[RequestRecord, bytes]:
+    """Send a GET, or a POST of `data`, through `gateway`, and return the outcome and the response's body.
+
+    Args:
+        digest: The hash of the correct body, or "" to check only the status.
+    """
+    method = "GET" if data is None else "POST"
+    headers = {"Host": f"{service}.localhost"}
     at_s, started_s = time.time(), time.monotonic()
-    status, replica, error = 0, "", ""
+    status = NO_RESPONSE
+    replica = error = ""
+    body = b""
     try:
-        async with session.get(f"http://{plan.gateway}{path}", headers=headers) as response:
+        async with session.request(method, f"http://{gateway}{path}", headers=headers, data=data) as response:
             body = await response.read()
             status, replica = response.status, response.headers.get("X-Colla-Replica", "")
         if status != 200:
-            error = response.headers.get("X-Colla-Error", "") or f"status {status}"
+            error = response.headers.get("X-Colla-Error", "") or f"status {status} for {path}"
         elif digest and hash_body(body) != digest:
             error = f"wrong body of {path}"
     except (aiohttp.ClientError, TimeoutError, OSError) as failure:
         error = (str(failure) or type(failure).__name__)[:ERROR_CHARACTERS_MAX]
-    return RequestRecord(at_s, time.monotonic() - started_s, target.service, status, replica, error)
+    return RequestRecord(at_s, time.monotonic() - started_s, service, status, replica, error), body
 
 
 async def generate_load(plan: LoadPlan, log: IO[bytes], stop: asyncio.Event) -> None:
@@ -87,7 +112,9 @@ async def generate_load(plan: LoadPlan, log: IO[bytes], stop: asyncio.Event) -> 
     async with aiohttp.ClientSession(timeout=timeout, connector=aiohttp.TCPConnector(limit=0)) as session:
 
         async def send_and_log(target: LoadTarget, number: int) -> None:
-            log.write(msgspec.json.encode(await send_request(session, plan, target, number)) + b"\n")
+            path, digest = target.paths[number % len(target.paths)]
+            record, _ = await send_request(session, plan.gateway, target.service, path, digest)
+            log.write(msgspec.json.encode(record) + b"\n")
 
         started_s, number = time.monotonic(), 0
         while not stop.is_set():

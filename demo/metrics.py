@@ -1,21 +1,23 @@
-"""Reads the load generator's log, summarizes it per act, and prints the demo's final report.
+"""Reads the load generator's log, summarizes it per act, and prints the long form's final report.
 
 A request fails if its response is wrong, missing or slower than `LATENCY_MAX_S`. Requests that overlap a
 `TotalOutage`, in which all nodes were off, are excluded, and the outage is reported separately. A missed
-recovery target is only reported, but a failed request or a lost service fails the demo.
+recovery target is only reported, but a failed request or a lost service fails the long form.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
-from colla.cli.output import CommandOutput
+from colla.cli.output import CommandOutput, format_count
 from demo.load_generator import RequestRecord
 
 SITE, APP = "site", "app"
+WIKI = "wiki"
 LATENCY_MAX_S = {SITE: 2.0, APP: 5.0}
 """Requests to a program are sticky and move only when its node is suspected. Static files are hedged."""
 FAILURES_SHOWN = 3
@@ -196,22 +198,50 @@ def list_missed_targets(acts: Sequence[ActResult]) -> list[str]:
 
 
 class WikiWriteStats(msgspec.Struct, frozen=True):
-    """How many writes the wiki acknowledged, how many of those it lost, and how often its primary was
-    killed.
+    """What became of the writes to the wiki.
+
+    Attributes:
+        lost: How many of the acknowledged writes the wiki no longer has.
+        kills: How often its primary was killed.
+        unknown: How many writes timed out or were turned away. They are neither acknowledged nor lost.
     """
 
     acknowledged: int = 0
     lost: int = 0
     kills: int = 0
+    unknown: int = 0
+
+    def __str__(self) -> str:
+        failovers = format_count(self.kills, "failover")
+        return f"The wiki lost {self.lost} of {self.acknowledged} acknowledged writes in {failovers}."
+
+
+class MachineLoad(msgspec.Struct):
+    """This computer's one-minute load average before the demo, and its highest value during the demo."""
+
+    cores: int
+    before: float
+    peak: float
+
+    @classmethod
+    def measure(cls) -> MachineLoad:
+        """Return the load at the start of the demo."""
+        average = os.getloadavg()[0]
+        return cls(os.cpu_count() or 1, average, average)
+
+    def sample(self) -> None:
+        """Raise `peak` to the current load average."""
+        self.peak = max(self.peak, os.getloadavg()[0])
 
     def __str__(self) -> str:
         return (
-            f"The wiki lost {self.lost} of {self.acknowledged} acknowledged writes in {self.kills} failovers."
+            f"This computer's load average was up to {self.peak:.1f} on {format_count(self.cores, 'core')} "
+            f"({self.before:.1f} before the demo)."
         )
 
 
 class DemoResult(msgspec.Struct, frozen=True):
-    """The JSON output of the demo."""
+    """The JSON output of the long form."""
 
     acts: tuple[ActResult, ...]
     act_stats: tuple[RequestStats, ...]

@@ -1,6 +1,6 @@
 """Observes the group by polling the laptop's status and following every node's events, and displays it.
 
-Node events carry their own timestamps; status changes are seen within `POLL_INTERVAL_S`. Both use the same
+Node events carry their own timestamps; status changes are seen at the next poll. Both use the same
 clock. A replica counts as running only if the demo has not killed its node, whatever the nodes believe.
 """
 
@@ -26,7 +26,6 @@ from colla.model.errors import CollaError
 from colla.model.text import escape_controls
 from demo.hosts import DemoHost
 
-POLL_INTERVAL_S = 0.1
 RECONNECT_S = 0.3
 """The delay before reconnecting to a node that did not respond."""
 EVENTS_MAX = 20_000
@@ -113,20 +112,20 @@ class GroupObserver:
         self._names: dict[str, str] = {}
         self._last_event_s: dict[str, float] = {}
 
-    async def poll_status(self) -> None:
+    async def poll_status(self, interval_s: float) -> None:
         """Poll the laptop until canceled. `latest` is None while the laptop is off."""
         while True:
             try:
                 async with self._laptop.open_client() as client:
-                    await self._poll_with_client(client)
+                    await self._poll_with_client(client, interval_s)
             except (CollaError, OSError):
                 await self._update_status(None)
             await asyncio.sleep(RECONNECT_S)
 
-    async def _poll_with_client(self, client: Client) -> None:
+    async def _poll_with_client(self, client: Client, interval_s: float) -> None:
         while True:
             await self._update_status(await client.get_status())
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(interval_s)
 
     async def _update_status(self, report: GroupStatusResponse | None) -> None:
         before, self.latest = self.latest, report

@@ -1,23 +1,96 @@
-"""Runs the demo: no request fails while a replica is alive, and both services survive every fault."""
+"""Runs both forms of the demo on real nodes, and checks that the short one can fail and cleans up."""
 
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
+
+from demo.short_form import FIRST_COMMANDS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(400)]
 
-DEMO_TIMEOUT_S = 300
+LONG_FORM_TIMEOUT_S = 300
+PLANTED_FAULT = """
+import asyncio, sys
+if "colla.node" in sys.orig_argv:
+    from colla.node.volumes import replication
+    from colla.node.volumes.ingest import ChangeIngest
+
+    ChangeIngest.wait_replicated = lambda *_, **__: asyncio.sleep(0)
+    send_segment = replication._send_segment
+
+    async def send_segment_late(*arguments, **options):
+        await asyncio.sleep(2)
+        await send_segment(*arguments, **options)
+
+    replication._send_segment = send_segment_late
+"""
+"""Asynchronous replication: the primary acknowledges a write at once, and sends it two seconds later."""
+
+
+@contextmanager
+def start_demo(directory: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
+    """Run the demo with its files in `directory`. Its processes import any `sitecustomize.py` there."""
+    environment = {"PATH": "/usr/local/bin:/usr/bin:/bin"}
+    environment |= dict.fromkeys(("HOME", "TMPDIR", "PYTHONPATH"), str(directory))
+    command = [sys.executable, "-m", "demo", *options]
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment
+    ) as demo:
+        try:
+            yield demo
+        finally:
+            demo.terminate()
+
+
+def list_demo_processes(directory: Path) -> list[list[str]]:
+    commands = [process.info["cmdline"] or [] for process in psutil.process_iter(["cmdline"])]
+    return [command for command in commands if f"{directory}/colla-demo-" in " ".join(command)]
 
 
 @pytest.mark.parametrize("election", ["hashing", "contention"])
-def test_demo_succeeds(tmp_path: Path, election: str) -> None:
-    command = [sys.executable, "-m", "demo", "--json", "--election", election]
-    environment = {"HOME": str(tmp_path), "PATH": "/usr/local/bin:/usr/bin:/bin", "TMPDIR": str(tmp_path)}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=DEMO_TIMEOUT_S, env=environment)
-    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
-    assert json.loads(done.stdout.splitlines()[-1])
+def test_long_form_succeeds(tmp_path: Path, election: str) -> None:
+    with start_demo(tmp_path, "--long", "--json", "--election", election) as demo:
+        output, errors = demo.communicate(timeout=LONG_FORM_TIMEOUT_S)
+    assert demo.returncode == 0, output[-4000:] + errors[-4000:]
+    assert json.loads(output.splitlines()[-1])["wiki_writes"]["kills"] == 3
+
+
+def test_short_form_succeeds_and_leaves_nothing(tmp_path: Path) -> None:
+    with start_demo(tmp_path) as demo:
+        output, errors = demo.communicate()
+    assert demo.returncode == 0, output + errors
+    assert "The wiki kept all" in output
+    assert tuple(line.strip() for line in output.splitlines()[-3:]) == FIRST_COMMANDS
+    assert not list_demo_processes(tmp_path)
+    assert not list(tmp_path.glob("colla-demo-*"))
+
+
+def test_short_form_fails_if_nodes_lose_acknowledged_writes(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(PLANTED_FAULT)
+    with start_demo(tmp_path, "--json") as demo:
+        output, errors = demo.communicate()
+    assert demo.returncode == 1, output + errors
+    assert json.loads(errors.splitlines()[-1])["code"] == "writes_lost", errors
+    assert not list_demo_processes(tmp_path)
+
+
+def test_interrupted_demo_leaves_nothing(tmp_path: Path) -> None:
+    with start_demo(tmp_path) as demo:
+        assert demo.stderr is not None
+        assert any("loses power" in line for line in demo.stderr)
+        assert list_demo_processes(tmp_path)
+        demo.send_signal(signal.SIGINT)
+        _, errors = demo.communicate()
+    assert demo.returncode == 130, errors
+    assert "Traceback" not in errors
+    assert not list_demo_processes(tmp_path)
+    assert not list(tmp_path.glob("colla-demo-*"))

@@ -72,6 +72,7 @@ PARTS = {
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
     "sites": ("tests/cluster/test_sites.py", "tests/scenarios/test_sites.py"),
     "kubernetes": ("tests/cluster/test_kubernetes.py",),
+    "demo": ("tests/cluster/test_demo.py",),
     "cluster": ("tests/cluster/",),
     "rest": ("",),
 }

@@ -16,6 +16,7 @@ import psutil
 import pytest
 from aiohttp import web
 from api_samples import Samples
+from waiting import eventually
 
 from colla.api.local_node import NodeEventInfo
 from colla.api.members import GroupStatusResponse
@@ -202,6 +203,9 @@ def test_only_small_files_of_the_site_are_requested(tmp_path: Path) -> None:
     assert len(paths) == 9 and paths["/pages/0.html"].read_text().startswith("<!doctype html>")
     (tmp_path / "site" / "large.bin").write_bytes(bytes(cluster.FILE_BYTES_MAX + 1))
     assert "/large.bin" not in cluster.list_site_paths(tmp_path / "site")
+    (tmp_path / "site" / ".hidden").write_text("A website does not serve this.")
+    (tmp_path / "site" / "a#b.html").write_text("")
+    assert cluster.list_site_paths(tmp_path / "site").keys() - paths.keys() == {"/a%23b.html"}
     (tmp_path / "empty").mkdir()
     with pytest.raises(CollaError):
         cluster.list_site_paths(tmp_path / "empty")
@@ -281,6 +285,23 @@ async def test_killing_a_host_ends_its_running_command(tmp_path: Path) -> None:
     # Either the host reports the killed command, or it exits before it can.
     with pytest.raises(CollaError, match=r"was killed|failed \(-9\)"):
         await following
+
+
+async def test_a_host_reaches_nothing_outside_the_demo(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("COLLA_PORT_MAPPING")
+    monkeypatch.delenv("COLLA_AUTOSTART")
+    monkeypatch.setenv("COLLA_DEPLOY_KEY", "the key of a real group")
+    node = DemoHost(tmp_path, "nas", "ana")
+    await node.power_on()
+    try:
+        assert node._process is not None
+        variables = await eventually(psutil.Process(node._process.pid).environ)
+    finally:
+        await node.kill()
+    assert variables["COLLA_PORT_MAPPING"] == variables["COLLA_AUTOSTART"] == "off"
+    assert "COLLA_DEPLOY_KEY" not in variables
 
 
 def test_a_node_without_a_group_has_no_directory(tmp_path: Path) -> None:
