@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import shutil
 import socket
 import sys
 import tempfile
@@ -23,6 +22,7 @@ import msgspec
 
 from colla.api.invites import InviteRequest
 from colla.api.members import GroupStatusResponse
+from colla.environments.runtime import remove_tree
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
 from demo.hosts import COMMAND_TIMEOUT_S, DemoHost
@@ -505,8 +505,8 @@ class DemoCluster:
         await asyncio.gather(*(item.kill() for item in self.nodes.values()))
 
     def remove_files(self) -> None:
-        """Remove all files of the demo."""
-        shutil.rmtree(self.root, ignore_errors=True)
+        """Remove all files of the demo, including the services' files, which nodes make read-only."""
+        remove_tree(self.root)
 
 
 def join_names(names: Sequence[str]) -> str:

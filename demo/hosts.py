@@ -24,8 +24,9 @@ COMMAND_TIMEOUT_S = 90.0
 
 def build_environment() -> dict[str, str]:
     """Return the variables of a host's processes, which must not contact or install anything outside it."""
-    # With a deploy key, `colla deploy` would deploy to the user's real group.
-    inherited = {name: value for name, value in os.environ.items() if name != KEY_VARIABLE}
+    # A deploy key would send `colla deploy` to the user's real group, and named relays are used in any case.
+    dropped = (KEY_VARIABLE, "COLLA_DEFAULT_RELAYS")
+    inherited = {name: value for name, value in os.environ.items() if name not in dropped}
     return inherited | {"COLLA_PORT_MAPPING": "off", "COLLA_AUTOSTART": "off"}
 
 

@@ -112,5 +112,6 @@ def _format_keep_instructions(cluster: DemoCluster) -> list[str]:
             for service in cluster.status.services
             if service.active
         ),
-        f"Stop it: for home in {root}/*/{GROUP}; do colla down --home $(dirname $home); done; rm -r {root}",
+        f"Stop it: for home in {root}/*/{GROUP}; do colla down --home $(dirname $home); done",
+        f"Then remove it: chmod -R u+w {root} && rm -r {root}",
     ]

@@ -164,8 +164,8 @@ async def restart_nodes(cluster: DemoCluster, wiki: WikiClients) -> WikiWriteSta
     names = [node.name for node in cluster.nodes.values() if not node.is_on]
     cluster.screen.print_line(f"{join_names(names)} are switched on again.")
     await cluster.restart(*names)
-    await _wait_for_complete_site(cluster)
-    cluster.screen.print_line(f"The site has {PROFILE.replicas} replicas again.", "green")
+    nodes = join_names(list_running_nodes(await _wait_for_complete_site(cluster), cluster.nodes))
+    cluster.screen.print_line(f"The site runs on {nodes}.", "green")
     await wiki.wait_until_answering()
     act.recovered_s = time.time() - act.started_s
     async with wiki.keep_writing():

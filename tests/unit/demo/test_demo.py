@@ -293,6 +293,7 @@ async def test_a_host_reaches_nothing_outside_the_demo(
     monkeypatch.delenv("COLLA_PORT_MAPPING")
     monkeypatch.delenv("COLLA_AUTOSTART")
     monkeypatch.setenv("COLLA_DEPLOY_KEY", "the key of a real group")
+    monkeypatch.setenv("COLLA_DEFAULT_RELAYS", "https://relay.invalid")
     node = DemoHost(tmp_path, "nas", "ana")
     await node.power_on()
     try:
@@ -301,7 +302,7 @@ async def test_a_host_reaches_nothing_outside_the_demo(
     finally:
         await node.kill()
     assert variables["COLLA_PORT_MAPPING"] == variables["COLLA_AUTOSTART"] == "off"
-    assert "COLLA_DEPLOY_KEY" not in variables
+    assert not variables.keys() & {"COLLA_DEPLOY_KEY", "COLLA_DEFAULT_RELAYS"}
 
 
 def test_a_node_without_a_group_has_no_directory(tmp_path: Path) -> None:
