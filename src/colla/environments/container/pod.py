@@ -159,10 +159,10 @@ class PodContainer:
         self.pod, self.program, self.image = pod, program, image
         self.name = container_name(pod.spec.replica, program.name)
         self.init_process: ProcessIdentity | None = None
+        """The container's init process, from the creation of its namespaces until it exits."""
         self._work = WorkCounters()
         self._work_sampled_s = time.monotonic()
         self._is_busy = False
-        """The container's init process, from the creation of its namespaces until it exits."""
         self.network: network.ContainerNetwork | None = None
         self.cgroups: processes.ContainerCgroups | None = None
         self.writable_layer: Path | None = None
