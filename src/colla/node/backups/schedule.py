@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo
-from colla.http.destinations import LOCAL_DOMAINS
+from colla.http.destinations import may_be_public_name
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId, digest
 from colla.node.volumes.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
@@ -126,7 +126,8 @@ def is_on_own_network(repository: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_private
     except ValueError:
-        return host == "localhost" or host.endswith(LOCAL_DOMAINS)
+        # A name without a dot may also be an alias of ssh, but nothing shows that it leads to another site.
+        return not may_be_public_name(host)
 
 
 def find_due_s(plan: BackupPlan, runs: RunStatuses, now_s: float) -> float:

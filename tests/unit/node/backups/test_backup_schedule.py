@@ -142,7 +142,8 @@ def test_a_plan_does_not_show_its_key() -> None:
         ("s3:https://s3.example.org/photos", False),
         ("s3:s3.example.org/nas.local", False),
         ("sftp:anna@93.184.216.34:/backups", False),
-        ("sftp:storagebox:/backups", False),
+        ("sftp:anna@nas:/backups/wiki", True),
+        ("s3:http://minio:9000/photos", True),
     ],
 )
 def test_a_repository_on_the_lan_is_recognized(repository: str, is_near: bool) -> None:
