@@ -25,6 +25,7 @@ CLOSED_HOMES = (HomeKind.CLOSED, HomeKind.CLOSED, HomeKind.CARRIER_NAT)
 HEALING_S_MAX = 60.0
 WRITE_PAUSE_S = 0.25
 UPLOAD_BYTES = 10_000_000
+UPLINK_BITS_PER_S = 10_000_000
 OBSERVED_S = 35.0
 """How long an absence of failures is observed. iroh gives up a silent relayed path after 30 s."""
 
@@ -208,6 +209,9 @@ async def test_symmetric_nat_and_blocked_udp_take_part_through_the_relays(intern
     homes = await internet.start_group(HomeKind.CLOSED, HomeKind.SYMMETRIC, HomeKind.UDP_BLOCKED)
     await start_wiki(internet)
     await internet.wait_for_paths("relayed")
+    for home in homes:
+        internet.network.limit_uplink(home.name, UPLINK_BITS_PER_S)
+    assert await measure_relayed_upload(internet) > UPLOAD_BYTES
     await renumber(internet, *homes, paths=("relayed",))
     async with internet.background_writes(internet.running_nodes, WRITE_PAUSE_S):
         for relay, other in (internet.relays, reversed(internet.relays)):

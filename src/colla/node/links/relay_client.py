@@ -49,6 +49,8 @@ FORWARDER = "forwarder"
 """The name of the hop that is the peer's forwarder. A relay's name is its URL."""
 DISCOVERY_PORT = 7842
 """The UDP port on which iroh's relays offer address discovery."""
+DISCOVERY_RELAYS_MAX = 2
+"""iroh opens a connection to each of them every 20 to 26 s. It takes two to recognize a symmetric NAT."""
 REDISCOVERY_PAUSE_S = 10.0
 """The least time between two requests to repeat address discovery."""
 ONLINE_TIMEOUT_S = 5.0
@@ -298,7 +300,7 @@ class RelayClient:
 
     async def rediscover_address(self) -> None:
         """Ask the public relays for this node's address now. iroh alone may take a minute to see a change."""
-        config = self._discovery.get(self.home)
+        config = next((self._discovery[url] for url in self.public if url in self._discovery), None)
         if self._endpoint is None or config is None:
             return
         if self._clock() - self._rediscovered_s >= REDISCOVERY_PAUSE_S:
@@ -307,15 +309,17 @@ class RelayClient:
             await self._endpoint.insert_relay(config)
 
     async def _update_discovery(self) -> None:
-        """Give iroh the public relays that have been connected, and so have passed the check of their URL."""
+        """Give iroh public relays that have been connected, and so have passed the check of their URL."""
         endpoint = self._endpoint
         before = self._discovery
-        urls = [url for url in self.public if url in before or self._is_connected(url)]
+        usable = [url for url in self.public if url in before or self._is_connected(url)]
+        usable.sort(key=lambda url: (not self._is_connected(url), url not in before))
+        urls = usable[:DISCOVERY_RELAYS_MAX]
         wanted = {url: before.get(url) or make_discovery_config(url) for url in urls}
         if before and not wanted:
             # With an empty list, iroh would not probe again, and so never close its discovery connection.
             wanted = {self.loopback_url: iroh.RelayConfig(url=self.loopback_url)}
-        if endpoint is None or list(wanted) == list(before):
+        if endpoint is None or wanted.keys() == before.keys():
             return
         self._discovery = wanted
         for url in before:

@@ -18,6 +18,7 @@ import functools
 import logging
 import os
 import random
+import socket
 import ssl
 from collections.abc import Callable
 
@@ -58,6 +59,13 @@ STABLE_S = 10.0
 QUIET_S = 20.0
 """The relay is pinged after this long without a message. iroh's relays send a ping every 15 s."""
 PONG_TIMEOUT_S = 5.0
+CLOSE_TIMEOUT_S = 0.1
+QUEUE_BYTES_MAX = 256 * 1024
+UNSENT_BYTES_MAX = 64 * 1024
+"""The most that waits in this process and in the kernel, respectively.
+
+QUIC sends faster until packets are lost, so on a slow uplink, heartbeats wait behind all of this.
+"""
 
 PacketHandler = Callable[[NodeId, bytes, bool], None]
 """Receives the other node, the payload, and whether that is a batch of packets."""
@@ -101,7 +109,7 @@ class RelayConnection:
         self._on_changed = on_changed
         self._is_checked = is_checked
         self._clock = asyncio.get_running_loop().time
-        self._queue = MessageQueue()
+        self._queue = MessageQueue(QUEUE_BYTES_MAX)
         self._heard_s = 0.0
         self._is_pinged = False
         self._deadline: asyncio.Timeout | None = None
@@ -147,29 +155,31 @@ class RelayConnection:
                 tls = await asyncio.to_thread(_load_tls_context) if url.startswith("https:") else True
                 session = aiohttp.ClientSession(middlewares=(_refuse_redirect,))
                 await stack.enter_async_context(session)
-                socket = await session.ws_connect(
+                websocket = await session.ws_connect(
                     url + "relay", protocols=PROTOCOLS, ssl=tls, max_msg_size=MESSAGE_BYTES_MAX
                 )
-                await self._authenticate(socket)
-            self._queue = MessageQueue()
-            stack.callback(spawn_linked(self._queue.send_loop(socket.send_bytes)).cancel)
+                stack.push_async_callback(_close, websocket)
+                await self._authenticate(websocket)
+            _limit_unsent_bytes(websocket)
+            self._queue = MessageQueue(QUEUE_BYTES_MAX)
+            stack.callback(spawn_linked(self._queue.send_loop(websocket.send_bytes)).cancel)
             self._deadline = await stack.enter_async_context(asyncio.timeout(None))
             self._heard_s = self._clock()
             self._is_pinged = False
             self._set_connected(True)
             logger.info("the relay %s is in use", self.url)
             while True:
-                self._handle_message(await _receive(socket))
+                self._handle_message(await _receive(websocket))
 
-    async def _authenticate(self, socket: aiohttp.ClientWebSocketResponse) -> None:
-        challenge = await _receive(socket)
+    async def _authenticate(self, websocket: aiohttp.ClientWebSocketResponse) -> None:
+        challenge = await _receive(websocket)
         if challenge[0] != SERVER_CHALLENGE or len(challenge) != 1 + CHALLENGE_BYTES:
             raise LinkError("it does not speak iroh's relay protocol")
         # The derived key keeps a relay from obtaining a signature that means anything elsewhere.
         signature = self._secret.sign(blake3(challenge[1:], derive_key_context=CHALLENGE_CONTEXT).digest())
         proof = self._secret.public + bytes((SIGNATURE_BYTES,)) + signature
-        await socket.send_bytes(bytes((CLIENT_AUTH,)) + proof)
-        if (await _receive(socket))[0] != CONFIRMED:
+        await websocket.send_bytes(bytes((CLIENT_AUTH,)) + proof)
+        if (await _receive(websocket))[0] != CONFIRMED:
             raise LinkError("it has refused this node")
 
     def _handle_message(self, message: bytes) -> None:
@@ -190,6 +200,22 @@ class RelayConnection:
             self._on_changed()
 
 
+async def _close(websocket: aiohttp.ClientWebSocketResponse) -> None:
+    """Close the connection, and wait only briefly for a relay that may be gone."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            await websocket.close()
+
+
+def _limit_unsent_bytes(websocket: aiohttp.ClientWebSocketResponse) -> None:
+    """Keep the kernel from buffering seconds of data, where the system has an option for that."""
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", None)
+    connection = websocket.get_extra_info("socket")
+    if option is not None and connection is not None:
+        with contextlib.suppress(OSError):  # Some kernels lack the option, which only costs latency.
+            connection.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)
+
+
 async def _refuse_redirect(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
@@ -201,9 +227,9 @@ async def _refuse_redirect(
     return response
 
 
-async def _receive(socket: aiohttp.ClientWebSocketResponse) -> bytes:
+async def _receive(websocket: aiohttp.ClientWebSocketResponse) -> bytes:
     """Return the next message, which is not empty. Raises `LinkError` if the connection has ended."""
-    message = await socket.receive()
+    message = await websocket.receive()
     if message.type is not aiohttp.WSMsgType.BINARY or not message.data:
         raise LinkError("it has closed the connection")
     data: bytes = message.data

@@ -100,13 +100,14 @@ class RelayCounters(msgspec.Struct):
 class MessageQueue:
     """The messages that wait for one WebSocket, bounded in count and bytes."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int = BACKLOG_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
         self._waiting: asyncio.Queue[bytes] = asyncio.Queue(PACKETS_MAX)
         self._bytes = 0
 
     def put(self, message: bytes) -> bool:
         """Queue `message`, or return False if the queue is full."""
-        if self._waiting.full() or self._bytes + len(message) > BACKLOG_BYTES_MAX:
+        if self._waiting.full() or self._bytes + len(message) > self._bytes_max:
             return False
         self._waiting.put_nowait(message)
         self._bytes += len(message)
@@ -121,7 +122,7 @@ class MessageQueue:
                 await send(message)
 
 
-class _RelayClient(MessageQueue):
+class _RelaySession(MessageQueue):
     """A connected node and its queue of outgoing packets."""
 
     def __init__(self, node_id: NodeId, socket: web.WebSocketResponse, is_v2: bool) -> None:
@@ -148,7 +149,7 @@ class RelayServer:
         self._is_allowed = is_allowed
         self._on_remote_packet = on_remote_packet
         self.has_client = asyncio.Event()
-        self._clients: dict[NodeId, _RelayClient] = {}
+        self._clients: dict[NodeId, _RelaySession] = {}
         self._pool = FairPool(CLIENTS_MAX + HANDSHAKES_MAX)
         self._listener: asyncio.Server | None = None
         self._counters = RelayCounters()
@@ -230,7 +231,7 @@ class RelayServer:
         if connection:
             connection.assign((MEMBERS, node_id))
             connection.record_output(0)
-        await self._serve_client(_RelayClient(node_id, socket, socket.ws_protocol == PROTOCOLS[0]))
+        await self._serve_client(_RelaySession(node_id, socket, socket.ws_protocol == PROTOCOLS[0]))
         return socket
 
     async def _authenticate(self, socket: web.WebSocketResponse) -> NodeId | None:
@@ -256,7 +257,7 @@ class RelayServer:
         await socket.send_bytes(bytes((CONFIRMED,)))
         return NodeId(key)
 
-    async def _serve_client(self, client: _RelayClient) -> None:
+    async def _serve_client(self, client: _RelaySession) -> None:
         older = self._clients.get(client.node_id)
         self._clients[client.node_id] = client
         self.has_client.set()
@@ -280,7 +281,7 @@ class RelayServer:
                     logger.debug("%s disconnected: %s", short_id(client.node_id), task.exception())
             self._on_disconnected(client)
 
-    async def _read(self, client: _RelayClient) -> None:
+    async def _read(self, client: _RelaySession) -> None:
         while True:
             try:
                 message = await client.socket.receive(timeout=2 * PING_INTERVAL_S)
@@ -294,7 +295,7 @@ class RelayServer:
                 await client.socket.close()
                 return
 
-    def _handle_message(self, client: _RelayClient, message: WSMessage) -> bool:
+    def _handle_message(self, client: _RelaySession, message: WSMessage) -> bool:
         """Handle one message from a client. Return False if it is malformed."""
         data: bytes = message.data
         kind = data[0] if data else -1
@@ -309,7 +310,7 @@ class RelayServer:
             return True
         return kind == PONG and len(data) == 1 + PING_BYTES
 
-    def _forward(self, client: _RelayClient, kind: int, to: NodeId, packets: bytes) -> None:
+    def _forward(self, client: _RelaySession, kind: int, to: NodeId, packets: bytes) -> None:
         if self._on_remote_packet is not None and to not in self._clients:
             self._on_remote_packet(to, packets, kind == CLIENT_BATCH)
             return
@@ -320,13 +321,13 @@ class RelayServer:
         self._counters.packets += 1
         self._counters.bytes += len(packets)
 
-    async def _ping(self, client: _RelayClient) -> None:
+    async def _ping(self, client: _RelaySession) -> None:
         while True:
             await asyncio.sleep(PING_INTERVAL_S)
             if not client.put(bytes((PING,)) + os.urandom(PING_BYTES)):
                 self._counters.dropped += 1
 
-    def _on_disconnected(self, client: _RelayClient) -> None:
+    def _on_disconnected(self, client: _RelaySession) -> None:
         if self._clients.get(client.node_id) is not client:
             return
         del self._clients[client.node_id]

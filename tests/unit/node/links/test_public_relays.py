@@ -15,6 +15,8 @@ from colla.node.links.endpoint import bind_endpoint
 from colla.node.links.iroh_links import IrohLinks, LinkListener
 from colla.node.links.relays import RelayServer
 
+pytestmark = pytest.mark.extended
+
 ALPN = b"colla/test"
 STALE = "127.0.0.1:9"
 

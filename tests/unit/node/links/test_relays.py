@@ -193,7 +193,7 @@ async def test_backlog_of_stalled_client_is_bounded() -> None:
             sent.append(message)
             await asyncio.Event().wait()
 
-    stuck = relay_module._RelayClient(bytes(32), Stuck(), True)
+    stuck = relay_module._RelaySession(bytes(32), Stuck(), True)
     fitted = sum(stuck.put(bytes(60_000)) for _ in range(1000))
     assert fitted == relay_module.BACKLOG_BYTES_MAX // 60_000
 
