@@ -16,11 +16,14 @@ from colla.core.services.fault_tolerance import (
     DomainAccess,
     GroupObservation,
     forecast_failure,
+    forecast_relay_failure,
 )
+from colla.core.services.readiness import PUBLIC_RELAY
 from colla.core.services.requests import CreateService, ModifyService
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import EGRESS_USE, VolumeSpec
 from colla.model.text import ELSEWHERE
+from colla.node.api.health import SAFETY_TEXTS, _classify
 from colla.node.monitoring.causes import group_by_cause, list_risks
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
 from colla.node.replicas import standby
@@ -215,6 +218,57 @@ def test_intermediary_between_two_nodes_is_critical() -> None:
     assert forecast(group, group[1], observed) == ["survives"]
 
 
+def forecast_without_relays(group: SimGroup, observed: GroupObservation) -> list[str]:
+    found = forecast_relay_failure(group[0].core.context, observed)
+    return [f"{forecast.outcome} {forecast.blocked_by}" for forecast in found]
+
+
+def with_relayed_links(group: SimGroup, host: SimHost, *peers: SimHost, **changes: Any) -> GroupObservation:
+    links = tuple((peer.node, PUBLIC_RELAY) for peer in peers)
+    return with_report(group, host, indirect_links=links, **changes)
+
+
+def test_public_relay_is_critical_only_for_links_that_nothing_else_could_carry() -> None:
+    group = make_group(replace(DEFAULT_CONTRIBUTION, forwarding=True), DEFAULT_CONTRIBUTION)
+    assert forecast_without_relays(group, observe_group(group, group[0])) == []
+    assert forecast_without_relays(group, with_relayed_links(group, group[2], group[0])) == []
+    observed = with_relayed_links(group, group[2], group[0], group[1])
+    assert forecast_without_relays(group, observed) == ["stops links"]
+    assert forecast(group, group[0], observed) == ["survives"]
+
+
+async def test_service_that_needs_a_public_relay_is_not_called_safe() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION)
+    observed = with_relayed_links(group, group[2], group[0], group[1], obstacle="udp_blocked")
+    (report,) = await describe_fault_tolerance(SimpleNamespace(core=group[0].core), observed)
+    assert SAFETY_TEXTS[_classify(report)] == ("partly_safe", "Depends on a relay")
+    assert list(map(str, report.findings)) == [
+        "a depends on a public relay: if the relays failed, some nodes could not reach it. n2 is in a "
+        "network that blocks UDP, so it reaches n0 and n1 only through a public relay. Allow outgoing UDP in "
+        "that network's firewall."
+    ]
+
+
+def test_public_relay_is_critical_if_a_forwarder_needs_it() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION)
+    links = ((group[0].node, group[1].node), (group[1].node, PUBLIC_RELAY))
+    assert forecast_without_relays(group, with_report(group, group[2], indirect_links=links)) == [
+        "stops links"
+    ]
+
+
+@pytest.mark.parametrize(("registered", "expected"), [((0, 2), "survives"), ((2,), "stops links")])
+def test_public_relay_replaces_a_forwarder_if_both_ends_use_it(
+    registered: tuple[int, ...], expected: str
+) -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION)
+    observed = with_report(group, group[2], indirect_links=((group[0].node, group[1].node),))
+    reports = dict(observed.reports)
+    for node in (group[index].node for index in registered):
+        reports[node] = replace(reports[node], has_public_relay=True)
+    assert forecast(group, group[1], replace(observed, reports=reports)) == [expected]
+
+
 @pytest.mark.parametrize(
     "seed",
     [
@@ -328,7 +382,7 @@ async def list_causes(group: SimGroup) -> list[str]:
     node = SimpleNamespace(core=core, snapshot_service=None)
     with patch("colla.node.monitoring.fault_tolerance._check_volume", AsyncMock(side_effect=lambda *_: [])):
         reports = await describe_fault_tolerance(node, observed)
-    causes = group_by_cause(core.context, list_risks(core, observed, reports).values())
+    causes = group_by_cause(core.context, observed, list_risks(core, observed, reports).values())
     return [str(one).replace(ELSEWHERE, " ") for one in causes]
 
 
@@ -339,7 +393,7 @@ async def test_offline_nodes_are_one_cause() -> None:
     assert await list_causes(group) == ["n2 is offline, so 5 apps have no spare. Switch it on."]
     group.crash(group[1])
     (cause,) = await list_causes(group)
-    assert cause.startswith("n1 and n2 are offline, so 5 apps are down. Switch them on, or check this node")
+    assert cause.startswith("n1 and n2 are offline, so 5 apps are down. Switch them on. Run `colla why")
 
 
 async def test_fix_is_for_the_used_service_that_lacks_the_spare() -> None:

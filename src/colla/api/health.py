@@ -19,8 +19,9 @@ class ServiceSafety(msgspec.Struct, frozen=True):
 
     Attributes:
         level: A `safe` service would survive the failure of any one node with all its data. A `partly_safe`
-            one would survive too, but may lose its latest writes, or would stop with a whole site. One with
-            `no_spare` would stop, and for an `unconfirmed` one that is not known. The others do not serve.
+            one would survive too, but may lose its latest writes, or needs a whole site or a public relay.
+            One with `no_spare` would stop, and for an `unconfirmed` one that is not known. The others do not
+            serve.
         text: The same as a short phrase, such as `No spare`.
     """
 

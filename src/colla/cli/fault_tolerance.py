@@ -48,7 +48,7 @@ def describe_tolerance(summary: str, cause: Finding | None, findings: Iterable[F
     """Return a service's fault tolerance as a paragraph that gives each piece of advice once."""
     shown = [cause] if cause and cause.code not in UNSPECIFIC_CODES else []
     shown += [one for one in findings if cause is None or one.code != cause.code]
-    if cause and cause.code == "nodes_offline":
+    if cause and cause.code in ("nodes_offline", "addresses_invalid"):
         # That finding counts only online nodes, and its advice to add a node would compete with the cause's.
         shown = [one for one in shown if one.code != "nodes_often_offline"]
     sentences = (

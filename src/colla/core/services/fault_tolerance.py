@@ -12,7 +12,7 @@ checks both outcomes by killing each node and site of generated groups.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Literal
+from typing import Literal, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from colla.core.contract.context import Context
 from colla.core.contract.views import NodeAnnouncement
 from colla.core.services.placement import PlacementCandidate, unfit_reason
-from colla.core.services.readiness import ReadinessReport, ServiceReadiness
+from colla.core.services.readiness import PUBLIC_RELAY, ReadinessReport, ServiceReadiness
 from colla.core.volumes import quorum
 from colla.core.volumes.messages import VoterSet
 from colla.core.volumes.placement import describe_candidate
@@ -63,6 +63,9 @@ Blocker = Literal[
 NODE_BLOCKERS = ("data", "quorum", "disks", "master", "capacity", "platform", "runtime")
 """The blockers that one more suitable node would remove."""
 DataLoss = Literal["", "none", "last_writes", "replication_lag"]
+OfflineCause = Literal["computer_offline", "no_relay", "udp_blocked", "addresses_invalid", "nodes_offline"]
+OFFLINE_CAUSES = get_args(OfflineCause)
+"""Why this node cannot reach another, from the cause that is nearest to this node to the farthest."""
 
 
 class DomainAccess(msgspec.Struct, frozen=True):
@@ -88,12 +91,14 @@ class GroupObservation(msgspec.Struct, frozen=True):
         volumes: The status of each active service's volume.
         locations: For each active service, the nodes to which its master routes requests.
         domains: For each service, the domains in which it has a host name or a port.
+        offline_causes: Why this node cannot reach each offline node, if it has looked into that.
     """
 
     reports: Mapping[NodeId, ReadinessReport]
     volumes: Mapping[ServiceId, VolumeStatus]
     locations: Mapping[ServiceId, tuple[NodeId, ...]]
     domains: Mapping[ServiceId, tuple[DomainAccess, ...]] = {}
+    offline_causes: Mapping[NodeId, OfflineCause] = {}
 
 
 class ServiceForecast(msgspec.Struct, frozen=True):
@@ -186,6 +191,30 @@ def forecast_ignoring_uses(
             )
         forecasts.append(forecast)
     return forecasts
+
+
+def list_relayed_links(context: Context, observed: GroupObservation) -> list[tuple[NodeId, NodeId]]:
+    """Return the sorted pairs of online nodes that a public relay connects, each with the lower id first."""
+    pairs = {
+        (min(node, peer), max(node, peer)): None
+        for node, report in observed.reports.items()
+        for peer, via in report.indirect_links
+        if via == PUBLIC_RELAY and context.presence.is_present(peer)
+    }
+    return sorted(pairs)
+
+
+def forecast_relay_failure(context: Context, observed: GroupObservation) -> list[ServiceForecast]:
+    """Return the forecasts of the running services that the failure of the public relays would endanger."""
+    if not list_relayed_links(context, observed):
+        return []
+    # A doubt that exists without any failure is not the relays' doing.
+    present = {forecast.service: forecast.outcome for forecast in forecast_failure(context, observed)}
+    return [
+        forecast
+        for forecast in forecast_failure(context, observed, PUBLIC_RELAY)
+        if OUTCOMES.index(forecast.outcome) > OUTCOMES.index(present[forecast.service])
+    ]
 
 
 def group_by_site(context: Context) -> dict[str, tuple[NodeId, ...]]:
@@ -330,7 +359,10 @@ def _predict_data_loss(
 
 
 class _SurvivingGroup:
-    """The group without the nodes `failed`. If `strict` is true, only confirmed facts count."""
+    """The group without the nodes `failed`, which may include `PUBLIC_RELAY`.
+
+    If `strict` is true, only confirmed facts count.
+    """
 
     def __init__(
         self, context: Context, observed: GroupObservation, failed: tuple[NodeId, ...], strict: bool
@@ -351,6 +383,10 @@ class _SurvivingGroup:
             for peer, via in report.indirect_links
             for pair in ((node, peer), (peer, node))
         }
+        # The ends of a link can disagree while it changes its path. The relay must then still count.
+        for lower, higher in list_relayed_links(context, observed):
+            self._intermediaries[lower, higher] = PUBLIC_RELAY
+            self._intermediaries[higher, lower] = PUBLIC_RELAY
 
     def doubt(self, blocker: Blocker) -> Blocker:
         """Return how to explain to users that `blocker` could not be ruled out."""
@@ -376,7 +412,13 @@ class _SurvivingGroup:
         if not self._context.presence.has_link(one, other):
             return False
         via = self._intermediaries.get((one, other))
-        if via is None or (via and via not in self._failed):
+        if via is None:
+            return True
+        # A forwarder may itself reach one of the two only through a relay.
+        needed = (via, *(self._intermediaries.get((via, end)) for end in (one, other)))
+        if via and not any(node in self._failed for node in needed):
+            return True
+        if self._has_public_relay(one) and self._has_public_relay(other):
             return True
         spare = [node for node in self._nodes if node not in (one, other)]
         if not self._strict and (not via or any(self._contribution(node).relay for node in spare)):
@@ -385,6 +427,12 @@ class _SurvivingGroup:
             self._contribution(node).is_forwarding and all(self._is_direct(node, end) for end in (one, other))
             for node in spare
         )
+
+    def _has_public_relay(self, node: NodeId) -> bool:
+        if PUBLIC_RELAY in self._failed:
+            return False
+        report = self._observed.reports.get(node)
+        return not self._strict if report is None else report.has_public_relay
 
     def _is_direct(self, one: NodeId, other: NodeId) -> bool:
         is_known = one in self._observed.reports or other in self._observed.reports or not self._strict

@@ -5,7 +5,7 @@ A report reserves and changes nothing. It comes from the same admission checks t
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -15,6 +15,10 @@ from colla.model.ids import NodeId, ServiceId
 
 INDIRECT_LINKS_MAX = 256
 UNPREPARED_CHARS_MAX = 200
+PUBLIC_RELAY = NodeId(b"public relay")
+"""Stands for the public relays as the intermediary of a link. One party runs them, so they fail as one."""
+
+NetworkObstacle = Literal["", "udp_blocked", "symmetric_nat"]
 
 
 class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
@@ -51,11 +55,15 @@ class ReadinessReport(msgspec.Struct, frozen=True):
 
     Attributes:
         platform: The operating system and processor architecture, such as `linux-x86_64`.
-        indirect_links: (peer, intermediary) for each connection that passes through another node of the
-            group, which is a forwarder or runs a relay. The intermediary is empty if it is not known.
+        indirect_links: (peer, intermediary) for each connection that passes through a forwarder, a node that
+            runs a relay, or `PUBLIC_RELAY`. The intermediary is empty if it is not known.
+        has_public_relay: Whether the node is registered at a public relay now.
+        obstacle: What the node has observed about its network that prevents direct links.
     """
 
     capacity: ExecutorCapacity
     services: Annotated[tuple[ServiceReadiness, ...], Meta(max_length=SERVICES_REPORTED_MAX)]
     platform: Annotated[str, Meta(max_length=64)] = ""
     indirect_links: Annotated[tuple[tuple[NodeId, NodeId], ...], Meta(max_length=INDIRECT_LINKS_MAX)] = ()
+    has_public_relay: bool = False
+    obstacle: NetworkObstacle = ""

@@ -29,6 +29,7 @@ from colla.core.alerts.conditions import (
 from colla.core.contract.context import Context
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
+from colla.core.services.fault_tolerance import GroupObservation
 from colla.http.destinations import PORTS_REFUSED
 from colla.model.errors import CollaError
 from colla.model.findings import Fix
@@ -36,8 +37,8 @@ from colla.model.ids import MemberId, ServiceId
 from colla.model.volume import unsent_writes_warning
 from colla.node.domains.service import HttpsService
 from colla.node.install.upgrades.report import UpgradingNode, check_upgrade, describe_upgrade
-from colla.node.links import Links
-from colla.node.monitoring.causes import NAMED_MAX, ServiceAtRisk, group_by_cause, list_risks
+from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
+from colla.node.monitoring.connectivity import NAMED_MAX
 from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
 from colla.node.monitoring.service import MonitoringService
 from colla.node.runner import CoreRunner, now
@@ -64,12 +65,15 @@ def is_filling(total_bytes: int, free_bytes: int, was_filling: bool) -> bool:
 
 
 def _add_causes(
-    risks: list[ServiceRisk], context: Context, found: dict[ServiceId, ServiceAtRisk]
+    risks: list[ServiceRisk],
+    context: Context,
+    observed: GroupObservation,
+    found: dict[ServiceId, ServiceAtRisk],
 ) -> tuple[ServiceRisk, ...]:
     """Return `risks` with the sentences that `colla status` has for their causes."""
     troubles = {at.name: one.volume_trouble for one in risks if (at := found.get(one.service))}
     texts: dict[str, str] = {}
-    for cause in group_by_cause(context, found.values()):
+    for cause in group_by_cause(context, observed, found.values()):
         first, sentences = cause.services[0], [str(cause)]
         if len(cause.services) > NAMED_MAX:
             sentences.append(f"Affected: {', '.join(cause.services)}.")
@@ -92,9 +96,6 @@ class InspectedNode(ObservingNode, UpgradingNode, Protocol):
     runner: CoreRunner
     https: HttpsService
     monitoring: MonitoringService
-
-    @property
-    def links(self) -> Links: ...
 
 
 class AlertService:
@@ -148,7 +149,7 @@ class AlertService:
             risks.append(
                 ServiceRisk(service.id, tolerance, summary, trouble, fullness, incident, False, single_disk)
             )
-        return _add_causes(risks, core.context, list_risks(core, observed, reports.values()))
+        return _add_causes(risks, core.context, observed, list_risks(core, observed, reports.values()))
 
     async def inspect_periodically(self) -> None:
         """Tell the core about this node's problems. Runs until canceled."""

@@ -13,7 +13,7 @@ from colla.model.contribution import LAN_ADDRESS
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.node.api.alerts import describe_subscription
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
-from colla.node.monitoring.causes import format_names
+from colla.node.monitoring.connectivity import format_names
 from colla.node.monitoring.fault_tolerance import assess_fault_tolerance, describe_absence, observe_group
 from colla.node.runner import now
 

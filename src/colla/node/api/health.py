@@ -14,12 +14,14 @@ from msgspec.structs import replace
 
 from colla.api.health import HealthResponse, SafetyLevel, ServiceSafety
 from colla.api.services import FaultToleranceInfo
+from colla.core.services.fault_tolerance import OFFLINE_CAUSES
 from colla.model.findings import Finding
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.services import list_services
-from colla.node.monitoring.causes import ServiceAtRisk, format_names, group_by_cause, list_risks
+from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
+from colla.node.monitoring.connectivity import describe_relayed_links, format_names
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
 
 URGENCY: Final = ("problem", "warning", "waiting", "ok")
@@ -31,6 +33,7 @@ SYMPTOM_CODES: Final = (
     "single_disk",
     "guarantee_pending",
     "site_needed",
+    "relay_needed",
     "nodes_often_offline",
     "jobs_at_risk",
 )
@@ -41,6 +44,7 @@ SHARED_TEXTS: Final = {
     "no_backup": "{} have all their copies at one site, and no backup.",
     "backup_at_same_site": "{} have all their copies at one site, and no backup at another.",
     "site_needed": "{} would stop if one whole site failed.",
+    "relay_needed": "{} depend on a public relay, and would be interrupted if the relays failed.",
     "single_disk": "{} store new writes on only one disk.",
     "guarantee_pending": "{} may lose the latest writes if a node fails.",
     "nodes_often_offline": "{} depend on nodes that are often offline.",
@@ -56,6 +60,7 @@ SHARED_TEXTS: Final = {
 SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
     "survives": ("safe", "Safe if a node fails"),
     "site_needed": ("partly_safe", "Depends on one site"),
+    "relay_needed": ("partly_safe", "Depends on a relay"),
     "lossy": ("partly_safe", "May lose its latest writes"),
     "unknown": ("unconfirmed", "Spare not confirmed"),
     "stops": ("no_spare", "No spare"),
@@ -88,7 +93,13 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
         one for name, one in risks.items() if name not in explained and states.get(name) != "starting"
     ]
     shown = [one for one in findings if not is_redundant(one, risks.get(one.service))]
-    causes = [*group_by_cause(core.context, unexplained), *merge_findings(shown)]
+    causes = group_by_cause(core.context, observed, unexplained)
+    # Why this node is cut off is said once, together with its effect on the services if it has any.
+    stated = [cause.code for cause in causes if cause.code in OFFLINE_CAUSES]
+    causes += merge_findings(finding for finding in shown if finding.code not in stated)
+    relayed = describe_relayed_links(core.context, observed)
+    if relayed is not None and not any(cause.code == "relay_needed" for cause in causes):
+        causes.append(relayed)
     causes.sort(key=lambda one: (URGENCY.index(one.status), one.code not in CAUSE_CODES))
     here = core.node_name(core.identity.node)
     return HealthResponse(
@@ -114,6 +125,8 @@ def _classify(report: FaultToleranceInfo) -> str:
         return "single_disk" if report.outcome == "stops" and "single_disk" in codes else report.outcome
     if any(one.data_loss not in ("", "none") for one in report.forecasts.values()):
         return "lossy"
+    if "relay_needed" in codes:
+        return "relay_needed"
     return "site_needed" if "site_needed" in codes else "survives"
 
 

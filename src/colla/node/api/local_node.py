@@ -45,6 +45,13 @@ from colla.node.api.nat_traversal import (
     list_member_relays,
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.links.relay_policy import find_public_relays
+from colla.node.monitoring.connectivity import (
+    check_network,
+    check_single_address,
+    describe_network,
+    explain_isolation,
+)
 from colla.node.monitoring.sites import check_site
 from colla.node.runner import now
 from colla.version import build_version
@@ -315,14 +322,12 @@ def _check_connections(node: NodeComponents) -> list[Finding]:
     others = [info for info in core.membership.nodes() if info.id != core.identity.node]
     online = [info for info in others if core.presence.is_present(info.id)]
     checks = []
+    isolation = explain_isolation(core, links)
     text = f"{len(online)} of {len(others)} other nodes are online."
-    if online or not others:
-        checks.append(Finding("ok", "group", text))
-    else:
-        hint = (
-            "Check this node's network connection, or try another address with `colla node connect ADDRESS`."
-        )
-        checks.append(Finding("warning", "group", text, hint))
+    checks.append(isolation or Finding("ok", "group", text))
+    checks += [finding for finding in list_network_warnings(node) if finding != isolation]
+    if isolation is None or isolation.code != "udp_blocked":
+        checks += describe_network(links.describe_network())
     paths = {info.name: path for info in online if (path := links.path(info.id)) is not None}
     relayed = [name for name, path in paths.items() if not path.direct and not path.forwarded]
     forwarded = sorted(name for name, path in paths.items() if path.forwarded)
@@ -344,6 +349,12 @@ def _check_connections(node: NodeComponents) -> list[Finding]:
     if not relayed and not forwarded and not unreachable:
         checks.append(Finding("ok", "links", "All open connections are direct."))
     return checks
+
+
+def list_network_warnings(node: NodeComponents) -> list[Finding]:
+    """Return what is wrong with this node's network, and what a new address would break."""
+    relay_state = find_public_relays(node.core, node.settings.current).state
+    return [*check_network(node.core, node.links), *check_single_address(node.core, node.links, relay_state)]
 
 
 def warn_about_missing_links(core: Core) -> list[Finding]:

@@ -53,7 +53,12 @@ from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.diagnostics import diagnose_core, list_name_conflicts
 from colla.node.api.exclusion import warn_about_role, warn_about_transfer
-from colla.node.api.local_node import check_agents, get_local_node, warn_about_missing_links
+from colla.node.api.local_node import (
+    check_agents,
+    get_local_node,
+    list_network_warnings,
+    warn_about_missing_links,
+)
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
@@ -104,6 +109,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *list_name_conflicts(core),
         *(finding for one in node.backups.list_schedules() for finding in one.findings),
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
+        *list_network_warnings(node),
         *warn_about_missing_links(core),
         *list_upgrade_warnings(core, describe_upgrade(node)),
         *node.releases.daily_check.list_findings(),

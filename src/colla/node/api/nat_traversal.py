@@ -22,10 +22,12 @@ from colla.node.links import RelayState
 from colla.node.links.addresses import (
     classify_addresses,
     host_names,
+    is_on_lan,
     is_public_ip,
     with_default_port,
 )
 from colla.node.links.relay_policy import find_group_relays, find_public_relays
+from colla.node.monitoring.connectivity import JOIN_ADVICE, SilenceFacts, diagnose_silence
 
 RELAY_COMMAND = "`colla node contribute --relay http://ITS-ADDRESS:3340`"
 ADVISE_AFTER_S = 10.0
@@ -104,10 +106,20 @@ def advise_joiner(node: NodeComponents) -> str:
     if any(node.links.path(contact.node) for contact in join_token.contacts):
         return ""
     state = find_public_relays(node.core, settings).state
+    network = node.links.describe_network()
+    if state == "on" and network.relay_state in (RelayState.UNUSED, RelayState.CONNECTING):
+        return ""
+    # Many homes use the same private addresses, so those say little if a relay could lead to another home.
+    addresses = (address for contact in join_token.contacts for address in contact.addresses)
+    is_local = state != "on" and any(map(is_on_lan, addresses))
+    # The invite does not say whether the owners of its nodes have refused the relays.
+    cause = diagnose_silence(
+        SilenceFacts(network, is_cut_off=True, was_on_lan=is_local, uses_public_relay=False)
+    )
+    if cause in JOIN_ADVICE:
+        return JOIN_ADVICE[cause]
     if state == "on":
-        if _is_registered_at_public_relay(node):
-            return "None of the invite's nodes is at the public relays. Ask the inviter to switch one on."
-        return "No public relay answers. Check this computer's Internet connection."
+        return "None of the invite's nodes is at the public relays. Ask the inviter to switch one on."
     reason = explain_no_response(join_token, node.links.my_addresses())
     if not join_token.public_relays:
         return f"{reason} The group uses no public relays, so it needs one node that is reachable."
@@ -124,8 +136,8 @@ def explain_no_response(join_token: JoinTokenPayload, own_addresses: Iterable[st
     )
     if join_token.reachable:
         return (
-            "The group was reachable when the invite was created. Its nodes are now offline or have other "
-            "addresses, or this network blocks outgoing connections."
+            "The group was reachable when the invite was created. Its nodes are now offline, the invite's "
+            "addresses are no longer valid, or a firewall drops UDP."
         )
     if not their_versions:
         return "The invite contains only addresses in the inviter's LAN."
@@ -181,6 +193,10 @@ def check_reachability(node: NodeComponents) -> Finding:
         return Finding(
             "ok", "reachable", f"{_explain_unreachable(node)} Other nodes find it through a public relay."
         )
+    if find_public_relays(node.core, node.settings.current).urls:
+        # That no relay answers is a warning of its own, and an open port is not the first remedy for it.
+        text = f"{_explain_unreachable(node)} Other nodes can find it only while a public relay answers."
+        return Finding("ok", "reachable", text)
     text = f"{_explain_unreachable(node)} Invitees in other networks cannot connect."
     hint = (
         f"To avoid that, enable UPnP or PCP for this node on your router, or forward UDP port {port} to it "

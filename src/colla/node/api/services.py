@@ -107,6 +107,7 @@ from colla.node.api.volume_size import list_contributed_disks
 from colla.node.api.volumes import snapshot_before_change
 from colla.node.ingress.single_sign_on import generate_oidc_secrets
 from colla.node.ingress.token_lookup import find_sign_in_page
+from colla.node.monitoring.connectivity import check_network, explain_isolation
 from colla.node.monitoring.fault_tolerance import assess_fault_tolerance, check_availability
 from colla.node.runner import now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
@@ -259,9 +260,9 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         if unlinked := core.presence.unlinked_from(core.identity.node):
             names = ", ".join(sorted(map(core.node_name, unlinked)))
             text = f"This node reaches no master of the service, and it has no link to {names}."
-        raise CollaError(
-            error.code, text, "Try again in a few seconds. `colla status` shows which nodes are online."
-        ) from error
+        isolation = explain_isolation(core, call.node.links)
+        hint = str(isolation or "Try again in a few seconds. `colla status` shows which nodes are online.")
+        raise CollaError(error.code, text, hint) from error
     lines = tuple(
         NodePlacementInfo(
             core.node_name(NodeId(line.node)),
@@ -273,7 +274,16 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         )
         for line in found.lines
     )
-    assessed = await assess_fault_tolerance(call.node) if call.body.advice else ()
+    tolerance = None
+    advice: tuple[Finding, ...] = ()
+    if call.body.advice:
+        assessed = await assess_fault_tolerance(call.node)
+        tolerance = next(
+            (report for report in assessed if report.service == core.display_name(service)), None
+        )
+        stated = tolerance.cause.code if tolerance and tolerance.cause else ""
+        network = [finding for finding in check_network(core, call.node.links) if finding.code != stated]
+        advice = (*network, *await _address_advice(call, service), *_list_task_failures(call))
     return WhyResponse(
         service=core.display_name(service),
         master=core.node_name(found.master),
@@ -285,13 +295,11 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         findings=await _check_volume(call, service, status) if status else (),
         failures=await _collect_failures(call, service, found),
         serving_versions=tuple(one.version for one in found.replicas if one.phase in SERVING),
-        advice=(*await _address_advice(call, service), *_list_task_failures(call))
-        if call.body.advice
-        else (),
+        advice=advice,
         missing_links=tuple(
             (core.node_name(one), core.node_name(other)) for one, other in core.presence.missing_links()
         ),
-        fault_tolerance=next((one for one in assessed if one.service == core.display_name(service)), None),
+        fault_tolerance=tolerance,
     )
 
 

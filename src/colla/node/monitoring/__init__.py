@@ -6,6 +6,7 @@
 - `sites`: chooses this node's site, and checks it against the LAN.
 - `fault_tolerance`: asks the nodes, and reports whether each service would survive a failure.
 - `causes`: says why services are down or have no spare, once for each cause.
+- `connectivity`: says why other nodes cannot be reached, and what the links to them depend on.
 - `standbys`: the part of that report that says when each standby last ran a service.
 
 These are imported only when they are used:

@@ -29,9 +29,13 @@ from colla.model.findings import Finding, FindingStatus, Fix
 from colla.model.ids import NodeId, ServiceId
 from colla.model.runtimes import describe_missing_runtimes, explain_runtime_search
 from colla.model.service import Service
+from colla.node.monitoring.connectivity import choose_cause, describe_silence, format_names
 
-NAMED_MAX: Final = 3
 RiskCode = Literal[
+    "computer_offline",
+    "no_relay",
+    "udp_blocked",
+    "addresses_invalid",
     "nodes_offline",
     "site_offline",
     "single_node",
@@ -91,13 +95,6 @@ class ServiceAtRisk(msgspec.Struct, frozen=True):
     effect: RiskEffect
     cause: RiskCause
     dependency: str = ""
-
-
-def format_names(names: Sequence[str], plural: str) -> str:
-    """Return `a`, `a and b` or `a, b and c`, or for more names their count with `plural`."""
-    if len(names) > NAMED_MAX:
-        return f"{len(names)} {plural}"
-    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
 def list_risks(
@@ -196,7 +193,9 @@ def _describe_refusal(context: Context, service: Service, node: NodeId, refusal:
     return RiskCause("node_unfit", clause, fixes=(Fix("explain_service"),), node=name)
 
 
-def group_by_cause(context: Context, risks: Iterable[ServiceAtRisk]) -> list[Finding]:
+def group_by_cause(
+    context: Context, observed: GroupObservation, risks: Iterable[ServiceAtRisk]
+) -> list[Finding]:
     """Return one finding for each cause of `risks`, most urgent first. All offline nodes are one cause."""
     groups: dict[RiskCause, list[ServiceAtRisk]] = {}
     for risk in sorted(risks, key=lambda one: (list(EFFECTS).index(one.effect), one.name)):
@@ -206,22 +205,23 @@ def group_by_cause(context: Context, risks: Iterable[ServiceAtRisk]) -> list[Fin
         offline = dict.fromkeys(node for one in affected for node in one.cause.offline)
         is_down = affected[0].effect == "down"
         findings.append(
-            _describe(_describe_offline(context, offline, is_down) if offline else cause, affected)
+            _describe(_describe_offline(context, observed, offline, is_down) if offline else cause, affected)
         )
     return findings
 
 
-def _describe_offline(context: Context, offline: Mapping[NodeId, None], is_down: bool) -> RiskCause:
+def _describe_offline(
+    context: Context, observed: GroupObservation, offline: Mapping[NodeId, None], is_down: bool
+) -> RiskCause:
     names, sites = sorted(map(context.node_name, offline)), list(dict.fromkeys(map(context.site_of, offline)))
     fixes = (Fix("explain_service"),) * is_down
-    if len(names) == 1:
-        return RiskCause("nodes_offline", f"{names[0]} is offline", "Switch it on.", fixes, names[0])
-    listed, online = format_names(names, "nodes"), context.presence.present()
-    if len(sites) == 1 and sites[0] not in ("", *map(context.site_of, online)):
-        clause, hint = f"The site {sites[0]} ({listed}) is offline", "Check its power and its network."
-        return RiskCause("site_offline", clause, hint, fixes)
-    hint = "Switch them on." if len(online) > 1 else "Switch them on, or check this node's network."
-    return RiskCause("nodes_offline", f"{listed} are offline", hint, fixes)
+    code = choose_cause(observed.offline_causes.get(node, "nodes_offline") for node in offline)
+    online_sites = map(context.site_of, context.presence.present())
+    if code == "nodes_offline" and len(names) > 1 and len(sites) == 1 and sites[0] not in ("", *online_sites):
+        clause = f"The site {sites[0]} ({format_names(names, 'nodes')}) is offline"
+        return RiskCause("site_offline", clause, "Check its power and its network.", fixes)
+    clause, hint = describe_silence(code, names)
+    return RiskCause(code, clause, hint, fixes, names[0] if len(names) == 1 else "")
 
 
 def _describe(cause: RiskCause, affected: Sequence[ServiceAtRisk]) -> Finding:

@@ -21,6 +21,7 @@ from colla.core.services.fault_tolerance import (
     GroupObservation,
     ServiceForecast,
     forecast_failure,
+    forecast_relay_failure,
     forecast_without_unstable_nodes,
     group_by_site,
     is_current_replica,
@@ -39,7 +40,9 @@ from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus
+from colla.node.links import Links
 from colla.node.monitoring.causes import find_risk, group_by_cause
+from colla.node.monitoring.connectivity import describe_relayed_links, diagnose_offline_nodes
 from colla.node.monitoring.standbys import describe_standbys, list_standbys, list_volume_nodes
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
@@ -86,6 +89,9 @@ class ObservingNode(Protocol):
     replica_rpc: ReplicaRpc
     snapshot_service: SnapshotService
 
+    @property
+    def links(self) -> Links: ...
+
 
 async def assess_fault_tolerance(local: ObservingNode) -> tuple[FaultToleranceInfo, ...]:
     """Ask the online nodes, and return the fault tolerance of each running service, sorted by name."""
@@ -120,7 +126,30 @@ async def describe_fault_tolerance(
         _add_sites(core, service, report, by_site.get(service.id, {}), shared)
         for service, report in zip(services, reports, strict=True)
     )
-    return tuple(sorted(completed, key=lambda report: report.service))
+    relay_warnings = _warn_about_relay_failure(core, observed)
+    return tuple(
+        replace(report, findings=(*report.findings, *relay_warnings.get(report.service, ())))
+        for report in sorted(completed, key=lambda report: report.service)
+    )
+
+
+def _warn_about_relay_failure(core: Core, observed: GroupObservation) -> dict[str, tuple[Finding]]:
+    """Return a warning for each service that needs a public relay, by the service's name."""
+    relayed = str(describe_relayed_links(core.context, observed))
+    warnings = {}
+    for forecast in forecast_relay_failure(core.context, observed):
+        if (service := core.catalog.service(forecast.service)) is None:
+            continue
+        name = core.display_name(service)
+        if forecast.outcome == "unknown":
+            effect = "it may stop"
+        elif forecast.blocked_by == "links":
+            effect = "some nodes could not reach it"
+        else:
+            effect = "it would stop"
+        text = f"{name} depends on a public relay: if the relays failed, {effect}."
+        warnings[name] = (warn_about_service(name, "relay_needed", text, hint=relayed),)
+    return warnings
 
 
 def _add_sites(
@@ -237,7 +266,12 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
         *(node for nodes in locations.values() for node in nodes),
         *(node for one in active for node in core.context.repositories_for(one.specification.object)[:2]),
     ]
-    asked = list(dict.fromkeys((*preferred, *core.presence.present())))[: NODES_ASKED_MAX if active else 0]
+    # Without services, only the ends of a relayed link have something to report.
+    relayed = [
+        node for node in core.context.online_peers() if (path := local.links.path(node)) and path.public_relay
+    ]
+    others = core.presence.present() if active else ()
+    asked = list(dict.fromkeys((core.identity.node, *preferred, *relayed, *others)))[:NODES_ASKED_MAX]
     reports, volumes = await asyncio.gather(
         asyncio.gather(*map(local.replica_rpc.fetch_readiness, asked)),
         asyncio.gather(*(describe(one) for one in active if one.volume_replicas)),
@@ -247,6 +281,7 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
         {one.service: one for one in volumes if one is not None},
         locations,
         _observe_domains(core),
+        diagnose_offline_nodes(core, local.links),
     )
 
 
@@ -317,7 +352,7 @@ async def _describe_tolerance(
         standbys=standbys,
         volume_nodes=tuple(sorted(map(node_name, list_volume_nodes(observed, service)))),
         standby_summary=describe_standbys(name, standbys),
-        cause=group_by_cause(local.core.context, [risk])[0] if risk else None,
+        cause=group_by_cause(local.core.context, observed, [risk])[0] if risk else None,
     )
 
 

@@ -28,7 +28,7 @@ from colla.core.messaging.group_events import AuditExec
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.core.services.messages import ExecutorCapacity
-from colla.core.services.readiness import INDIRECT_LINKS_MAX, ReadinessReport
+from colla.core.services.readiness import INDIRECT_LINKS_MAX, PUBLIC_RELAY, NetworkObstacle, ReadinessReport
 from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine, TerminalInput
 from colla.model.errors import CollaError
@@ -36,7 +36,7 @@ from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import Service
 from colla.model.text import ELSEWHERE
 from colla.model.wheelhouse import WheelTarget
-from colla.node.links import Links
+from colla.node.links import Links, NatKind, RelayState, UdpState
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.replicas.manager import ReplicaFailureRecord, ReplicaManager
 from colla.node.runner import now
@@ -465,14 +465,25 @@ class ReplicaRpc:
                 continue
             if path.forwarded:
                 indirect.append((peer, path.forwarder or NodeId(b"")))
-            elif relay := relays.get(path.address.removeprefix(RELAY_PREFIX).rstrip("/")):
-                indirect.append((peer, relay))
+            elif path.public_relay:
+                indirect.append((peer, PUBLIC_RELAY))
+            else:
+                url = path.address.removeprefix(RELAY_PREFIX).rstrip("/")
+                indirect.append((peer, relays.get(url, NodeId(b""))))
+        network = self._links.describe_network()
+        obstacle: NetworkObstacle = ""
+        if network.udp is UdpState.BLOCKED:
+            obstacle = "udp_blocked"
+        elif network.nat is NatKind.SYMMETRIC:
+            obstacle = "symmetric_nat"
         return msgspec.structs.replace(
             self.report_readiness(),
             platform=WheelTarget.from_platform(
                 sys.version_info[:2], sys.platform, platform.machine()
             ).platform,
             indirect_links=tuple(indirect[:INDIRECT_LINKS_MAX]),
+            has_public_relay=network.relay_state is RelayState.CONNECTED,
+            obstacle=obstacle,
         )
 
     async def _read_release_output(
