@@ -48,7 +48,10 @@ PARTS = {
         "tests/cluster/test_example_packages.py",
     ),
     "internet": ("tests/cluster/test_internet.py", "tests/cluster/test_internet_floods.py"),
-    "homes": ("tests/cluster/test_homes.py",),
+    "homes": (
+        "tests/cluster/test_homes.py",
+        "tests/cluster/test_network_advice.py",
+    ),
     "dns": ("tests/cluster/test_dns_failover.py", "tests/cluster/test_public_ports.py"),
     "sign-in": (
         "tests/cluster/test_sign_in.py",
