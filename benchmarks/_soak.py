@@ -1,9 +1,11 @@
 """`make soak`: run three sites for an hour under random, overlapping events, and check what clients saw.
 
-Each site is one member's node behind its own NAT router. The nodes run a wiki on SQLite, a wiki on PostgreSQL
-and a static site. Clients at every site write and read all the time, and waves of idle connections crowd each
-gateway. tests/support/soak_history.py has the rules. The history and the nodes' logs are kept, and `--check`
-judges a history again. The seed fixes the plan of events, but a run cannot be repeated exactly.
+Each site is one member's node in a home of the test Internet (tests/support/homes.py), which has stand-ins
+for the public relays. One home is closed, one maps a port, and one is behind carrier-grade NAT. The nodes run
+a wiki on SQLite, a wiki on PostgreSQL and a static site. Clients at every site write and read all the time,
+and waves of idle connections crowd each gateway. tests/support/soak_history.py has the rules. The history and
+the nodes' logs are kept, and `--check` judges a history again. The seed fixes the plan of events, but a run
+cannot be repeated exactly.
 
 What the events are here:
 
@@ -12,7 +14,9 @@ What the events are here:
   therefore undone (tests/support/power.py). Unsynced file names, and all other files, survive as they would
   not in a real power cut. The nightly part `machine` cuts the power of a whole kernel.
 - *Sleep* stops all of a node's processes without notice. Unlike in a real suspend, every clock keeps running.
-- A *partition* silently drops the packets between a site and both others, and a *missing link* to one.
+- A *partition* silently drops the packets between a site and the Internet. A *missing link* drops those to
+  one other site, so that a forwarder or a relay must carry them.
+- A *new address* replaces the public address of a site's router, which forgets its mappings.
 - The *upgrade* moves one node after another from this checkout to a bundle that is built from it, unless
   `$COLLA_VM_BUNDLE` names one.
 
@@ -36,7 +40,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -52,7 +55,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
 import postgresql_program
-from namespaces import INTERNET
+from homes import Home, HomeInternet, HomeKind
 from postgresql_cluster import CONTRIBUTION
 from real_nodes import RealNode, deploy
 from release_bundles import derive_bundle
@@ -69,19 +72,19 @@ from soak_history import (
 )
 from virtual_machine import build_bundle
 from waiting import eventually
-from wiki_cluster import WikiCluster, fail_power, signal_all
+from wiki_cluster import fail_power, signal_all
 
 from colla.api.backups import BackupEnableRequest, BackupRepository
 from colla.api.volumes import VolumeStatusResponse
 from colla.model.errors import CollaError
 from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
-from colla.node.storage.settings import SettingsStore
 from colla.platforms.processes import raise_open_file_limit
 from demo import wiki
 
 T = TypeVar("T")
 OWNER = SITES[0]
 """The owner of the services. To show leaks, her node is not restarted after the first third of the run."""
+HOME_KINDS = dict(zip(SITES, (HomeKind.CLOSED, HomeKind.OPEN, HomeKind.CARRIER_NAT), strict=True))
 PROGRAMS = {"sqlite": (wiki.__file__, "strict"), "postgresql": (postgresql_program.__file__, "relaxed")}
 """The file of each stateful service, and its setting `reads`."""
 NODE_CONTRIBUTION = msgspec.structs.replace(CONTRIBUTION, environments=("static", "process"))
@@ -101,6 +104,7 @@ EVENTS = {
     "sleep": 2,
     "partition": 2,
     "missing link": 1,
+    "new address": 3,
     "slow link": 2,
     "drain": 2,
     "update": 1,
@@ -141,30 +145,23 @@ def plan_events(rng: Random, total_s: float, interval_s: float) -> list[PlannedE
         for_s = min(rng.uniform(*rng.choice((SHORT_S, SHORT_S, LONG_S))), ROUND_S - at_s % ROUND_S + STORM_S)
         if at_s % ROUND_S < STORM_S:
             for_s = rng.uniform(*SHORT_S)
-            sites = rng.sample(SITES, rng.randint(1, 3) if kind == "power cut" else 1)
+            sites = rng.sample(SITES, rng.randint(1, 3) if kind in ("power cut", "new address") else 1)
         for site in sites:
             is_spared = site == OWNER and kind in RESTARTS and at_s > total_s / 3
             plan.append(PlannedEvent(at_s, "sleep" if is_spared else kind, site, for_s, rng.getrandbits(32)))
     return plan
 
 
-class SoakCluster(WikiCluster):
+class SoakCluster(HomeInternet):
     """Three sites, their clients, and the events that happen to them."""
 
     def __init__(self, base: Path, stack: AsyncExitStack, history: BinaryIO) -> None:
-        super().__init__(base, stack, track_unsynced=True, prefix=INTERNET)
+        super().__init__(base, stack, track_unsynced=True)
         self.sites: dict[str, RealNode] = {}
         self._history, self._began_s = history, time.monotonic()
         self._notes = {service: itertools.count() for service in PROGRAMS}
         self._busy: set[tuple[str, str]] = set()
-        self._cuts: Counter[frozenset[str]] = Counter()
-
-    def connect(self, name: str) -> list[str]:
-        site, account = SITES[len(self.nodes)], self.base / f"{name}-account"
-        router = self.network.add_nat_site(site)
-        router.start_port_mapper(self.network.addresses[site], "PCP")
-        variables = (f"HOME={account}", f"XDG_DATA_HOME={account}", "COLLA_PORT_MAPPING=on")
-        return [*router.add(name), *self._track_unsynced, "env", *variables, "COLLA_AUTOSTART=off"]
+        self._site_homes: dict[str, Home] = {}
 
     def now_s(self) -> float:
         return time.monotonic() - self._began_s
@@ -178,11 +175,16 @@ class SoakCluster(WikiCluster):
     async def set_up(self) -> None:
         """Start the nodes and the services, and wait until the guarantees are in force."""
         for site in SITES:
-            node = self.sites[site] = await self.add(NODE_CONTRIBUTION, site)
-            self.network.limit_uplink(node.name, UPLINK_BITS_PER_S)
-            SettingsStore(node.directory).update(port_mapping=True)
-            await node.up()
-            await node.ask(lambda client: client.run_diagnostics())  # It waits for the router to open a port.
+            home = self._site_homes[site] = await self.add_home(HOME_KINDS[site])
+            self.sites[site] = home.node
+            account = self.base / f"{home.name}-account"
+            variables = (f"HOME={account}", f"XDG_DATA_HOME={account}", "COLLA_AUTOSTART=off")
+            home.node.prefix += [*self._track_unsynced, "env", *variables]
+            self.network.limit_uplink(home.name, UPLINK_BITS_PER_S)
+            if site == OWNER:
+                await self.found_group(home, NODE_CONTRIBUTION)
+            else:
+                await self.join_group(home, self._site_homes[OWNER], NODE_CONTRIBUTION)
         await self.wait_until_connected()
         owner = self.sites[OWNER]
         (directory := self.base / "static").mkdir()
@@ -307,6 +309,7 @@ class SoakCluster(WikiCluster):
 
     async def _carry_out(self, event: PlannedEvent, rng: Random) -> None:
         site, node, last = event.site, self.sites[event.site], partial(asyncio.sleep, event.for_s)
+        home = self._site_homes[site]
         match event.kind:
             case "power cut" | "shutdown" | "node crash":
                 if event.kind == "power cut":
@@ -326,11 +329,17 @@ class SoakCluster(WikiCluster):
                 signal_all(processes := await asyncio.to_thread(node.find_processes), signal.SIGSTOP)
                 await last()
                 signal_all(processes, signal.SIGCONT)
-            case "partition" | "missing link":
-                others = rng.sample([one for one in SITES if one != site], 1 + (event.kind == "partition"))
-                self._cut_links(site, others, 1)
+            case "partition":
+                home.cut_uplink()
                 await last()
-                self._cut_links(site, others, -1)
+                home.cut_uplink(False)
+            case "missing link":
+                address = rng.choice([other.address for other in self.homes if other is not home])
+                home.block_address(address)
+                await last()
+                home.block_address(address, False)
+            case "new address":
+                home.renumber()
             case "slow link":
                 self.network.limit_uplink(node.name, rng.randint(*SLOW_BITS_PER_S))
                 await last()
@@ -345,14 +354,6 @@ class SoakCluster(WikiCluster):
             case "backup":
                 for service in PROGRAMS:
                     await self._retry(OWNER, partial(self._back_up, service))
-
-    def _cut_links(self, site: str, others: list[str], change: int) -> None:
-        """Count the partitions that cut each link, so that a link returns when the last of them ends."""
-        for other in others:
-            before = self._cuts[link := frozenset((site, other))]
-            self._cuts[link] += change
-            if not (before and self._cuts[link]):
-                self.network.drop_between(site, other, dropped=not before)
 
     async def _back_up(self, service: str) -> None:
         """Make a backup. One of SQLite is restored with plain restic, and is checked like a read."""
@@ -434,11 +435,15 @@ async def run_soak(base: Path, options: argparse.Namespace) -> None:
     if options.plant:
         plan = [PlannedEvent(10 + 40 * index, "partition", site, 25, 0) for index, site in enumerate(SITES)]
         (base / "sitecustomize.py").write_text(PLANTED_FAULT)
-        os.environ["PYTHONPATH"], release = str(base), None
-    else:
-        release = derive_bundle(build_bundle(base / "built.sh"), base / "release.sh", VERSION)
+        os.environ["PYTHONPATH"] = str(base)
     async with AsyncExitStack() as stack:
         cluster = SoakCluster(base, stack, stack.enter_context((base / "history.jsonl").open("wb", 0)))
+        release = None
+        if not options.plant:
+            built = build_bundle(base / "built.sh")
+            release = derive_bundle(
+                built, base / "release.sh", VERSION, iroh_library=cluster.authority.library
+            )
         await cluster.set_up()
         await cluster.run(plan, rng.uniform(0, total_s / 5), release)
 

@@ -154,6 +154,11 @@ class Home:
         """Make the router lose all packets to and from the Internet, or stop that. The LAN keeps working."""
         self._filter(f"{'-I' if is_cut else '-D'} FORWARD -j DROP", ipv6=bool(self._prefix6))
 
+    def block_address(self, address: str, is_blocked: bool = True) -> None:
+        """Make the router lose all packets to and from one IPv4 address, or stop that."""
+        for side in ("-s", "-d"):
+            self._filter(f"{'-I' if is_blocked else '-D'} FORWARD {side} {address} -j DROP")
+
     async def colla(self, *words: str, typed: str = "") -> subprocess.CompletedProcess[str]:
         """Run a colla command on the computer, without a terminal, and return its exit code and output."""
         variables = {"COLLA_HOME": str(self.node.home), NODE_MARKER_ENV: str(self.node.home)}
@@ -213,8 +218,8 @@ class HomeInternet(WikiCluster):
         relays: The stand-in relays. Every node has their URLs as its default list.
     """
 
-    def __init__(self, base: Path, stack: AsyncExitStack) -> None:
-        super().__init__(base, stack, track_unsynced=False, prefix=INTERNET)
+    def __init__(self, base: Path, stack: AsyncExitStack, *, track_unsynced: bool = False) -> None:
+        super().__init__(base, stack, track_unsynced, prefix=INTERNET)
         self.homes: list[Home] = []
         self.relays: list[PublicRelay] = []
         self._directory = base / "internet"
