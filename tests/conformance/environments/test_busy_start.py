@@ -49,6 +49,16 @@ async def test_program_that_listens_may_work_until_its_health_command_passes(san
     await sandboxed.start_until_ready(spec)
 
 
+async def test_busy_program_may_open_its_port_long_after_another_one(sandboxed):
+    metrics = "python3 -m http.server --bind 127.0.0.1 9100"
+    spec = sandboxed.make_spec(
+        sandboxed.artifact(work_py=WORK),
+        command=("sh", "-c", f"{metrics} & python3 work.py write && exec python3 app.py"),
+        healthcheck=HealthCheck(path="/healthy", start_period_s=PERIOD_S),
+    )
+    await sandboxed.start_until_ready(spec)
+
+
 async def test_busy_health_command_does_not_keep_an_idle_program_alive(sandboxed):
     check = ("sh", "-c", "python3 work.py compute; false")
     spec = sandboxed.make_spec(

@@ -117,6 +117,7 @@ def test_deploy_times_out_without_any_replica(
     assert result.exit_code == 5 and "colla why blog" in result.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("phase", "options", "exit_code"),
     [("starting", (), 0), ("preparing", (), 5), ("starting", ("--timeout", "90"), 5)],

@@ -178,7 +178,14 @@ def work_with_pauses(second: float) -> WorkCounters:
 @pytest.mark.parametrize(
     ("work", "needed_s", "ended_s", "message"),
     [
-        pytest.param(lambda second: WorkCounters(cpu_s=second / 2), 900, 900, "", id="computes"),
+        pytest.param(
+            lambda second: WorkCounters(cpu_s=second / 2),
+            900,
+            900,
+            "",
+            id="computes",
+            marks=pytest.mark.extended,
+        ),
         pytest.param(lambda second: WorkCounters(io_bytes=int(second * 1e6)), 200, 200, "", id="writes"),
         pytest.param(lambda second: WorkCounters(second / 50, is_runnable=True), 200, 200, "", id="starves"),
         pytest.param(work_with_pauses, 200, 200, "", id="pauses"),
@@ -190,7 +197,12 @@ def work_with_pauses(second: float) -> WorkCounters:
             lambda second: WorkCounters(cpu_s=min(second, 30)), 99, 39, "plus 29 s", id="gets stuck"
         ),
         pytest.param(
-            lambda second: WorkCounters(cpu_s=second), 9999, 1810, "in which it was busy", id="loops"
+            lambda second: WorkCounters(cpu_s=second),
+            9999,
+            1810,
+            "in which it was busy",
+            id="loops",
+            marks=pytest.mark.extended,
         ),
     ],
 )

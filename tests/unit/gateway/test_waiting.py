@@ -61,7 +61,14 @@ def encode_post(size_bytes: int) -> bytes:
 
 
 @pytest.mark.parametrize("public_only", [False, True])
-@pytest.mark.parametrize("size_bytes", [10, 100_000, 3_000_000])
+@pytest.mark.parametrize(
+    "size_bytes",
+    [
+        10,
+        pytest.param(100_000, marks=pytest.mark.extended),
+        pytest.param(3_000_000, marks=pytest.mark.extended),
+    ],
+)
 async def test_post_is_delivered_once_to_a_slow_replacement(
     open_access, group, successor, public_only, size_bytes
 ):
@@ -112,6 +119,7 @@ async def test_only_a_read_that_the_fast_path_has_sent_is_repeated(
     assert len(successor.requests) == sends
 
 
+@pytest.mark.extended
 async def test_request_that_crashes_each_replacement_is_sent_three_times(access, group):
     async def crash(request: web.Request) -> web.Response:
         group.locate_only(**PROGRAM)
@@ -141,18 +149,21 @@ async def test_browser_gets_a_page_within_a_minute(access, group, successor, met
     assert ("has not been saved" in page) == (method == "POST")
 
 
+@pytest.mark.extended
 async def test_wait_ends_soon_after_the_group_gives_up(access, group, successor):
     asyncio.get_running_loop().call_later(20.0, setattr, group, "is_replica_expected", False)
     assert (await send(access))[:2] == (503, "no_replica")
     assert 20.0 < now_s() < 24.0
 
 
+@pytest.mark.extended
 async def test_wait_ends_when_the_service_is_deactivated(access, group, successor):
     asyncio.get_running_loop().call_later(20.0, lambda: group.locate_only(active=False, **PROGRAM))
     assert (await send(access))[:2] == (503, "service_inactive")
     assert 20.0 <= now_s() < 21.0
 
 
+@pytest.mark.extended
 async def test_request_never_reaches_another_service_that_took_the_name(access, group, successor):
     other = replace(group.with_replicas(successor, **PROGRAM), service=ServiceId(b"o" * 16))
     asyncio.get_running_loop().call_later(20.0, setattr, group, "located", other)
@@ -160,6 +171,7 @@ async def test_request_never_reaches_another_service_that_took_the_name(access, 
     assert not successor.requests
 
 
+@pytest.mark.extended
 async def test_gateway_answers_waiting_requests_when_it_closes(access, successor):
     asking = asyncio.create_task(send(access))
     await asyncio.sleep(20.0)
@@ -168,6 +180,7 @@ async def test_gateway_answers_waiting_requests_when_it_closes(access, successor
     assert (await asking)[0] == 503
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux reports a close behind unread data.")
 @pytest.mark.parametrize("ready_s", [3.0, 12.0])
 @pytest.mark.parametrize("size_bytes", [10, 400_000, 1_500_000])
@@ -189,6 +202,7 @@ async def test_request_whose_client_has_left_is_dropped(access, group, size_byte
     assert not saved
 
 
+@pytest.mark.extended
 async def test_one_client_cannot_take_all_places(open_access, group, successor, monkeypatch):
     monkeypatch.setattr(waiting, "SMALL_WAITING_MAX", 4)
     access = await open_access(public_only=True, proxies=("127.0.0.1",))
@@ -215,6 +229,7 @@ async def test_large_requests_have_few_places_which_services_share(group, succes
     assert outcomes[:-1].count("retry") == waiting.LARGE_WAITING_MAX
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("leave_s", "ready_s"), [(None, 25.0), (2.0, 3.0), (20.0, 25.0)])
 async def test_forwarded_connection_waits_unless_its_client_leaves(group, successor, leave_s, ready_s):
     forwards = PortForwardManager(group, group, Random(1))
