@@ -58,6 +58,8 @@ class SimDisk:
         """A power loss drops the transactions flushed within this many seconds before it. 0 means that
         flushes are reliable.
         """
+        self.stalled_until_s = 0.0
+        """No flush that begins before this virtual time ends before it."""
         self.flushes = 0
         self._recent_states: deque[tuple[float, DurableState]] = deque()
         """The flush time and prior disk contents of each transaction that a power loss could still undo."""
@@ -87,6 +89,7 @@ class SimDisk:
         """Return a random duration for one flush, in seconds."""
         speed = self.speed
         seconds = speed.flush_s + (self._rng.expovariate(1 / speed.flush_s) if speed.flush_s else 0.0)
+        seconds += max(0.0, self.stalled_until_s - self._world.now_s)
         return seconds + speed.slow_s if self._rng.random() < speed.slow_probability else seconds
 
     # -- faults ---------------------------------------------------------------------------------------------

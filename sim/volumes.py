@@ -42,6 +42,7 @@ from colla.core.contract.events import (
     ReplicaStopped,
     SegmentStored,
     VolumeContentsChanged,
+    VolumeDiskStallChanged,
     VolumeOperationFailed,
     VolumeOperationSucceeded,
     VolumeReplicaFailed,
@@ -80,6 +81,8 @@ PROGRESS_INTERVAL_S = 1.0
 CHANGE_REPORT_INTERVAL_S = 1.0
 HELD_RESPONSES_MAX = 256
 """The most responses that wait at one output gate. The oldest is dropped first."""
+STALL_NOTICED_S = 60.0
+"""The seconds after which the node's watchdog reports a stalled disk."""
 DISK_FULL_MESSAGE = "the disk is full"
 
 Notes = tuple[int, ...]
@@ -283,6 +286,19 @@ class SimVolumeStore:
         replicas, self._replicas = self._replicas, {}
         for volume_replica in replicas.values():
             volume_replica.crash()
+
+    def stall(self, seconds: float) -> None:
+        """Make the host's disk complete nothing for `seconds`, and report that as the watchdog does."""
+        self.host.disk.stalled_until_s = self.host.world.now_s + seconds
+        if seconds > STALL_NOTICED_S:
+            self.host.world.after(STALL_NOTICED_S, self._report_stall)
+
+    def _report_stall(self) -> None:
+        is_stalled = self.host.world.now_s < self.host.disk.stalled_until_s
+        for service in self._replicas if self.host.is_running else ():
+            self.host.post(VolumeDiskStallChanged(service, is_stalled))
+        if is_stalled:
+            self.host.world.after(1.0, self._report_stall)
 
     def restore(self, disk: dict[ServiceId, SimVolumeState]) -> None:
         """Replace all synced states with those of an older or empty disk. No node process may be running."""

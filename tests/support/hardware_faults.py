@@ -27,6 +27,16 @@ class Slow(sqlite3.Connection):
         return super().execute(statement, *values)
 sqlite3.connect = functools.partial(sqlite3.connect, factory=Slow)
 """
+SLOW_SYNCS = """
+import os, time
+def delay(sync):
+    def slow_sync(file):
+        if os.path.exists({mark!r}):
+            time.sleep({seconds})
+        sync(file)
+    return slow_sync
+os.fsync, os.fdatasync = delay(os.fsync), delay(os.fdatasync)
+"""
 WRONG_CLOCK = """
 import time
 time.time = lambda right=time.time: right() + {seconds}
@@ -66,6 +76,13 @@ def slow_disk(node: RealNode) -> Path:
     """From the node's next start, block its database commits while the returned file exists."""
     mark = node.home / "slow"
     _run_at_startup(node, SLOW_COMMITS.format(mark=str(mark)))
+    return mark
+
+
+def slow_syncs(node: RealNode, seconds: float) -> Path:
+    """From the node's next start, make each sync of a file take `seconds` while the returned file exists."""
+    mark = node.home / "slow"
+    _run_at_startup(node, SLOW_SYNCS.format(mark=str(mark), seconds=seconds))
     return mark
 
 

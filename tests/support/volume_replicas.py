@@ -253,6 +253,9 @@ class NoopFreezer:
     def thaw(self) -> None:
         pass
 
+    def probe(self) -> bool:
+        return True
+
     def abort(self, reason: str) -> None:
         raise AssertionError(reason)
 

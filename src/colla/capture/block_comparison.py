@@ -6,7 +6,7 @@ This module uses only the standard library.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from .file_tree import LedgerEntry, find_data_blocks
@@ -16,8 +16,13 @@ ZERO_BLOCK: Final = bytes(BLOCK_BYTES)
 """All new holes share this object, so that the caller can keep many of them in memory."""
 
 
-def compare_blocks(old: LedgerEntry | None, new: LedgerEntry, file: int) -> Iterator[tuple[int, bytes]]:
-    """Fill in the hashes of `new` from `file`, and yield the number and data of each block unlike `old`."""
+def compare_blocks(
+    old: LedgerEntry | None, new: LedgerEntry, file: int, on_progress: Callable[[], None]
+) -> Iterator[tuple[int, bytes]]:
+    """Fill in the hashes of `new` from `file`, and yield the number and data of each block unlike `old`.
+
+    `on_progress` is called for each block that is read.
+    """
     size, done = new.entry.size, 0
     new.hashes = hash_zeros(size)
     old_blocks = count_blocks(min(size, old.entry.size)) if old else 0
@@ -26,6 +31,7 @@ def compare_blocks(old: LedgerEntry | None, new: LedgerEntry, file: int) -> Iter
         for block in find_differing_blocks(stored, new.hashes, range(done, min(blocks.start, old_blocks))):
             yield block, ZERO_BLOCK[: size - block * BLOCK_BYTES]
         for block in blocks:
+            on_progress()
             count = min(BLOCK_BYTES, size - block * BLOCK_BYTES)
             data = os.pread(file, count, block * BLOCK_BYTES).ljust(count, b"\0")
             # The node extends a file with zeros.

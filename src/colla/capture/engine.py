@@ -106,6 +106,8 @@ class CaptureEngine(abc.ABC):
         """
         self._tree, self._scope, self._ledger, self.bytes_max = tree, scope, ledger, bytes_max
         self._send, self._call_supervisor = send, call_supervisor
+        self.on_progress: Callable[[], None] = lambda: None
+        """Is called throughout comparisons, which can take hours without finding a change."""
         self._attributes = AttributeTracker(tree, scope, ledger)
         self.dirty = {b"": SUSPECT}
         self.background = BackgroundFiles(tree, scope, ledger, send, self)
@@ -237,6 +239,10 @@ class CaptureEngine(abc.ABC):
         else:
             self._pause.deferred.append(partial(self._send, change))
 
+    def _report_progress(self) -> None:
+        if self._pause is None:
+            self.on_progress()
+
     # --- background paths (see `BackgroundHost`) ---
 
     @abc.abstractmethod
@@ -287,6 +293,7 @@ class CaptureEngine(abc.ABC):
         self._over_quota = set()
         order, seen = sorted(due), set()
         while order:
+            self._report_progress()
             seen.add(path := heapq.heappop(order))
             suspicion = due[path] = max(due[path], self.dirty.pop(path, 0))
             if self._pause is not None and time.monotonic() > self._pause.deadline_s:
@@ -433,7 +440,7 @@ class CaptureEngine(abc.ABC):
             self._ledger.put(new := self._begin_read(entry, found, file))
             if entry_sent := old is None or old.entry != entry:
                 self._emit_change(entry)
-            for block, data in compare_blocks(old, new, file):
+            for block, data in compare_blocks(old, new, file, self._report_progress):
                 if not entry_sent:
                     entry_sent = True
                     self._emit_change(entry)

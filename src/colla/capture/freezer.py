@@ -76,6 +76,15 @@ class Freezer(Generic[Cgroup]):
         return not running and set(self._list_pids()) <= set(listed)
 
 
+def is_stopped(pid: int) -> bool:
+    """Return whether a signal has stopped the process. One that a debugger holds does not count."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return file.read().rpartition(b") ")[2].startswith(b"T")
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
 def _is_running(pid: int) -> bool:
     """Return whether any thread of the process is neither stopped nor dead: it may be inside a write."""
     try:

@@ -36,6 +36,9 @@ sidecar waits `LINGER_S` for a node that is not connected. If a connection ends 
 node reconnects as long as the replica lives, and repeats its barrier. A slow node slows down the sidecar,
 and a workload that keeps writing then has to wait.
 
+**Liveness.** From its first batch on, the sidecar sends a `SidecarHeartbeat` about every
+`HEARTBEAT_INTERVAL_S`, also within a batch. The node kills a replica whose heartbeats have stopped.
+
 **Trust.** The sidecar runs with the workload's privileges, so its messages are untrusted. `decode` validates
 each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
 parent is a directory and not a symlink, pages lie within the file, and the total size is within the limit.
@@ -76,6 +79,7 @@ COMPARED_BLOCKS: Final = 1024
 SCRUB_BLOCKS: Final = 16
 """How many blocks one `ScrubRequest` covers. A flush barrier may have to wait while they are read."""
 LINGER_S: Final = 2.0
+HEARTBEAT_INTERVAL_S: Final = 2.0
 FILE, DIRECTORY, SYMLINK = 0, 1, 2
 """The kinds of entries. Sockets, pipes and devices are not captured. See also `attribute_files`."""
 METADATA_DIR: Final = b".colla"
@@ -353,6 +357,15 @@ class ScrubResponse:
     hashes: bytes = b""
 
 
+@dataclass(frozen=True, slots=True)
+class SidecarHeartbeat:
+    """The sidecar's sign that the replica's write path is alive.
+
+    Between batches, it means that the volume's file system, the supervisor and the workload have answered a
+    probe. Within a long batch, it means that the batch has got further.
+    """
+
+
 CaptureMessage = (
     CapturedChange
     | ConsistencyPoint
@@ -371,6 +384,7 @@ CaptureMessage = (
     | ImportResult
     | ScrubRequest
     | ScrubResponse
+    | SidecarHeartbeat
 )
 
 # -- wire format: frame length, kind number, numeric fields and lengths of byte strings, then those strings --
@@ -381,6 +395,7 @@ _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
     SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", ScrubRequest: "yI", ScrubResponse: "qy",
+    SidecarHeartbeat: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)

@@ -10,10 +10,10 @@ The shim runs one supervisor for its program, and the pod runner runs one for al
 Invariant: whatever happens to the sidecar, a freeze ends after `FREEZE_S_MAX`.
 
 The two processes use a line protocol. The sidecar reports `laid` (materialized), `failed REASON` or `done`.
-It requests `open` (the inodes that the workload has open for writing), `freeze`, and `thaw`, whose reply is
-`1` if the workload stayed frozen until then. End of file on the sidecar's standard input means that the
-workload has exited, provided that the supervisor still replies to `ended`. This module uses only the standard
-library.
+It requests `open` (the inodes that the workload has open for writing), `freeze`, `thaw`, whose reply is `1`
+if the workload stayed frozen until then, and `probe`, whose reply is `1` if the workload is alive. End of
+file on the sidecar's standard input means that the workload has exited, provided that the supervisor still
+replies to `ended`. This module uses only the standard library.
 """
 
 # ruff: noqa: PTH100, PTH120
@@ -69,6 +69,8 @@ class SidecarConfig(TypedDict):
     bytes_max: int
     background: NotRequired[list[str]]
     """The patterns of files for which no flush barrier waits (`VolumeSpec.background`)."""
+    replica: NotRequired[str]
+    """The replica's ID. The node finds the sidecar by this part of its command line."""
     boot: NotRequired[str]
     """The ID of the current boot, for the stat cache. The supervisor fills it in."""
     owners: NotRequired[bool]
@@ -114,6 +116,13 @@ class SupervisedWorkload(Protocol):
 
     def thaw(self) -> None:
         """Resume the processes. This is called after every `freeze`, even one that failed."""
+
+    def probe(self) -> bool:
+        """Return whether the event loop that relays the workload's connections answered the previous probe.
+
+        The result is also False if the program is stopped by a signal, or has outlived SIGKILL. This starts
+        the next probe, and does not wait for it.
+        """
 
     def abort(self, reason: str) -> None:
         """Kill the workload because its writes can no longer be captured, and report `reason` to users."""
@@ -287,6 +296,8 @@ class CaptureSupervisor:
             return "1" if self._workload.freeze(time.monotonic() + FREEZE_WAIT_S) else ""
         if word == "thaw":
             return "1" if self._thaw() else ""
+        if word == "probe":
+            return "1" if self._workload.probe() else ""
         if word == "laid":
             self._materialized = True
             self._startup_done.set()

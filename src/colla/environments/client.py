@@ -190,7 +190,7 @@ class EnvironmentClient:
 
     async def _attach(self) -> bool:
         """Connect to a running server with a compatible protocol version, and return whether there is one."""
-        if (handshake := self._read_handshake_file()) is None:
+        if (handshake := self._directory.read_handshake()) is None:
             return False
         await self._connect(handshake)
         try:
@@ -208,15 +208,9 @@ class EnvironmentClient:
             return False
         # The file may be from before a reboot. Its pid can be believed only now that a server has responded,
         # because that server has written the file again.
-        current = self._read_handshake_file()
+        current = self._directory.read_handshake()
         self.info, self._process = info, ProcessIdentity.of(current.pid) if current else None
         return True
-
-    def _read_handshake_file(self) -> EnvironmentHandshake | None:
-        try:
-            return msgspec.json.decode(self._directory.handshake.read_bytes(), type=EnvironmentHandshake)
-        except (OSError, msgspec.DecodeError):
-            return None
 
     async def _connect(self, handshake: EnvironmentHandshake) -> None:
         if self._session is not None and self._socket == handshake.socket:
@@ -510,10 +504,13 @@ class EnvironmentClient:
         return await self._call("inspect", ReplicaStatus, replica=replica_id.hex())
 
     async def stop(
-        self, replica_id: ReplicaId, grace_s: float, signal: StopSignal = "SIGTERM"
+        self, replica_id: ReplicaId, grace_s: float, signal: StopSignal = "SIGTERM", *, force: bool = False
     ) -> ReplicaStatus:
-        """Signal a replica, kill all its processes after `grace_s` seconds, and return its final status."""
-        request = StopReplicaRequest(signal=signal, grace_s=grace_s)
+        """Signal a replica, kill all its processes after `grace_s` seconds, and return its final status.
+
+        With `force`, the environment does not wait for the last changes of the replica's volume.
+        """
+        request = StopReplicaRequest(signal=signal, grace_s=grace_s, force=force)
         return await self._call(
             "stop", ReplicaStatus, request, replica=replica_id.hex(), timeout_s=grace_s + CALL_TIMEOUT_S
         )

@@ -332,10 +332,14 @@ class PrepareProgress(ProtocolStruct, frozen=True, kw_only=True):
 
 
 class StopReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):
-    """A request to signal a replica and to kill all its remaining processes after `grace_s` seconds."""
+    """A request to signal a replica and to kill all its remaining processes after `grace_s` seconds.
+
+    With `force`, the replica has hung, and the environment does not wait for its volume's last changes.
+    """
 
     signal: StopSignal = "SIGTERM"
     grace_s: float = 10.0
+    force: bool = False
 
 
 class SignalReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):
@@ -454,6 +458,8 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
             `environment_failed` (this node is at fault), `exec_failed` (`message` then quotes the system's
             error as `FILE: ERROR`), `out_of_memory` (probably), `scratch_full`, `killed` (from outside),
             `not_listening` (it opened no port) or `not_http` (it did not respond in HTTP).
+        abandoned: Whether processes have outlived SIGKILL. The environment has then moved the volume's
+            directory aside, because a write that they had begun could still change it.
     """
 
     reason: ExitReason
@@ -462,6 +468,7 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
     message: str = ""
     last_lines: tuple[str, ...] = ()
     cause: ExitCause | None = None
+    abandoned: bool = False
 
 
 class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):

@@ -34,6 +34,7 @@ import psutil
 from colla.environments.protocol import (
     PORTS_SUFFIX,
     EnvironmentCallError,
+    EnvironmentHandshake,
     PrepareProgress,
     ReplicaExit,
     ReplicaSpec,
@@ -61,6 +62,13 @@ SOCKET_DIR_GRACE_S: Final = 600.0
 POLL_S: Final = 0.1
 """The polling interval for a process's exit where the kernel has no pidfd (macOS)."""
 KILL_PASSES_MAX: Final = 50
+ABANDONED_PREFIX: Final = "abandoned-"
+"""The name prefix of a volume's former live directory, which processes that cannot be killed still use."""
+ABANDONED_EXIT: Final = ReplicaExit(
+    reason="lost",
+    message="colla abandoned it, because its processes could not be killed.",
+    abandoned=True,
+)
 
 
 def make_error(code: str, message: str, hint: str = "", *, retryable: bool = False) -> EnvironmentCallError:
@@ -152,6 +160,17 @@ class RuntimeDirectory:
         with suppress(OSError):
             sockets.rmdir()
 
+    def is_server(self, command_line: list[str]) -> bool:
+        """Return whether a process with this command line is the server that uses this directory."""
+        return command_line[-2:] == ["--runtime", str(self.path)]
+
+    def read_handshake(self) -> EnvironmentHandshake | None:
+        """Return the handshake of the latest server, which may have died since, or None if there is none."""
+        try:
+            return msgspec.json.decode(self.handshake.read_bytes(), type=EnvironmentHandshake)
+        except (OSError, msgspec.DecodeError):
+            return None
+
     def kill_all(self) -> None:
         """Kill the environment server that uses this directory, and the processes of all its replicas.
 
@@ -159,7 +178,7 @@ class RuntimeDirectory:
         of their command line: this directory for the server, and the replica's ID for a replica's parent
         process.
         """
-        _kill_by_command_line(lambda words: words[-2:] == ["--runtime", str(self.path)])
+        _kill_by_command_line(self.is_server)
         replicas = self.list_replica_paths()
         kill_shims([paths.path.name for paths in replicas])
         for paths in replicas:
@@ -467,6 +486,15 @@ def kill_shims(replicas: Sequence[str]) -> None:
 
 
 def _kill_by_command_line(matches: Callable[[list[str]], bool]) -> None:
-    for process in psutil.process_iter(["cmdline"]):
-        if matches(process.info["cmdline"] or [""]) and (found := ProcessIdentity.of(process.pid)):
-            kill_tree(found)
+    for process in find_by_command_line(matches):
+        kill_tree(process)
+
+
+def find_by_command_line(matches: Callable[[list[str]], bool]) -> list[ProcessIdentity]:
+    """Return the running processes whose command line, which has at least one word, `matches`."""
+    found = []
+    for pid in psutil.pids():
+        with suppress(psutil.Error):  # The process has exited, or belongs to another user.
+            if matches(psutil.Process(pid).cmdline() or [""]) and (identity := ProcessIdentity.of(pid)):
+                found.append(identity)
+    return found

@@ -77,6 +77,7 @@ from colla.environments.protocol import (
     UnpersistedWriteEvent,
 )
 from colla.environments.runtime import (
+    ABANDONED_PREFIX,
     ReplicaPaths,
     ReplicaRecord,
     RuntimeDirectory,
@@ -215,6 +216,14 @@ class SupportsWorkCounters(Protocol):
 
     def measure_work(self) -> WorkCounters:
         """Read the counters of the program's processes, without those of colla and of health checks."""
+
+
+@runtime_checkable
+class SupportsKill(Protocol):
+    """A running replica whose ordinary stop waits for helper processes, which may hang."""
+
+    async def kill(self) -> None:
+        """Kill all of the replica's processes at once. A `stop` that is in progress then ends too."""
 
 
 @runtime_checkable
@@ -567,12 +576,19 @@ class ManagedReplica:
         exit = msgspec.structs.replace(
             exit, last_lines=tuple(line.text[:EXIT_LINE_CHARS_MAX] for line in lines)
         )
+        if exit.abandoned and self.record.spec.volume_dir:
+            await asyncio.to_thread(self._move_volume_aside)
         # Clean up before emitting the exit event, but do not let a disk error suppress the event.
         try:
             await asyncio.to_thread(self.paths.clear_scratch)
         except OSError as error:
             log_warning(f"cannot remove the scratch files of replica {self.record.spec.replica}: {error}")
         self._publish_exit(exit)
+
+    def _move_volume_aside(self) -> None:
+        live = Path(self.record.spec.volume_dir)
+        with suppress(FileNotFoundError):  # The volume has been deleted.
+            live.rename(live.with_name(ABANDONED_PREFIX + self.record.spec.replica))
 
     def _publish_exit(self, exit: ReplicaExit) -> None:
         if not self._ended.is_set():
@@ -683,17 +699,21 @@ class ManagedReplica:
 
     # --- operations ---
 
-    async def stop(self, signal: StopSignal, grace_s: float) -> None:
+    async def stop(self, signal: StopSignal, grace_s: float, *, force: bool = False) -> None:
         """Send `signal` to the replica, kill it if it outlasts `grace_s` seconds, and wait for its exit.
 
         This does nothing if it has already exited. With concurrent calls, the earliest deadline applies.
+        With `force`, its helper processes are killed at once.
         """
         if self._running is None or self._ended.is_set():
             return
         if not self._stopping:
             self._stopping = True
             self._exit_override = self._exit_override or ReplicaExit(reason="stopped")
-        await self._running.stop(signal, grace_s)
+        if force and isinstance(self._running, SupportsKill):
+            await self._running.kill()
+        else:
+            await self._running.stop(signal, grace_s)
         await self._ended.wait()
 
     async def delete(self, data: bool) -> None:
@@ -962,7 +982,9 @@ class EnvironmentServer:
     async def on_stop(self, request: web.Request) -> HttpResponse:
         replica = self._replica(request.match_info["replica"])
         requested = await _parse_body(request, StopReplicaRequest)
-        await replica.stop(requested.signal, min(max(requested.grace_s, 0.0), GRACE_S_MAX))
+        await replica.stop(
+            requested.signal, min(max(requested.grace_s, 0.0), GRACE_S_MAX), force=requested.force
+        )
         return _json(replica.status)
 
     async def on_wait(self, request: web.Request) -> HttpResponse:

@@ -11,10 +11,12 @@ import faulthandler
 import logging
 import logging.handlers
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import AsyncIterator
 from pathlib import Path
+from queue import Full, Queue
 from typing import Any
 
 from colla.api.local_node import NodeEventInfo
@@ -22,11 +24,15 @@ from colla.api.paths import CRASH_LOG_PREFIXES, LOG_BACKUP_COUNT, LOG_NAME, LOG_
 from colla.core.contract.effects import LocalEvent
 from colla.model.findings import Finding, Fix, FixAction
 from colla.model.text import escape_controls
-from colla.tasks import format_traceback
+from colla.tasks import format_traceback, start_thread
 
 log = logging.getLogger("colla")
 
 LOG_BYTES_MAX = 2_000_000
+WRITE_WAIT_S = 0.5
+"""How long a caller waits for its log line to be written."""
+UNWRITTEN_LINES_MAX = 1000
+"""How many lines wait for a stalled disk. Later ones are dropped."""
 ACCEPT_ERROR_INTERVAL_S = 1.0
 RECENT_EVENTS_MAX = 512
 """How many events are kept for subscribers that connect later."""
@@ -96,6 +102,41 @@ class NodeLogHandler(logging.handlers.RotatingFileHandler):
         super().close()
 
 
+class StallTolerantHandler(logging.Handler):
+    """Writes log lines in a thread, so that a node whose disk has stalled can still say so.
+
+    Unlike with `QueueHandler`, the caller waits while the disk works, so a crash loses no line.
+    """
+
+    def __init__(self, targets: list[logging.Handler]) -> None:
+        super().__init__()
+        self._targets = targets
+        self._lines: Queue[tuple[logging.LogRecord, threading.Event]] = Queue(UNWRITTEN_LINES_MAX)
+        self._latest_written = threading.Event()
+        self._latest_written.set()
+        start_thread(self._write_lines, "log", restart=True)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        is_stalled = not self._latest_written.is_set()
+        written = threading.Event()
+        with contextlib.suppress(Full):
+            self._lines.put_nowait((record, written))
+            self._latest_written = written
+            written.wait(0.0 if is_stalled else WRITE_WAIT_S)
+
+    def _write_lines(self) -> None:
+        while True:
+            record, written = self._lines.get()
+            for target in self._targets:
+                target.handle(record)
+            written.set()
+
+    def close(self) -> None:
+        for target in self._targets:
+            target.close()
+        super().close()
+
+
 def configure_logging(directory: Path, *, quiet: bool, level: int = logging.INFO) -> None:
     """Send log output to the log file in the group directory, and also to stderr unless `quiet`."""
     formatter = LogFormatter("%(asctime)s %(levelname)-7s %(message)s", LOG_TIME_FORMAT)
@@ -116,7 +157,7 @@ def configure_logging(directory: Path, *, quiet: bool, level: int = logging.INFO
     logging.getLogger("asyncio").addFilter(AcceptErrorRateLimiter())
     for handler in handlers:
         handler.setFormatter(formatter)
-        root.addHandler(handler)
+    root.addHandler(StallTolerantHandler(handlers))
 
 
 class NodeEventLog:

@@ -101,6 +101,17 @@ def test_full_scan_is_used_without_inotify(captured, monkeypatch):
         assert captured.files == {b"data/note": text}
 
 
+def test_comparison_that_finds_no_change_reports_progress(captured):
+    blocks = 50
+    (captured.data / "film").write_bytes(b"x" * blocks * protocol.BLOCK_BYTES)
+    assert captured.capture.capture_batch()
+    reports = []
+    captured.capture.on_progress = lambda: reports.append(None)
+    (captured.data / "film").write_bytes(b"x" * blocks * protocol.BLOCK_BYTES)
+    assert captured.capture.capture_batch()
+    assert len(reports) >= blocks
+
+
 def test_interrupted_freeze_is_not_a_consistency_point(captured):
     (captured.data / "note").touch()
     captured.stands_still = False

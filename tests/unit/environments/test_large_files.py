@@ -172,9 +172,9 @@ def test_write_to_the_middle_of_a_growing_file_is_captured(volume: WatchedVolume
 @only_fallback
 @pytest.mark.parametrize("way", WAYS)
 def test_mutation_that_trusts_the_prefix_is_caught(volume, monkeypatch, way) -> None:
-    def trust_prefix(old, new, file):
+    def trust_prefix(old, new, *more):
         end = old.entry.size // protocol.BLOCK_BYTES if old and new.entry.size > old.entry.size else 0
-        return (one for one in block_comparison.compare_blocks(old, new, file) if one[0] >= end)
+        return (one for one in block_comparison.compare_blocks(old, new, *more) if one[0] >= end)
 
     monkeypatch.setattr(engine, "compare_blocks", trust_prefix)
     with pytest.raises(AssertionError, match="acknowledged write is missing"):

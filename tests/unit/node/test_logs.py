@@ -1,10 +1,30 @@
-"""The log filter suppresses only messages that the event loop repeats endlessly."""
+"""The log suppresses only messages that the event loop repeats endlessly, and survives a stalled disk."""
 
 from __future__ import annotations
 
 import logging
+import threading
 
-from colla.node.logs import AcceptErrorRateLimiter
+from waiting import eventually
+
+from colla.node.logs import AcceptErrorRateLimiter, StallTolerantHandler
+
+
+async def test_stalled_disk_delays_log_lines_but_not_their_callers() -> None:
+    disk_works = threading.Event()
+    written: list[str] = []
+
+    class StalledFile(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            disk_works.wait()
+            written.append(record.getMessage())
+
+    handler = StallTolerantHandler([StalledFile()])
+    for text in ("first", "second"):
+        handler.handle(logging.makeLogRecord({"msg": text}))
+    assert not written
+    disk_works.set()
+    await eventually(lambda: written == ["first", "second"])
 
 
 def test_only_accept_errors_are_rate_limited() -> None:

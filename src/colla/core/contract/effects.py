@@ -86,10 +86,15 @@ DiskWrite = StoreRecord | DropRecord | StoreLocalEntry | DropLocalEntry
 
 
 class Persist(Effect, frozen=True):
-    """Make the writes durable, atomically and in effect order. Ends in `Persisted` or `PersistFailed`."""
+    """Make the writes durable, atomically and in effect order. Ends in `Persisted` or `PersistFailed`.
+
+    If it `silences` the node, even `unbarriered` messages are dropped until it has ended. A node whose disk
+    has hung then looks dead to the others, which take over its roles.
+    """
 
     id: int
     writes: tuple[DiskWrite, ...]
+    silences: bool = False
 
 
 class LaunchReplica(Effect, frozen=True):

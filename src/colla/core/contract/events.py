@@ -248,6 +248,13 @@ class ReplicaUnhealthy(CoreEvent, frozen=True):
     why: str
 
 
+class ReplicaHung(CoreEvent, frozen=True):
+    """A part of the replica's write path answers no liveness probe, so the runtime is killing the replica."""
+
+    replica: ReplicaId
+    why: str
+
+
 class ReplicaWroteOutsideVolume(CoreEvent, frozen=True):
     """A service's program appears to store data in `directory`, which is lost when the program stops."""
 
@@ -455,6 +462,16 @@ class VolumeReplicaFailed(CoreEvent, frozen=True):
     service: ServiceId
     why: str
     corrupted: bool = False
+
+
+class VolumeDiskStallChanged(CoreEvent, frozen=True):
+    """The disk of this node's copy of a volume has completed nothing for a minute, or works again.
+
+    The runtime repeats the event while `is_stalled` is true.
+    """
+
+    service: ServiceId
+    is_stalled: bool
 
 
 class WriteAcknowledged(CoreEvent, frozen=True):

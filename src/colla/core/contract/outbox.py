@@ -99,17 +99,18 @@ class Outbox:
         """Schedule `timer` to fire `seconds` after `now`."""
         self._effects.append(WakeAt(now.boot_s + seconds, timer))
 
-    def persist(self, *writes: DiskWrite, then: OutcomeCallback | None = None) -> int:
+    def persist(self, *writes: DiskWrite, then: OutcomeCallback | None = None, silences: bool = False) -> int:
         """Queue one atomic disk write that contains all `writes`, and return its id.
 
         Messages and responses that are queued later wait until it is durable. `then` is called with the
         outcome. If the node's disk is marked as full, nothing is written and `then` is never called.
+        `Persist` describes `silences`.
         """
         if self.disk_full:
             return self.new_id()
         self.persists_requested += 1
         request = self.new_id(then)
-        self._effects.append(Persist(request, writes))
+        self._effects.append(Persist(request, writes, silences))
         return request
 
     def notify(self, kind: str, text: str, *, service: bytes = b"", node: bytes = b"") -> None:
@@ -139,6 +140,8 @@ class PersistBarrier:
     def __init__(self) -> None:
         self._waiting: deque[Effect] = deque()
         self._outcomes: dict[int, WriteOutcome | None] = {}
+        self._silencing_id: int | None = None
+        """The latest write that `silences` the node for as long as it is in `_outcomes`."""
 
     @property
     def is_persisting(self) -> bool:
@@ -151,10 +154,14 @@ class PersistBarrier:
         If the result is False, the caller performs the action now. That is so if nothing is waiting, and
         always for `SetOutputGate` and for messages and responses marked `unbarriered`. A disk write
         (`Persist`) is always queued, to block what follows it; the caller still starts that write and reports
-        its end to `record_outcome`.
+        its end to `record_outcome`. While such a write `silences` the node, unbarriered messages are dropped.
         """
         if isinstance(effect, Persist):
             self._outcomes[effect.id] = None
+            if effect.silences:
+                self._silencing_id = effect.id
+        elif self._silencing_id in self._outcomes and isinstance(effect, SendToPeer) and effect.unbarriered:
+            return True
         elif (
             not self._waiting
             or isinstance(effect, SetOutputGate)

@@ -28,6 +28,7 @@ from colla.core.contract.events import (
     NodeResumed,
     PresenceChanged,
     ReplicaExited,
+    ReplicaHung,
     ReplicaMaterialized,
     ReplicaProgressed,
     ReplicaReady,
@@ -1116,6 +1117,12 @@ class Executor:
         The replica keeps running. The event is ignored if the replica is unknown or stopping.
         """
         self._lifecycle.on_unhealthy(replica, why, now)
+        self._flush(now)
+
+    @handles(ReplicaHung)
+    def on_replica_hung(self, replica: ReplicaId, why: str, now: Instant) -> None:
+        """Report a local replica as failed, and stop it. This is ignored if it is unknown or stopping."""
+        self._lifecycle.on_hung(replica, why, now)
         self._flush(now)
 
     @handles(ReplicaWroteOutsideVolume)

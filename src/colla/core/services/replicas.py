@@ -30,6 +30,7 @@ Transitions of one replica:
     launching, starting          told to stop                  -> leaving          drains for `drain_s`
     ready, unhealthy             told to stop                  -> leaving          drains for `drain_s`
     launching, starting          no progress for too long      -> leaving          fails with backoff
+    starting, ready, unhealthy   ReplicaHung                   -> leaving          fails with backoff
     leaving                      DrainDue, or no drain time    -> stopping         after a pending launch
     leaving                      ReplicaExited                 -> -
     stopping                     ReplicaStopped, or not found  -> -                its entry is deleted
@@ -770,7 +771,7 @@ class ReplicaLifecycle:
             elif fetching:
                 self._fail(local, f"fetching its object made no progress for {limit_s:.0f} s", now)
             else:
-                self._abort_start(local, f"it made no progress in starting for {limit_s:.0f} s", now)
+                self._fail_and_stop(local, f"it made no progress in starting for {limit_s:.0f} s", now)
 
     def _limit_pending_launch(self, local: LocalReplica, now: Instant) -> None:
         """Abort the launch of a replica that was told to stop, unless the launch ends soon."""
@@ -786,7 +787,7 @@ class ReplicaLifecycle:
         for local in self.table.all():
             local.timed_stage = None
 
-    def _abort_start(self, local: LocalReplica, why: str, now: Instant) -> None:
+    def _fail_and_stop(self, local: LocalReplica, why: str, now: Instant) -> None:
         self._report_failure(local, why, now)
         # The launch may never end, so the stop must not wait for it. `StopReplica` aborts it.
         local.stage, local.why, local.pending = ReplicaStage.LEAVING, why, False
@@ -940,6 +941,12 @@ class ReplicaLifecycle:
             local.stage, local.detail = ReplicaStage.UNHEALTHY, why
             self._mark_changed(local.service)
             self._fill_slots(now)
+
+    def on_hung(self, replica: ReplicaId, why: str, now: Instant) -> None:
+        local = self.table.by_id(replica)
+        if local is not None and not local.is_stopping:
+            self._notify("replica_exited", f"a replica failed: {why}", local)
+            self._fail_and_stop(local, why, now)
 
     def on_exited(
         self,

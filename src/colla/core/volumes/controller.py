@@ -37,12 +37,14 @@ from colla.core.contract.effects import (
 from colla.core.contract.events import (
     CatalogChanged,
     ContributionChanged,
+    EffectOutcome,
     InternalEvent,
     MembershipChanged,
     NodeResumed,
     PresenceChanged,
     SegmentStored,
     VolumeContentsChanged,
+    VolumeDiskStallChanged,
     VolumeReplicaFailed,
     VolumeTransferProgressed,
     WriteAcknowledged,
@@ -172,6 +174,8 @@ class VolumeController:
         self.suspended_until_s = NEVER
         self.suspend_requests: list[int] = []
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
+        self.disk_stall = ""
+        """The message for users while the disk of the volume replica has stalled, and otherwise ""."""
         self._has_reported_unsent = False
         self._next_lineage_query_s = NEVER
         self._outranked_since_s = inf
@@ -498,6 +502,8 @@ class VolumeController:
                 self.relinquish(
                     f"a failover to {self._context.node_name(service.origin.bootstrap_node)} was forced", now
                 )
+        if self.disk_stall:
+            self._avoid_stalled_disk(service, now)
         if self._context.own.leaving or voter.recent_failure(now):
             self._programs.stop_program(self.service, voter.recent_failure(now) or LEAVING_REASON, now)
         self._check_deadlines(service, now)
@@ -519,6 +525,21 @@ class VolumeController:
         elif voter.replicating:
             voter.fence()
         self._run_election(service, now)
+
+    def _avoid_stalled_disk(self, service: Service, now: Instant) -> None:
+        """Treat a stalled disk as failed, unless the service would have nowhere else to go."""
+        if self.primary_state is None:
+            if self._programs.program_phase(self.service) is not ProgramPhase.RUNNING:
+                self.voter.record_failure(self.disk_stall, now)
+        elif self.primary_state.has_ready_standby(service, now):
+            self.voter.record_failure(self.disk_stall, now)
+            self.relinquish(self.disk_stall, now)
+            # If the node's own state is on that disk too, the master would never hear of the stop.
+            self._context.outbox.persist(then=self._on_silence_ended, silences=True)
+
+    def _on_silence_ended(self, outcome: EffectOutcome, now: Instant) -> None:
+        """Wait for nodes with newer data, as after a sleep, because the links to them may have been lost."""
+        self._subsystem.awake_s = now.boot_s
 
     def _check_deadlines(self, service: Service, now: Instant) -> None:
         """Make way for another node if taking over or stopping the program has made no progress."""
@@ -660,7 +681,8 @@ class VolumeController:
             service, unwilling, self._context.own.leaving, program is not ProgramPhase.NONE, now
         )
         self.timer.set(next_renewal_s, now)
-        self._set_gate(primary_state.compute_gate(service, now))
+        gate = primary_state.compute_gate(service, now)
+        self._set_gate(replace(gate, closed=self.disk_stall) if self.disk_stall else gate)
         self._track_last_writes(primary_state, now)
         closed = self.gate.closed_reason(now.boot_s)
         if now.boot_s - primary_state.leased_s > config.abandon_after_s:
@@ -1028,7 +1050,8 @@ class VolumeSubsystem:
             trouble = controller.voter.recent_failure(now) or controller.voter.replacement_reason
             answer = replace(answer, status=status, trouble=trouble, deleted_ms=controller.deleted_ms)
             answer = replace(answer, resumable=self.may_resume(query.service, now))
-            answer = replace(answer, is_storing=controller.voter.replicating)
+            is_storing = controller.voter.replicating and not controller.disk_stall
+            answer = replace(answer, is_storing=is_storing)
             answer = replace(answer, former_replicas=controller.voter.state.former_replicas)
         if controller is not None and (primary_state := controller.primary_state) is not None:
             confirmed, closed = (
@@ -1097,6 +1120,16 @@ class VolumeSubsystem:
             voter.record_failure(why, now)
         controller.relinquish(why, now)
         voter.fence()
+        controller.advance(now)
+
+    @handles(VolumeDiskStallChanged)
+    def on_disk_stall_changed(self, service: ServiceId, is_stalled: bool, now: Instant) -> None:
+        """Fail over from a stalled disk if a standby is ready, and otherwise report it until it recovers."""
+        if (controller := self.controllers.get(service)) is None:
+            return
+        name = self._context.node_name(self._context.me)
+        text = f"the disk of {name} has completed nothing for a minute. Check that disk, or restart {name}"
+        controller.disk_stall = text if is_stalled else ""
         controller.advance(now)
 
     @handles(WriteAcknowledged)

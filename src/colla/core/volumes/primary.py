@@ -66,6 +66,8 @@ class StandbyProgress(msgspec.Struct):
     behind_since_s: float = inf
     progress_s: float = NEVER
     has_data: bool = False
+    lacks_keys: bool = False
+    """Whether it cannot decrypt the service's secrets."""
 
 
 class PrimaryState:
@@ -169,6 +171,7 @@ class PrimaryState:
         self.needs_replan |= self._proposed_s < inf
         peer.revision, peer.replicating, peer.trouble, peer.leaving = reported
         peer.last_contact_s, peer.acked_s, peer.has_data = now.boot_s, sent_s, ack.has_data
+        peer.lacks_keys = ack.lacks_keys
         self.switch.on_lease_ack(node, ack)
 
     def on_segment_stored(self, node: NodeId, number: int, now: Instant) -> None:
@@ -756,6 +759,26 @@ class PrimaryState:
     def has_standby(self) -> bool:
         """Whether any node accepts this primary's writes."""
         return bool(self._standbys)
+
+    def has_ready_standby(self, service: Service, now: Instant) -> bool:
+        """Return whether the others could serve the volume without this node, with every confirmed write."""
+        responsive = [
+            node
+            for node, peer in self._peers.items()
+            if now.boot_s - peer.last_contact_s <= self._config.lease_s and not peer.trouble
+        ]
+        current = [
+            node
+            for node in responsive
+            if node in self._standbys and self._peers[node].stored_segment >= max(0, self.confirmed)
+        ]
+        with_keys = [node for node in current if not self._peers[node].lacks_keys]
+        candidates = [placement.describe_candidate(self._context, service, node) for node in with_keys]
+        return (
+            quorum.has_joint_quorum(self.configuration, responsive)
+            and quorum.has_min_replicas(self.configuration, current)
+            and any(candidate is not None and candidate.can_run for candidate in candidates)
+        )
 
     @property
     def _lacks_second_disk(self) -> bool:

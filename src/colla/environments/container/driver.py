@@ -78,6 +78,7 @@ from colla.environments.protocol import (
     TerminalRequest,
 )
 from colla.environments.runtime import (
+    ABANDONED_EXIT,
     ReplicaPaths,
     ReplicaRecord,
     RuntimeDirectory,
@@ -191,8 +192,14 @@ class ContainerReplica:
     async def wait_for_exit(self) -> ReplicaExit:
         exit = await self._inner.wait_for_exit()
         await _remove_with_retries(self._engine, self._paths)
-        reported = read_report(self._paths.path).exit
-        return exit if reported is None or exit.reason == "stopped" else reported
+        report = read_report(self._paths.path)
+        if exit.abandoned or any(process.is_alive() for process in report.init_processes.values()):
+            return ABANDONED_EXIT
+        return exit if report.exit is None or exit.reason == "stopped" else report.exit
+
+    async def kill(self) -> None:
+        """Kill the pod runner and its helpers. `wait_for_exit` then removes the containers."""
+        await self._inner.kill()
 
     async def signal(self, signal: ReplicaSignal) -> None:
         await self._inner.signal(signal)
@@ -643,8 +650,9 @@ class ContainerDriver:
         try:
             path.write_bytes(msgspec.json.encode(plan))
             limits = RUNNER_LIMITS if spec.volume_dir else ResourceLimits(0, 0, 0)
+            # The node finds the runner by the replica's ID on its command line.
             inner = make_runner_spec(
-                spec, "colla.environments.container.pod", {CONFIG_VARIABLE: str(path)}, limits
+                spec, "colla.environments.container.pod", {CONFIG_VARIABLE: str(path)}, limits, spec.replica
             )
             runner = await self._processes.launch(inner, paths)
             with suppress(TimeoutError):  # The node retries, or learns how the runner exited.

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import math
 import os
 import signal
 import socket
@@ -30,7 +31,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from colla.capture.freezer import Freezer
+from colla.capture.freezer import Freezer, is_stopped
 from colla.capture.protocol import OVERFULL_MARKER, SIZE_LIMIT_FILE, to_volume_path
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
 from colla.environments.container import (
@@ -607,6 +608,9 @@ class Pod:
         """Held during a freeze, and while a container is being started."""
         self._holds_freeze_lock = False
         self._supervisor: CaptureSupervisor | None = None
+        self._has_answered_probe = True
+        self._kill_due_s = math.inf
+        """When the grace period of a stop ends, in seconds of `time.monotonic()`."""
 
     # --- lifecycle ---
 
@@ -628,6 +632,7 @@ class Pod:
             runner_container.receive_signals(channel, lambda: self.abort("its shim process has exited"))
         await self.spawn(self._start_pod())
         await self.ending.wait()
+        self._kill_due_s = time.monotonic() + self.spec.specification.stop_grace_s
         stopping = [self.spawn(one.stop()) for one in self.containers.values()]
         await asyncio.wait(
             stopping, timeout=self.spec.specification.stop_grace_s if self._report.exit else None
@@ -1019,6 +1024,7 @@ class Pod:
             ignore=list(volume.exclude),
             background=list(volume.background),
             bytes_max=add_reserve(volume.max_size_bytes),
+            replica=self.spec.replica,
             owners=True,
             filter=(sandbox.build_seccomp_filter(os.uname().machine) or b"").hex(),
         )
@@ -1136,6 +1142,25 @@ class Pod:
                     f"the other containers could not be frozen for the start of {container.program.name}"
                 )
         self._mounts.check_volumes(container.program)
+
+    def probe(self) -> bool:
+        """Probe the event loop, the shim and the containers from another thread (`SupervisedWorkload`)."""
+        init_processes = [container.init_process for container in self.containers.values()]
+        has_stopped = any(is_stopped(process.pid) for process in init_processes if process)
+        is_alive = self._has_answered_probe and not has_stopped and time.monotonic() < self._kill_due_s
+        if self._has_answered_probe:
+            self._has_answered_probe = False
+            self._loop.call_soon_threadsafe(lambda: self.spawn(self._probe_shim()))
+        return is_alive
+
+    async def _probe_shim(self) -> None:
+        """Wait for the shim, without which the pod's output would block and its exit would go unnoticed."""
+        with suppress(OSError):  # A shim that refuses the connection is overloaded or has exited.
+            reader, writer = await asyncio.open_unix_connection(self._paths.control)
+            with contextlib.closing(writer):
+                writer.write(b'{"log": []}\n')
+                await reader.read()
+        self._has_answered_probe = True
 
     def abort(self, reason: str) -> None:
         """Kill all containers immediately and report `reason`. This may be called from any thread."""

@@ -112,7 +112,7 @@ def _build_runner_request(pod_plan: PodPlan) -> dict[str, object]:
     is_limited = pod_plan.spec.volume_dir and "memory_bytes" in pod_plan.capabilities.limits
     return build_helper_request(
         pod_plan.helper_image,
-        _build_python_command(os.getpid(), "colla.environments.container.pod"),
+        _build_python_command(os.getpid(), "colla.environments.container.pod", pod_plan.spec.replica),
         pod_plan.spec.replica,
         PidMode="host",
         UsernsMode="host",

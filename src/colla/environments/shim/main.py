@@ -47,7 +47,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from colla.capture.freezer import Freezer
+from colla.capture.freezer import Freezer, is_stopped
 
 from . import HEALTH_CHECK_VARIABLE
 from .port_finder import PortFinder
@@ -89,6 +89,8 @@ class Shim:
         self.outbound_relays: dict[int, SocketRelay] = {}
         self.accepting = False
         self.over_quota = self.unpersisted_reported = False
+        self.has_answered_probe = True
+        self.has_killed_program = False
         self.program_pid = 0
         self.program_status: int | None = None
         self.outputs: list[OutputPipeReader] = []
@@ -283,7 +285,9 @@ class Shim:
         SIGALRM is forwarded as SIGKILL, and SIGCHLD is not forwarded. Nothing is forwarded once the program
         has exited. The workers get only SIGTERM and SIGKILL.
         """
+        self.has_answered_probe = True
         for number in os.read(self.signals, 256):
+            self.has_killed_program |= number == signal.SIGALRM
             if self.workers and number in (signal.SIGTERM, signal.SIGALRM):
                 self.workers.stop(self.config["stop_grace_s"] if number == signal.SIGTERM else 0.0)
             if number != signal.SIGCHLD and self.program_status is None:
@@ -1008,6 +1012,13 @@ class ShimVolumeWorkload:
         if self.holds_freezer_lock:
             self.shim.freezer.thaw()
             self.shim.freezer_lock.release()
+
+    def probe(self) -> bool:
+        shim = self.shim
+        is_alive = shim.has_answered_probe and not (shim.has_killed_program or is_stopped(shim.program_pid))
+        shim.has_answered_probe = False
+        os.kill(os.getpid(), signal.SIGCHLD)  # This wakes the event loop, and is not forwarded.
+        return is_alive
 
     def abort(self, reason: str) -> None:
         self.shim.write_status(overfull=reason)

@@ -274,6 +274,8 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         )
         for line in found.lines
     )
+    if status is not None and status.trouble:
+        lines = tuple(map(_mark_blocked, lines))
     tolerance = None
     advice: tuple[Finding, ...] = ()
     if call.body.advice:
@@ -301,6 +303,13 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         ),
         fault_tolerance=tolerance,
     )
+
+
+def _mark_blocked(line: NodePlacementInfo) -> NodePlacementInfo:
+    """Return the line for a service whose volume is unavailable, so that no replica appears to serve."""
+    if line.status != "running":
+        return line
+    return msgspec.structs.replace(line, status="blocked", reason="its volume is unavailable")
 
 
 async def _check_volume(call: ApiCall[Any], service: Service, status: VolumeStatus) -> tuple[Finding, ...]:

@@ -31,6 +31,7 @@ from colla.core.contract.events import (
     EnvironmentsChanged,
     LaunchFailed,
     ReplicaExited,
+    ReplicaHung,
     ReplicaLaunched,
     ReplicaProgressed,
     ReplicaReady,
@@ -57,7 +58,9 @@ from colla.model.service import SignedSpecification, Specification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.objects import ObjectStore
 from colla.node.replicas.failures import PROGRAM_FAULTS, classify_exit, classify_launch_error
+from colla.node.replicas.hangs import HUNG_REASON, kill_hung_servers, wait_for_hung_replica
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.ingest import ChangeIngest
 from colla.node.volumes.trial import VolumeTrial
 from colla.tasks import report_failure, spawn_restarting
 
@@ -74,6 +77,7 @@ START_PERIOD_GROWTH, GROWN_START_PERIOD_S_MAX = 3.0, 900.0
 """How a start period grows each time that it runs out. A recovery after a crash can take that long."""
 RESPONSE_WAIT_S = 0.7
 """How long the node waits for an environment's response during shutdown."""
+KILL_RETRY_S = 5.0
 CORRUPT_GRACE_S = 5.0
 """The grace period for stopping a replica whose files are corrupt."""
 FAILED_SERVICES_MAX, FAILURE_LINES_MAX, FAILURE_LINE_CHARS_MAX = 64, 100, 400
@@ -254,6 +258,8 @@ class ReplicaManager:
         self._endpoints: dict[ReplicaId, Endpoint] = {}
         self._launches: dict[ReplicaId, tuple[asyncio.Timeout, asyncio.Event]] = {}
         """For each launch in progress, the timeout that aborts it and the event that marks its end."""
+        self._watchdogs: dict[ReplicaId, asyncio.Task[None]] = {}
+        """For each replica with a volume, the task that kills it if it hangs."""
         self._artifact_locks: dict[Path, asyncio.Lock] = {}
         self._all_attached = asyncio.Event()
         self._kinds_changed = asyncio.Event()
@@ -349,6 +355,8 @@ class ReplicaManager:
         With `keep_replicas`, the node only disconnects from them, and the replicas keep running. Otherwise
         the environments are shut down in parallel, and their replicas have `grace_s` seconds to exit.
         """
+        for watchdog in self._watchdogs.values():
+            watchdog.cancel()
         for kind in list(self._supervisors):
             await self._cancel_supervisor(kind)
         await asyncio.gather(
@@ -478,11 +486,17 @@ class ReplicaManager:
         return ""
 
     def _attach_volume(
-        self, replica: ReplicaId, tracked: TrackedReplica, trial: VolumeTrial | None = None
+        self,
+        replica: ReplicaId,
+        tracked: TrackedReplica,
+        trial: VolumeTrial | None = None,
+        *,
+        has_started: bool = False,
     ) -> None:
-        """Materialize the replica's volume and start change capture.
+        """Materialize the replica's volume, start change capture, and watch for a hang.
 
         This must happen before the replica is reachable, or its responses would bypass the output gate.
+        `has_started` says that the replica is known to have been ready, before this node restarted.
         """
 
         async def get_capture_socket() -> str:
@@ -495,7 +509,27 @@ class ReplicaManager:
             return await self._clients[tracked.kind].follow(replica)
 
         if tracked.has_volume and self._volumes and replica in self._tracked:
-            self._volumes.attach(tracked.service, replica, get_capture_socket, trial)
+            ingest = self._volumes.attach(tracked.service, replica, get_capture_socket, trial)
+            ingest.expects_heartbeats |= has_started
+            if replica not in self._watchdogs:
+                self._watchdogs[replica] = spawn_restarting(partial(self._kill_when_hung, replica, ingest))
+
+    async def _kill_when_hung(self, replica: ReplicaId, ingest: ChangeIngest) -> None:
+        """Fail and kill the replica if its write path hangs. No response has left since the hang began."""
+        await wait_for_hung_replica(replica, ingest)
+        log.warning("replica %s: %s", short_id(replica), HUNG_REASON)
+        self._record_failure(replica, "node_failed", f"The replica failed, because {HUNG_REASON}.")
+        self._remove_endpoint(replica)
+        if replica not in self._hidden:
+            self._post(ReplicaHung(replica, HUNG_REASON))
+        # The core's own stop may already be under way, and would wait for the volume's last changes.
+        while not ingest.finished:
+            try:
+                await self._require_client(replica).stop(replica, 0.0, force=True)
+                return
+            except CollaError as error:
+                log.warning("replica %s cannot be killed yet: %s", short_id(replica), error)
+                await asyncio.sleep(KILL_RETRY_S)
 
     async def stop(self, effect: StopReplica) -> CoreEvent:
         """Stop a replica on this node and delete its runtime files, as the node's state machine requested.
@@ -582,7 +616,7 @@ class ReplicaManager:
                 tracked = TrackedReplica.from_labels(kind, status.labels)
                 if tracked is not None and status.phase != "exited":
                     self._tracked[status.replica_id] = tracked
-                    self._attach_volume(status.replica_id, tracked)
+                    self._attach_volume(status.replica_id, tracked, has_started=status.ready_at is not None)
                     self._endpoints[status.replica_id] = _endpoint(status.endpoint)
         return tuple(listed)
 
@@ -811,6 +845,14 @@ class ReplicaManager:
             )
 
     async def _supervise_environment(self, kind: str) -> None:
+        """Keep an environment running, and replace its server if that hangs."""
+        watchdog = spawn_restarting(partial(kill_hung_servers, kind, self.runtime_directory(kind)))
+        try:
+            await self._follow_environment(kind)
+        finally:
+            watchdog.cancel()
+
+    async def _follow_environment(self, kind: str) -> None:
         """Start an environment, process its events, and restart it with backoff when it exits."""
         pause_s = REATTACH_FIRST_S
         while True:
@@ -958,6 +1000,8 @@ class ReplicaManager:
 
     async def _forget(self, replica: ReplicaId, *, keep_artifact: bool = False) -> None:
         tracked = self._tracked.pop(replica, None)
+        if (watchdog := self._watchdogs.pop(replica, None)) is not None:
+            watchdog.cancel()
         self._remove_endpoint(replica)
         if self._volumes:
             await self._volumes.on_replica_ended(replica)

@@ -22,6 +22,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from typing import TypeVar
 
 from colla.capture import protocol
 from colla.capture.protocol import (
@@ -51,6 +52,7 @@ from colla.node.volumes.spools import Spool
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
+from colla.node.watchdog import ROUND_S
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +83,8 @@ limit, a write would wait for two round trips to a distant standby, and a stalle
 BACKGROUND_BACKLOG_S = 0.2
 """The pre-copy of background files queues less than that of an upload, and so gives way to it."""
 SUPERSEDED = "another node has written to the volume in the meantime"
+
+T = TypeVar("T")
 
 
 class VolumeOverLimitError(CollaError):
@@ -164,6 +168,12 @@ class ChangeIngest:
         """The channel of the current connection, which is usable while `sidecar_bytes_max` is set."""
         self.finished = False
         """Whether the replica has exited and no more changes will arrive."""
+        self.expects_heartbeats = False
+        """Whether the program has been started. Until then, the sidecar may rightly wait for a long time."""
+        self._heartbeat = asyncio.Event()
+        self._is_waiting_for_sidecar = False
+        self._sidecar_waits = 0
+        """How many times the session has begun to wait for the sidecar."""
         self._get_socket_path, self._path = get_socket_path, ""
         self._generation = volume_replica.generation
         self._session: asyncio.Task[None] | None = None
@@ -222,6 +232,7 @@ class ChangeIngest:
         These startup writes are excluded from that count. Nothing happens if a response has already requested
         a capture.
         """
+        self.expects_heartbeats = True
         if not self._requested_barrier:
             self._startup_barrier = self._request_barrier()
 
@@ -262,6 +273,31 @@ class ChangeIngest:
             raise CollaError("volume_unavailable", "the service exited before its writes were stored")
         self.trial = None
         self.volume_replica.notify_waiters()
+
+    # -- liveness -------------------------------------------------------------------------------------------
+
+    async def wait_for_heartbeat(self) -> None:
+        """Wait for the sidecar's next heartbeat, or for a whole round in which none could be expected.
+
+        That is so while this node does not read from the sidecar, as when its own disk or link is slow.
+        """
+        self._heartbeat.clear()
+        while not self._heartbeat.is_set():
+            waits_before = self._sidecar_waits
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._heartbeat.wait(), ROUND_S)
+            has_waited = self._is_waiting_for_sidecar or self._sidecar_waits != waits_before
+            if not (has_waited and self.expects_heartbeats):
+                return
+
+    async def _wait_for_sidecar(self, operation: Awaitable[T]) -> T:
+        """Await a socket operation that only the sidecar can delay."""
+        self._sidecar_waits += 1
+        self._is_waiting_for_sidecar = True
+        try:
+            return await operation
+        finally:
+            self._is_waiting_for_sidecar = False
 
     # -- output gate ----------------------------------------------------------------------------------------
 
@@ -497,7 +533,8 @@ class ChangeIngest:
         self._meter.begin_attempt()
         try:
             await asyncio.get_running_loop().sock_connect(connection.socket, self._path)
-            hello = await connection.receive()
+            hello = await self._wait_for_sidecar(connection.receive())
+            self._heartbeat.set()
             if not isinstance(hello, protocol.SidecarHello):
                 raise MalformedMessageError("the sidecar did not start with a hello message")
             await volume_replica.run(volume_replica.store.discard)
@@ -545,7 +582,8 @@ class ChangeIngest:
 
     async def _send(self, connection: SidecarSocket, messages: Iterator[protocol.CaptureMessage]) -> None:
         while frames := await self.volume_replica.run(lambda: wire.encode_batch(messages)):
-            await connection.send(frames)
+            await self._wait_for_sidecar(connection.send(frames))
+            self._heartbeat.set()
             self._meter.advance()
 
     async def _materialize(
@@ -584,8 +622,11 @@ class ChangeIngest:
     async def _listen(self, connection: SidecarSocket, ballot: VolumeBallot) -> None:
         volume_replica = self.volume_replica
         while not self._ended:
-            message = await connection.receive()
-            if isinstance(message, CapturedChange | protocol.ConsistencyPoint):
+            message = await self._wait_for_sidecar(connection.receive())
+            if isinstance(message, protocol.SidecarHeartbeat):
+                self.expects_heartbeats = True
+                self._heartbeat.set()
+            elif isinstance(message, CapturedChange | protocol.ConsistencyPoint):
                 if self._is_discarding:
                     continue
                 batch = [message]

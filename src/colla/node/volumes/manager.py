@@ -41,7 +41,7 @@ from colla.core.contract.events import (
     WriteAcknowledged,
 )
 from colla.core.volumes.requests import SuspendProgram
-from colla.environments.runtime import remove_tree
+from colla.environments.runtime import ABANDONED_PREFIX, remove_tree
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, GateState, VolumePosition, add_reserve
@@ -176,6 +176,7 @@ class VolumeManager:
             self._volume_replicas[service].prune_for_space = partial(
                 prune_for_space, self._snapshots.values()
             )
+            self._background.spawn_restarting(self._volume_replicas[service].watch_disk)
         return self._volume_replicas[service]
 
     def get_snapshots(self, service: ServiceId) -> RetainedSnapshots:
@@ -473,6 +474,8 @@ class VolumeManager:
         program of `trial` has left are never replaced.
         """
         volume_replica = self.get_volume_replica(service)
+        for abandoned in volume_replica.directory.glob(f"{ABANDONED_PREFIX}*"):
+            await volume_replica.run(partial(self._delete_in_background, abandoned))
         warm_cache = None if trial and trial.has_files else self._warm_caches.get(service)
         volume_replica.cached_version = await warm_cache.promote(on_progress) if warm_cache else None
         if volume_replica.cached_version is None:
@@ -489,12 +492,12 @@ class VolumeManager:
         replica: ReplicaId,
         get_socket_path: Callable[[], Awaitable[str]],
         trial: VolumeTrial | None = None,
-    ) -> None:
+    ) -> ChangeIngest:
         """Start storing the file changes of a running service instance (`replica`) in the service's volume.
 
         Call this after the instance was started, or found again after a restart of the node, and before it
-        gets requests. Changes are received only while this node is the volume's primary. A repeated call does
-        nothing.
+        gets requests. Changes are received only while this node is the volume's primary. A repeated call only
+        returns the same object again.
 
         Args:
             get_socket_path: Returns the socket path of the helper process that reports the instance's file
@@ -514,6 +517,7 @@ class VolumeManager:
                 trial,
             )
             ingest.resume()
+        return self._ingests[replica]
 
     def on_replica_ready(self, replica: ReplicaId) -> None:
         """Note that a service instance has started, so that its writes so far count as unacknowledged.

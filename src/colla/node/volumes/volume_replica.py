@@ -18,7 +18,6 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,7 +25,13 @@ from typing import Literal, TypeVar
 
 from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
 from colla.core.contract.effects import LocalEvent
-from colla.core.contract.events import CoreEvent, SegmentStored, VolumeContentsChanged, VolumeReplicaFailed
+from colla.core.contract.events import (
+    CoreEvent,
+    SegmentStored,
+    VolumeContentsChanged,
+    VolumeDiskStallChanged,
+    VolumeReplicaFailed,
+)
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.volume import (
@@ -52,6 +57,7 @@ from colla.node.volumes.store import (
     VolumeVersion,
     translate_store_errors,
 )
+from colla.node.watchdog import ROUND_S, WatchedThread, probe_disk
 from colla.tasks import BackgroundTasks, spawn_awaited
 
 log = logging.getLogger(__name__)
@@ -66,6 +72,8 @@ BRANCHES_MAX = 256
 MAINTENANCE_INTERVAL_S = 1.0
 EXPIRE_INTERVAL_S = 600.0
 """How often a volume without writes deletes its expired staged chunks."""
+DISK_PROBE_INTERVAL_S = 30.0
+"""How often a primary syncs its directory, so that a stalled disk is found before a client needs it."""
 SCRUB_MARKER = "scrubbed"
 VERIFY_AFTER_S = 30.0
 VERIFY_SHARE = 0.1
@@ -153,10 +161,8 @@ class VolumeReplica:
         self._store: VolumeStore | None = None
         self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
-        self._thread, self._sync_thread = (
-            ThreadPoolExecutor(1, "volume"),
-            ThreadPoolExecutor(1, "volume-sync"),
-        )
+        self._thread = WatchedThread("volume")
+        self._sync_thread = WatchedThread("volume-sync")
         self._maintenance = BackgroundTasks()
         self._open_lock, self._branch_lock = asyncio.Lock(), asyncio.Lock()
         self._corrupt = self._warned = False
@@ -267,9 +273,32 @@ class VolumeReplica:
                     self.context.post(VolumeReplicaFailed(self.service, error.message, corrupted=True))
                 raise
 
-    async def _run_on(self, thread: ThreadPoolExecutor, work: Callable[[], T]) -> T:
+    async def _run_on(self, thread: WatchedThread, work: Callable[[], T]) -> T:
         with translate_store_errors(self.directory):
-            return await asyncio.get_running_loop().run_in_executor(thread, work)
+            return await thread.run(work)
+
+    async def wait_for_disk(self) -> None:
+        """Wait until the volume's disk has completed a new sync, or has refused it."""
+        await self._sync_thread.run(partial(probe_disk, self.directory))
+
+    async def watch_disk(self) -> None:
+        """Tell the core whenever the store's disk or one of its threads stalls or recovers. Never returns."""
+        was_stalled = False
+        while True:
+            await asyncio.sleep(ROUND_S)
+            self._thread.sample()
+            self._sync_thread.sample()
+            is_stalled = self._thread.is_stalled or self._sync_thread.is_stalled
+            # A stall is reported in every round, because the core forgets it when it restarts.
+            if is_stalled or was_stalled:
+                self.context.post(VolumeDiskStallChanged(self.service, is_stalled))
+            was_stalled = is_stalled
+
+    async def _probe_disk_loop(self) -> None:
+        while True:
+            await asyncio.sleep(DISK_PROBE_INTERVAL_S)
+            if self.role == "writes":
+                await self.wait_for_disk()
 
     async def open(self, *, create: bool) -> None:
         """Open the volume's database file and start its background syncing, cleanup and verification.
@@ -304,6 +333,7 @@ class VolumeReplica:
                     self._sync_loop,
                     self._maintenance_loop,
                     self._scrub_loop,
+                    self._probe_disk_loop,
                 ):
                     self._maintenance.spawn_restarting(work)
 
@@ -361,7 +391,7 @@ class VolumeReplica:
             self.fence()
             if self.exists:
                 # Submit this now, so that it runs before any later store operation.
-                spawn_awaited(asyncio.wrap_future(self._thread.submit(self._discard_uncommitted, self.store)))
+                spawn_awaited(self._thread.run(partial(self._discard_uncommitted, self.store)))
 
     def _discard_uncommitted(self, store: VolumeStore) -> None:
         try:
