@@ -194,6 +194,8 @@ async def test_hung_environment_server_is_replaced_and_its_replicas_go_on(tmp_pa
         hung = await Wiki(cluster, "hung").start()
         processes = healthy.node.find_processes()
         (server,) = (process for process in processes if "colla.environments" in process.cmdline())
+        # Without their server, `cut_power` no longer finds the processes that it has started.
+        cluster.stack.callback(signal_all, processes, signal.SIGKILL)
         server.suspend()
         find_part(hung.node, hung.replica, "file-system").suspend()
         await hung.assert_replaced()
