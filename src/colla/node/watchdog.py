@@ -47,6 +47,7 @@ class ThreadActivity(enum.Enum):
     """What a thread has been doing since it was last examined."""
 
     BLOCKED = "it is asleep or stopped, or waits for something that does not happen"
+    WOKEN = "it has run and is asleep again, like an idle poller or the client of a network file system"
     RUNNABLE = "it is running, or waiting for a processor"
     USING_DISK = "it waits for the disk, which has completed something for it"
 
@@ -70,17 +71,17 @@ class ThreadSampler:
         state = fields.get("State", "")
         if state.startswith("R"):
             return ThreadActivity.RUNNABLE
-        if state.startswith("D") and has_woken:
-            return ThreadActivity.USING_DISK
-        return ThreadActivity.BLOCKED
+        if not has_woken:
+            return ThreadActivity.BLOCKED
+        return ThreadActivity.USING_DISK if state.startswith("D") else ThreadActivity.WOKEN
 
     def is_any_working(self, processes: list[ProcessIdentity]) -> bool:
-        """Return whether any thread of these processes is not blocked."""
+        """Return whether any thread of these processes is runnable or using the disk."""
         activities: list[ThreadActivity] = []
         for process in processes:
             with contextlib.suppress(OSError):  # The process has exited.
                 activities += map(self.sample_thread, Path(f"/proc/{process.pid}/task").iterdir())
-        return any(activity is not ThreadActivity.BLOCKED for activity in activities)
+        return ThreadActivity.RUNNABLE in activities or ThreadActivity.USING_DISK in activities
 
 
 def probe_disk(directory: Path) -> None:
@@ -173,12 +174,12 @@ class WatchedThread:
             self._blocked_rounds = 0
             return
         activity = self._sampler.sample_thread(Path(f"/proc/self/task/{self._native_id}"))
-        if activity is ThreadActivity.USING_DISK:
-            self._blocked_rounds = 0
-        elif activity is ThreadActivity.BLOCKED:
+        if activity is ThreadActivity.BLOCKED:
             self._blocked_rounds += 1
+        else:
+            self._blocked_rounds = 0
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the running operation has been blocked for `STALLED_ROUNDS`."""
+        """Whether the running operation has been blocked for `STALLED_ROUNDS` in a row."""
         return self._blocked_rounds >= STALLED_ROUNDS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import signal
 import subprocess
 import sys
@@ -100,6 +101,34 @@ async def test_starved_event_loop_counts_as_one_round() -> None:
     await pass_rounds(2)
     assert not watching.done()
     await watching
+
+
+async def test_operation_of_many_slow_steps_is_no_stall() -> None:
+    """A network file system makes its callers sleep like this, while a local disk shows the state D."""
+    thread = watchdog.WatchedThread("test")
+    steps: queue.SimpleQueue[bool] = queue.SimpleQueue()
+    begun = threading.Semaphore(0)
+
+    def work() -> None:
+        begun.release()
+        while steps.get():
+            begun.release()
+
+    def has_stalled() -> bool:
+        for _ in range(watchdog.STALLED_ROUNDS - 1):
+            thread.sample()
+        return thread.is_stalled
+
+    operation = thread.run(work)
+    try:
+        for _ in range(4):
+            await asyncio.to_thread(begun.acquire)
+            assert not has_stalled()
+            steps.put(True)
+        await eventually(has_stalled, "a step that never ends is a stall")
+    finally:
+        steps.put(False)
+    await operation
 
 
 async def test_silent_sidecar_has_hung_unless_the_store_holds_it_up(tmp_path: Path) -> None:
