@@ -77,7 +77,11 @@ class PortFinder:
         self.has_new_response, auto = False, self.config["listen"] == "auto"
         send_request = auto and not self.config["raw"] and not self.config["checked"]
         for target in self.assigned:
-            if self.probe_address(target, send_request) is not None:
+            if self.probe_address(target, send_request) is None:
+                continue
+            # While the program serves elsewhere, another process of the computer may take the unused port.
+            is_in_doubt = self.chosen is not None and target[0] != socket.AF_UNIX
+            if not is_in_doubt or target in list_listening_addresses(processes()):
                 return target, True
         if not auto or self.chosen is not None:
             return self.chosen, False

@@ -23,7 +23,7 @@ def run_second(frame, event, argument):
     if "msgspec" in frame.f_code.co_filename and any(one is VolumeVersion for one in frame.f_locals.values()):
         sys.setprofile(None)
         second.start()
-        second.join()
+        second.join(1)  # A thread that does not wait for the analysis has time to crash.
 
 sys.setprofile(run_second)
 VolumeStore(Path(sys.argv[1]))
