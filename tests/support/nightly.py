@@ -51,6 +51,7 @@ PARTS = {
     "internet": ("tests/cluster/test_internet.py", "tests/cluster/test_internet_floods.py"),
     "homes": (
         "tests/cluster/test_homes.py",
+        "tests/cluster/test_invites_in_homes.py",
         "tests/cluster/test_network_advice.py",
     ),
     "dns": ("tests/cluster/test_dns_failover.py", "tests/cluster/test_public_ports.py"),
