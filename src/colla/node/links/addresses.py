@@ -121,7 +121,7 @@ def get_relay_host(url: str) -> str:
     return (urlsplit(url).hostname or "").rstrip(".")
 
 
-async def resolve_public_relay(text: str) -> str | None:
+async def resolve_public_relay(text: str, timeout_s: float = RESOLVE_TIMEOUT_S) -> str | None:
     """Check the untrusted URL of a relay server, and return the form of it that is safe to connect to.
 
     The result is None if the URL is invalid, its host cannot be resolved, or any of the host's addresses is
@@ -132,7 +132,7 @@ async def resolve_public_relay(text: str) -> str | None:
     if url is None:
         return None
     parts = urlsplit(url)
-    found = await resolve(parts.hostname or "", parts.port or 80)
+    found = await resolve(parts.hostname or "", parts.port or 80, timeout_s)
     if not found or not await are_external(host_names(found)):
         return None
     # `min` makes all nodes choose the same address. It prefers IPv4, because digits sort before the bracket.
@@ -143,11 +143,11 @@ _RESOLVER_THREADS = ThreadPoolExecutor(8, "colla-dns")
 """Peers choose the names, and a lookup cannot be canceled, so it must not occupy the node's other threads."""
 
 
-async def resolve(host: str, port: int) -> tuple[str, ...]:
+async def resolve(host: str, port: int, timeout_s: float = RESOLVE_TIMEOUT_S) -> tuple[str, ...]:
     """Resolve a DNS name to `ip:port` addresses. The result is empty on failure or timeout."""
     loop = asyncio.get_running_loop()
     try:
-        async with asyncio.timeout(RESOLVE_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             found = await loop.run_in_executor(
                 _RESOLVER_THREADS, partial(socket.getaddrinfo, host, port, type=socket.SOCK_DGRAM)
             )

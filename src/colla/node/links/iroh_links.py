@@ -993,7 +993,8 @@ class IrohLinks:
                 ):
                     forced = not await self._wait_for_link(peer_state)
         except TimeoutError:
-            pass
+            if peer_state.link is None:
+                self._relays.on_dial_timed_out(peer_state.node_id)
         except (LinkError, iroh.IrohError, ValueError) as error:
             reason = describe_error(error)
         finally:

@@ -12,7 +12,8 @@ lately. Now and then, a copy goes to the hops that are preferred to the current 
 Invariants:
 - A forwarder is preferred to a member's relay, and that to a public relay.
 - A hop can forge the sender of a packet, but QUIC authenticates it. A hop under which a link has become
-  silent is therefore ranked last for a while.
+  silent, or whose packets complete no dial, is therefore ranked last for a while.
+- iroh gets only well-formed messages. It would disconnect from the loopback relay, and so from all hops.
 - Strangers together get a small share of the packets that are passed to iroh.
 - The address of the loopback relay is never announced or stored.
 """
@@ -28,7 +29,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import partial
-from math import inf
+from math import ceil, inf
 from typing import NamedTuple
 
 import iroh
@@ -39,6 +40,7 @@ from colla.model.keys import SecretKey
 from colla.node.links import RelayState
 from colla.node.links.addresses import format_address, get_relay_host, normalize_relay_url
 from colla.node.links.link import LinkTokenBucket
+from colla.node.links.packet_streams import BATCH_HEADER_BYTES
 from colla.node.links.relay_connection import PacketHandler, RelayConnection
 from colla.node.links.relays import RelayServer
 from colla.tasks import BackgroundTasks
@@ -74,7 +76,11 @@ CHOICES_MAX = 1024
 STRANGER_BYTES_BURST = 1024.0 * 1024
 STRANGER_BYTES_PER_S = 256.0 * 1024
 STRANGER_PACKET_BYTES_MIN = 1200
-"""Each message of a stranger counts as at least this large."""
+"""Each packet of a stranger counts as at least this large."""
+PACKET_BYTES_MAX = 1472
+"""The largest QUIC packet that iroh accepts. Without UDP offload, its receive buffer holds no more."""
+BATCH_PACKETS_MAX = 44
+"""So many of the largest packets fit into a message of iroh's relay protocol. iroh sends at most ten."""
 
 
 class HopRank(IntEnum):
@@ -105,6 +111,29 @@ class _HopChoice:
 class _Registration(NamedTuple):
     connection: RelayConnection
     task: asyncio.Task[None]
+
+
+def _count_packets(payload: bytes, is_batch: bool) -> int:
+    """Return the number of QUIC packets in a relayed payload, or 0 if iroh must not get it.
+
+    A payload has an ECN byte, then in a batch the size of each packet in two bytes, then the packets.
+
+    Source: `Datagrams` in `iroh-relay/src/protos/relay.rs`.
+    """
+    content_bytes = len(payload) - (BATCH_HEADER_BYTES if is_batch else 1)
+    packet_bytes = int.from_bytes(payload[1:BATCH_HEADER_BYTES]) if is_batch else content_bytes
+    if content_bytes <= 0 or not 0 < packet_bytes <= PACKET_BYTES_MAX:
+        return 0
+    count = ceil(content_bytes / packet_bytes)
+    return count if count <= BATCH_PACKETS_MAX else 0
+
+
+def _is_public_key(node: NodeId) -> bool:
+    try:
+        iroh.EndpointId.from_bytes(node)
+    except iroh.IrohError:
+        return False
+    return True
 
 
 def make_discovery_config(url: str) -> iroh.RelayConfig:
@@ -383,12 +412,22 @@ class RelayClient:
             recent = {name: at_s for name, at_s in choice.distrusted_s.items() if now_s - at_s < DISTRUST_S}
             choice.distrusted_s = recent | {choice.hop: now_s}
 
+    def on_dial_timed_out(self, peer: NodeId) -> None:
+        """Distrust the hop for `peer` if it has brought packets, because they were replayed or forged."""
+        choice = self._choices.get(peer)
+        if choice is not None and self._clock() - choice.heard_s <= SWITCH_AFTER_S:
+            self.distrust_hop(peer)
+
     def deliver(self, hop: str, source: NodeId, payload: bytes, is_batch: bool) -> None:
         """Pass packets to iroh that `hop` has brought, and claims to be from `source`."""
         now_s = self._clock()
-        cost_bytes = max(len(payload), STRANGER_PACKET_BYTES_MIN)
-        if not self._is_known(source) and not self._stranger_quota.take(cost_bytes, now_s):
+        count = _count_packets(payload, is_batch)
+        if not count:
             return
+        if not self._is_known(source):
+            cost_bytes = max(len(payload), count * STRANGER_PACKET_BYTES_MIN)
+            if not self._stranger_quota.take(cost_bytes, now_s) or not _is_public_key(source):
+                return
         choice = self._choices.get(source)
         if choice is None:
             if len(self._choices) >= CHOICES_MAX:

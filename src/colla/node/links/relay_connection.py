@@ -21,6 +21,7 @@ import random
 import socket
 import ssl
 from collections.abc import Callable
+from math import inf
 
 import aiohttp
 import certifi
@@ -51,13 +52,18 @@ from colla.tasks import spawn_linked
 
 logger = logging.getLogger("colla.relay")
 
-CONNECT_TIMEOUT_S = 10.0
+LOOKUP_TIMEOUT_S = 15.0
+"""A resolver waits 5 s for each name server that is down, and without its relays a node may be cut off."""
+CONNECT_TIMEOUT_S = 15.0
+"""This includes a second lookup of the relay's name."""
 RETRY_FIRST_S = 0.25
 RETRY_S_MAX = 15.0
+LOG_INTERVAL_S = 3600.0
+"""How often the log repeats why a relay cannot be used."""
 STABLE_S = 10.0
 """A connection that has lasted this long restarts the backoff. A relay that hangs up at once does not."""
 QUIET_S = 20.0
-"""The relay is pinged after this long without a message. iroh's relays send a ping every 15 s."""
+"""The relay is pinged after this long without a message. iroh's relays ping after 16 to 20 s of silence."""
 PONG_TIMEOUT_S = 5.0
 CLOSE_TIMEOUT_S = 0.1
 QUEUE_BYTES_MAX = 256 * 1024
@@ -132,13 +138,15 @@ class RelayConnection:
     async def run(self) -> None:
         """Connect, and reconnect with exponential backoff, until canceled."""
         pause_s = RETRY_FIRST_S
+        logged_s = -inf
         while True:
             started_s = self._clock()
             try:
                 await self._connect_and_read()
             except (aiohttp.ClientError, OSError) as error:
-                log = logger.info if self.is_connected else logger.debug
-                log("the relay %s is not responding: %s", self.url, str(error) or "it timed out")
+                if self.is_connected or self._clock() - logged_s >= LOG_INTERVAL_S:
+                    logged_s = -inf if self.is_connected else self._clock()
+                    logger.info("cannot use the relay %s: %s", self.url, _describe_failure(error))
             finally:
                 was_stable = self.is_connected and self._clock() - started_s >= STABLE_S
                 self._deadline = None
@@ -147,11 +155,11 @@ class RelayConnection:
             await asyncio.sleep(random.uniform(0.5, 1.0) * pause_s)
 
     async def _connect_and_read(self) -> None:
+        url = self.url if self._is_checked else await resolve_public_relay(self.url, LOOKUP_TIMEOUT_S)
+        if url is None:
+            raise LinkError("its name cannot be resolved, or it is not on the public Internet")
         async with contextlib.AsyncExitStack() as stack:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                url = self.url if self._is_checked else await resolve_public_relay(self.url)
-                if url is None:
-                    raise LinkError("its name cannot be resolved, or it is not on the public Internet")
                 tls = await asyncio.to_thread(_load_tls_context) if url.startswith("https:") else True
                 session = aiohttp.ClientSession(middlewares=(_refuse_redirect,))
                 await stack.enter_async_context(session)
@@ -198,6 +206,12 @@ class RelayConnection:
         if is_connected != self.is_connected:
             self.is_connected = is_connected
             self._on_changed()
+
+
+def _describe_failure(error: Exception) -> str:
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return f"its certificate is not valid, or this computer's clock is wrong ({error.certificate_error})"
+    return str(error) or "it timed out"
 
 
 async def _close(websocket: aiohttp.ClientWebSocketResponse) -> None:

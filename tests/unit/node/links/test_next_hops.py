@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
@@ -15,7 +17,8 @@ from waiting import eventually
 
 from colla.model.ids import NodeId
 from colla.model.keys import SecretKey
-from colla.node.links import relay_connection
+from colla.node.links import DIAL_TIMEOUT_S, relay_connection
+from colla.node.links.addresses import RESOLVE_TIMEOUT_S
 from colla.node.links.relay_client import (
     CHOICES_MAX,
     DISTRUST_S,
@@ -105,11 +108,64 @@ async def test_hop_that_forges_packets_loses_the_link_after_it_fell_silent(hops:
     assert hops.client.get_next_hop(PEER) == liar
 
 
-async def test_flood_of_strangers_costs_a_member_neither_packets_nor_its_hop(hops: Hops) -> None:
+async def test_hop_that_replays_packets_cannot_hold_up_a_second_dial(hops: Hops) -> None:
+    hops.hear(NEAR)
+    hops.client.on_dial_timed_out(PEER)
+    hops.hear(NEAR)
+    assert FAR in hops.send()
+    hops.hear(FAR, NEAR)
+    assert hops.client.get_next_hop(PEER) == FAR
+
+
+async def test_dial_to_a_peer_that_is_off_leaves_its_forwarder_preferred(hops: Hops) -> None:
+    hops.hear(FORWARDER)
+    hops.now_s += DIAL_TIMEOUT_S
+    hops.client.on_dial_timed_out(PEER)
+    hops.hear(NEAR, FORWARDER)
+    assert hops.client.get_next_hop(PEER) == FORWARDER
+
+
+@pytest.mark.parametrize(
+    ("packet_bytes", "content_bytes", "is_delivered"),
+    [(1452, 14_520, True), (1200, 1250, True), (0, 100, False), (1, 1000, False), (65_535, 100, False)],
+)
+async def test_only_plausible_batches_reach_iroh(
+    hops: Hops, packet_bytes: int, content_bytes: int, is_delivered: bool
+) -> None:
+    hops.client.deliver(NEAR, PEER, b"\0" + packet_bytes.to_bytes(2) + bytes(content_bytes), True)
+    assert bool(hops.delivered) == is_delivered
+
+
+async def test_relay_is_found_although_the_resolver_is_slow(monkeypatch, caplog) -> None:
+    """The relay then shows a certificate that is not valid yet, as it does to a computer without a clock."""
+    timeouts_s: list[float] = []
+
+    async def resolve(host: str, port: int, timeout_s: float = RESOLVE_TIMEOUT_S) -> tuple[str, ...]:
+        timeouts_s.append(timeout_s)
+        return ("192.88.99.1:443",) if timeout_s > 10 else ()
+
+    async def connect(*_: object, **__: object) -> None:
+        error = ssl.SSLCertVerificationError("certificate is not yet valid")
+        raise aiohttp.ClientConnectorCertificateError(SimpleNamespace(), error)
+
+    monkeypatch.setattr("colla.node.links.addresses.resolve", resolve)
+    monkeypatch.setattr(aiohttp.ClientSession, "ws_connect", connect)
+    monkeypatch.setattr(relay_connection, "RETRY_FIRST_S", 0.001)
+    caplog.set_level("INFO", "colla.relay")
+    connection = RelayConnection(NEAR, SECRET, print, lambda: None, is_checked=False)
+    running = asyncio.create_task(connection.run())
+    await eventually(lambda: len(timeouts_s) > 2)
+    running.cancel()
+    await asyncio.wait((running,))
+    assert caplog.text.count("this computer's clock is wrong") == 1
+
+
+async def test_flood_of_strangers_costs_a_member_neither_packets_nor_its_hop(hops: Hops, monkeypatch) -> None:
+    monkeypatch.setattr("colla.node.links.relay_client._is_public_key", lambda _: True)
     hops.hear(FAR)
     for number in range(4 * CHOICES_MAX):
         hops.now_s += 0.001
-        hops.client.deliver(NEAR, NodeId(number.to_bytes(32)), b"x", False)
+        hops.client.deliver(NEAR, NodeId(number.to_bytes(32)), b"packet", False)
     assert CHOICES_MAX < len(hops.delivered) < 2 * CHOICES_MAX
     assert hops.client.get_next_hop(PEER) == FAR and len(hops.client._choices) == CHOICES_MAX
     hops.hear(FAR)

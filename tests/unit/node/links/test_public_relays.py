@@ -9,6 +9,7 @@ import iroh
 import pytest
 from waiting import eventually
 
+from colla.model.ids import NodeId
 from colla.model.keys import SecretKey
 from colla.node.links import PathInfo, RelayState, iroh_links
 from colla.node.links.endpoint import bind_endpoint
@@ -162,3 +163,25 @@ async def test_dialed_node_learns_each_new_address_and_keeps_its_link(bind, monk
         await b.probe_public_address()
         await eventually(lambda: b.my_addresses()[:-1] == (origins[-1],), f"b announces only {address}")
     assert not a_heard.closed and not b_heard.closed
+
+
+@pytest.mark.parametrize(
+    ("source", "payload", "is_batch"),
+    [
+        pytest.param((2).to_bytes(32, "little"), bytes(100), False, id="source that is no key"),
+        pytest.param(None, b"", False, id="no header"),
+        pytest.param(None, bytes(2), True, id="half a header"),
+        pytest.param(None, bytes(70_000), False, id="too long"),
+    ],
+)
+async def test_malformed_message_of_one_hop_leaves_the_others_working(
+    relays, bind, source: bytes | None, payload: bytes, is_batch: bool
+) -> None:
+    url = next(iter(relays))
+    (a, _), (b, _) = await bind(1), await bind(2)
+    assert await a.use_relay(url) and await b.use_relay(url)
+    sessions = a._relays._loopback._clients
+    session = sessions[a.node_id]
+    a.deliver_forwarded(NodeId(source or SecretKey(bytes(32)).public), payload, is_batch)
+    assert await a.dial(b.node_id, ())
+    assert sessions.get(a.node_id) is session, "iroh has kept its connection to the loopback relay"

@@ -358,7 +358,7 @@ async def test_public_relay_outlasts_its_removal_briefly(made: Any, monkeypatch)
 async def test_relay_is_contacted_at_validated_address(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = [("192.88.99.1:3340",), ("192.88.99.1:3340", "10.0.0.1:3340")]
 
-    async def resolve(name: str, port: int) -> tuple[str, ...]:
+    async def resolve(name: str, port: int, timeout_s: float) -> tuple[str, ...]:
         return answers.pop(0)
 
     monkeypatch.setattr(addresses, "resolve", resolve)
