@@ -86,7 +86,10 @@ async def configure_relays(
         context.out.print_result(info, _describe_relays(info))
         return
     report_group_change(context, GroupChangeResponse(info.durable_nodes), _describe_relays(info))
-    context.out.note("Invites that are already open still name the earlier list.")
+    context.out.note(
+        "Open invites and nodes that are offline now keep the earlier list. Such a node may not find the "
+        "group unless one of the earlier relays stays in the list until it has been online."
+    )
 
 
 def _describe_relays(info: PublicRelaysInfo) -> str:
