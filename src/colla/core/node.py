@@ -294,7 +294,7 @@ class Core:
         self.mailbox = Mailbox(context, self.record_set, writes)
         self.group_events = GroupEvents(context, self.record_set, writes)
         # This is the dispatch order. The core comes last: it announces a shutdown and runs deferred requests.
-        self.subsystems = (
+        self.subsystems: tuple[object, ...] = (
             holdings,
             self.membership,
             *self._build_arrival_trackers(),

@@ -498,25 +498,7 @@ class NodeDaemon:
             runner_task = spawn_awaited(
                 self.runner.run(self.core, self.performer, self._restart_core, self._on_core_failed)
             )
-            spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
-            spawn(self.standby.run)
-            spawn(self.last_runs.run)
-            spawn(self.custom_environments.enable_process_when_sandboxed)
-            spawn(self.custom_environments.follow_capacity)
-            spawn(self._watch_runtimes)
-            spawn(self._dial_bootstrap_peers)
-            spawn(self._discover)
-            if not settings.site:
-                spawn(self._choose_site)
-            spawn(self.snapshot_service.run)
-            spawn(self.backups.run)
-            spawn(self.backup_host.run)
-            spawn(self.jobs.run)
-            spawn(self._watch_disk_space)
-            spawn(partial(hand_over_on_sleep, self._has_votes, self._hand_over))
-            spawn(partial(self.corruption.verify_periodically, self.replicas))
-            spawn(self.installer_server.run)
-            spawn(UnusedFilePruner(self.directory, self._list_needed_objects).run)
+            self._start_tasks_that_need_the_core()
             await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
             self.tunnels.oidc.gateway_port = int(self.gateway.address.rpartition(":")[2])
             await self.gateway.contribute(contributed)
@@ -544,6 +526,28 @@ class NodeDaemon:
             )
         finally:
             await self._close(timer or ShutdownTimer())
+
+    def _start_tasks_that_need_the_core(self) -> None:
+        spawn = self._tasks.spawn_restarting
+        spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
+        spawn(self.standby.run)
+        spawn(self.last_runs.run)
+        spawn(self.custom_environments.enable_process_when_sandboxed)
+        spawn(self.custom_environments.follow_capacity)
+        spawn(self._watch_runtimes)
+        spawn(self._dial_bootstrap_peers)
+        spawn(self._discover)
+        if not self.settings.current.site:
+            spawn(self._choose_site)
+        spawn(self.snapshot_service.run)
+        spawn(self.backups.run)
+        spawn(self.backup_host.run)
+        spawn(self.jobs.run)
+        spawn(self._watch_disk_space)
+        spawn(partial(hand_over_on_sleep, self._has_votes, self._hand_over))
+        spawn(partial(self.corruption.verify_periodically, self.replicas))
+        spawn(self.installer_server.run)
+        spawn(UnusedFilePruner(self.directory, self._list_needed_objects).run)
 
     async def _hand_over_before_stop(self, timer: ShutdownTimer) -> None:
         if self.core.jobs.replicas:
