@@ -92,7 +92,7 @@ class NetworkFacts(msgspec.Struct, frozen=True):
     Attributes:
         has_route: Whether the computer has a route to the Internet, for IPv4 or IPv6.
         public_relays: The URLs of the public relays that this node uses.
-        home_relay: The one at which it is registered, or "".
+        home_relay: The first of them that answers, or "".
         nat: What the public relays observe. It needs answers from two of them.
     """
 
