@@ -19,14 +19,13 @@ import logging
 import os
 import random
 import socket
-import ssl
 from collections.abc import Callable
 from math import inf
 
 import aiohttp
-import certifi
 from blake3 import blake3
 
+from colla.http.trusted_roots import load_trusted_roots
 from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.keys import SIGNATURE_BYTES, SecretKey
 from colla.node.links import LinkError
@@ -77,12 +76,7 @@ PacketHandler = Callable[[NodeId, bytes, bool], None]
 """Receives the other node, the payload, and whether that is a batch of packets."""
 
 
-@functools.cache
-def _load_tls_context() -> ssl.SSLContext:
-    """Trust the system's authorities and Mozilla's, because a bundled Python may not find the system's."""
-    context = ssl.create_default_context()
-    context.load_verify_locations(certifi.where())
-    return context
+_load_tls_context = functools.cache(load_trusted_roots)
 
 
 class RelayConnection:
