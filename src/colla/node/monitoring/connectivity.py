@@ -240,7 +240,9 @@ def check_single_address(core: Core, links: Links, relay_state: PublicRelayState
     holders: dict[str, NodeId] = {}
     for node in core.membership.nodes():
         entry = core.presence.entry(node.id)
-        if entry is None or not entry.announcement.reachable:
+        if entry is None:
+            return []  # It has been off since this node started, and may have an open port and a name.
+        if not entry.announcement.reachable:
             continue
         targets = classify_addresses(entry.announcement.addresses)
         if targets.names:
