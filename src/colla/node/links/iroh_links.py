@@ -39,6 +39,7 @@ from colla.node.links import (
     LinkEvents,
     NetworkFacts,
     PathInfo,
+    UdpState,
 )
 from colla.node.links.addresses import (
     ADDRESSES_MAX,
@@ -704,12 +705,15 @@ class IrohLinks:
         """Return what is known about this node's connection to the Internet. No packet is sent."""
         has_public_link = bool(self._list_direct_internet_peers())
         relays = self._relays
+        has_route = has_internet_route()
+        # A connection to a relay outlives the route for a while, and would make UDP look blocked.
+        udp = self._reachability.judge_udp(has_public_link=has_public_link) if has_route else UdpState.UNKNOWN
         return NetworkFacts(
-            has_internet_route(),
+            has_route,
             relays.public,
             relays.state,
             relays.home,
-            self._reachability.judge_udp(has_public_link=has_public_link),
+            udp,
             self._reachability.judge_nat(),
         )
 

@@ -189,7 +189,7 @@ def check_network(core: Core, links: Links) -> list[Finding]:
 def describe_network(network: NetworkFacts) -> list[Finding]:
     """Return for `colla doctor` what the public relays have shown about this node's network."""
     checks = []
-    if network.relay_state is RelayState.CONNECTED:
+    if network.has_route and network.relay_state is RelayState.CONNECTED:
         checks.append(Finding("ok", "public_relay", f"The public relay {network.home_relay} answers."))
     if network.udp is UdpState.BLOCKED:
         text = "This network blocks UDP, so links to other homes need a relay."
