@@ -93,14 +93,6 @@ async def test_closed_homes_are_told_which_part_of_the_network_has_failed(intern
     await wait_for_health(home, set(), "Safe if a node fails")
     assert "relay" not in await read_output(home, "doctor")
 
-    internet.stop_relays()
-    await wait_for_health(home, {"relays_down"}, "Safe if a node fails")
-    assert "the next restart or new address" in await read_output(home, "status")
-    home.renumber()
-    await expect_cause(home, "no_relay", NO_RELAY)
-
-    internet.start_relays()
-    await wait_for_health(home, set())
     home.unplug()
     await expect_cause(home, "computer_offline", COMPUTER_OFFLINE)
 
@@ -110,6 +102,14 @@ async def test_closed_homes_are_told_which_part_of_the_network_has_failed(intern
     await wait_for_health(home, {"nodes_offline"}, "Down")
     output = await read_output(home, "status")
     assert "Switch them on." in output and not any(cause in output for cause in CAUSES)
+
+    await asyncio.gather(*(other.node.up() for other in others))
+    await internet.wait_for_paths("direct")
+    internet.stop_relays()
+    await wait_for_health(home, {"relays_down"}, "Safe if a node fails")
+    assert "the next restart or new address" in await read_output(home, "status")
+    home.renumber()
+    await expect_cause(home, "no_relay", NO_RELAY)
 
 
 async def test_home_that_blocks_udp_cannot_reach_owners_who_refuse_relays(internet: HomeInternet) -> None:
