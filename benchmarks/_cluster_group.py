@@ -69,7 +69,8 @@ class LoadGenerator:
 
     def __init__(self, gateway: str, name: str, interval_s: float = INTERVAL_S, cookie: str = "") -> None:
         self._interval_s = interval_s
-        self._url, self._headers = f"http://{gateway}/", {"Host": f"{name}.localhost"}
+        self._url = f"http://{gateway}/"
+        self._headers = {"Host": f"{name}.localhost"}
         if cookie:
             self._headers["Cookie"] = cookie
         self.results: list[RequestResult] = []
@@ -105,7 +106,10 @@ class LoadGenerator:
             await session.close()
 
     async def _send_request(self, session: aiohttp.ClientSession) -> None:
-        sent_s, status, replica, error = time.monotonic(), 0, "", ""
+        sent_s = time.monotonic()
+        status = 0
+        replica = ""
+        error = ""
         try:
             async with session.get(self._url, headers=self._headers) as answer:
                 await answer.read()
@@ -169,7 +173,8 @@ class BenchmarkCluster:
     """A group of worker nodes, plus `GATEWAY_NODE`, which contributes nothing and serves the client."""
 
     def __init__(self, base: Path, election: str, workers: int) -> None:
-        self.base, self.election = base, election
+        self.base = base
+        self.election = election
         self.workers = [RealNode(base, f"home{number}") for number in range(1, workers + 1)]
         self.gateway_node = RealNode(base, GATEWAY_NODE)
         self.online: dict[str, RealNode] = {}

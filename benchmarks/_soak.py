@@ -115,9 +115,14 @@ ROUND_S, STORM_S = 180.0, 40.0
 """Each round begins with events at all sites. It then has events at only one, so that service becomes due."""
 SHORT_S, LONG_S = (2.0, 25.0), (45.0, 90.0)
 """How long an event lasts. Only a long one shows that the other sites continue before it has ended."""
-WRITE_PAUSE_S, READ_PAUSE_S, SAMPLE_PAUSE_S, CROWD_PAUSE_S = 0.3, 1.0, 5.0, 30.0
-REQUEST_TIMEOUT_S, EVENT_TIMEOUT_S = 20.0, 600.0
-UPLINK_BITS_PER_S, SLOW_BITS_PER_S = 50_000_000, (500_000, 2_000_000)
+WRITE_PAUSE_S = 0.3
+READ_PAUSE_S = 1.0
+SAMPLE_PAUSE_S = 5.0
+CROWD_PAUSE_S = 30.0
+REQUEST_TIMEOUT_S = 20.0
+EVENT_TIMEOUT_S = 600.0
+UPLINK_BITS_PER_S = 50_000_000
+SLOW_BITS_PER_S = (500_000, 2_000_000)
 IDLE_CONNECTIONS = """
 import socket, sys, time
 connections = [socket.create_connection(sys.argv[1].split(":")) for _ in range(1200)]
@@ -137,11 +142,14 @@ class PlannedEvent(NamedTuple):
 
 def plan_events(rng: Random, total_s: float, interval_s: float) -> list[PlannedEvent]:
     """Return events that are `interval_s` apart on average, and three times as dense in a storm."""
-    plan, kinds, at_s = [], [], 0.0
+    plan = []
+    kinds = []
+    at_s = 0.0
     victims = [rng.choice(SITES) for _ in range(int(total_s / ROUND_S) + 1)]
     while (at_s := at_s + rng.expovariate((3 if at_s % ROUND_S < STORM_S else 1) / interval_s)) < total_s:
         kinds = kinds or rng.sample(list(EVENTS), sum(EVENTS.values()), counts=EVENTS.values())
-        kind, sites = kinds.pop(), [victims[int(at_s / ROUND_S)]]
+        kind = kinds.pop()
+        sites = [victims[int(at_s / ROUND_S)]]
         for_s = min(rng.uniform(*rng.choice((SHORT_S, SHORT_S, LONG_S))), ROUND_S - at_s % ROUND_S + STORM_S)
         if at_s % ROUND_S < STORM_S:
             for_s = rng.uniform(*SHORT_S)
@@ -158,7 +166,8 @@ class SoakCluster(HomeInternet):
     def __init__(self, base: Path, stack: AsyncExitStack, history: BinaryIO) -> None:
         super().__init__(base, stack, track_unsynced=True)
         self.sites: dict[str, RealNode] = {}
-        self._history, self._began_s = history, time.monotonic()
+        self._history = history
+        self._began_s = time.monotonic()
         self._notes = {service: itertools.count() for service in PROGRAMS}
         self._busy: set[tuple[str, str]] = set()
         self._site_homes: dict[str, Home] = {}
@@ -206,7 +215,8 @@ class SoakCluster(HomeInternet):
         self._began_s = time.monotonic()
 
     async def _deploy(self, service: str) -> None:
-        (program, reads), directory = PROGRAMS[service], Path(tempfile.mkdtemp(dir=self.base, prefix="code"))
+        (program, reads) = PROGRAMS[service]
+        directory = Path(tempfile.mkdtemp(dir=self.base, prefix="code"))
         shutil.copy(program, directory / "wiki.py")
         (directory / "version").write_text(directory.name)
         await deploy(
@@ -241,14 +251,17 @@ class SoakCluster(HomeInternet):
     # -- clients
 
     async def _send(self, service: str, site: str, kind: str, note: int = 0) -> bool:
-        sent_s, body = self.now_s(), str(note) if kind == "write" else None
+        sent_s = self.now_s()
+        body = str(note) if kind == "write" else None
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 method = "POST" if body else "GET"
                 status, text, _ = await self.ask(self.sites[site], method, "/sentences", service, data=body)
         except TimeoutError:
-            status, text = 0, "timeout"
-        ended_s, result = self.now_s(), {} if body else encode_notes(text)
+            status = 0
+            text = "timeout"
+        ended_s = self.now_s()
+        result = {} if body else encode_notes(text)
         if status != 200:
             result = {"error": f"{status} {' '.join(text.split())[:300]}"}
         self.record(SoakRequest(service, site, kind, sent_s, ended_s, note=note, **result))
@@ -276,7 +289,8 @@ class SoakCluster(HomeInternet):
     async def _inject(self, event: PlannedEvent) -> None:
         """Carry out an event at its time, unless one that excludes it is still going on."""
         await asyncio.sleep(event.at_s - self.now_s())
-        kind, site = event.kind, event.site
+        kind = event.kind
+        site = event.site
         claim = ("processes" if kind in (*RESTARTS, "sleep") else kind, "" if kind == "drain" else site)
         if claim not in self._busy:
             self._busy.add(claim)
@@ -284,7 +298,8 @@ class SoakCluster(HomeInternet):
             self._busy.remove(claim)
 
     async def _record_event(self, kind: str, site: str, work: Awaitable[None]) -> None:
-        began_s, error = self.now_s(), "The run was interrupted."
+        began_s = self.now_s()
+        error = "The run was interrupted."
         self.log(f"{site}: {kind}")
         try:
             await asyncio.wait_for(work, EVENT_TIMEOUT_S)
@@ -308,7 +323,9 @@ class SoakCluster(HomeInternet):
             await asyncio.sleep(2)
 
     async def _carry_out(self, event: PlannedEvent, rng: Random) -> None:
-        site, node, last = event.site, self.sites[event.site], partial(asyncio.sleep, event.for_s)
+        site = event.site
+        node = self.sites[event.site]
+        last = partial(asyncio.sleep, event.for_s)
         home = self._site_homes[site]
         match event.kind:
             case "power cut" | "shutdown" | "node crash":
@@ -416,7 +433,8 @@ def measure_node(node: RealNode) -> tuple[int, dict[str, tuple[int, int]]]:
     processes = {}
     for process in node.find_processes():
         with suppress(psutil.Error):
-            words, memory = process.cmdline(), process.memory_info()
+            words = process.cmdline()
+            memory = process.memory_info()
             if "python" in process.name() and (modules := [one for one in words if one.startswith("colla.")]):
                 # An upgrade replaces the program of a process, which keeps its ID.
                 name = f"{modules[0]} {process.pid}" + (" upgraded" if VERSION in words[0] else "")
@@ -430,7 +448,8 @@ async def run_soak(base: Path, options: argparse.Namespace) -> None:
     """Run the soak in the directory `base`, and write its history there."""
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(32))  # Several tasks wait in threads.
-    rng, total_s = Random(options.seed), options.minutes * 60
+    rng = Random(options.seed)
+    total_s = options.minutes * 60
     plan = plan_events(rng, total_s, options.interval)
     if options.plant:
         plan = [PlannedEvent(10 + 40 * index, "partition", site, 25, 0) for index, site in enumerate(SITES)]

@@ -129,7 +129,8 @@ def measure_freezes(beginning: str, seconds: float) -> tuple[str, ...]:
         frozen_share = (
             sum(cut.pause_us for cut in node.consistency_points[:-1]) / 1e6 / (time.monotonic() - began)
         )
-        barriers_ms, began = [], time.monotonic()
+        barriers_ms = []
+        began = time.monotonic()
         while time.monotonic() < began + seconds:
             time.sleep(0.1)
             asked = time.monotonic()

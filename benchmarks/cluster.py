@@ -54,7 +54,8 @@ from colla.api.services import DeployRequest
 from colla.model.service import Specification
 from demo.cluster import write_app
 
-WORKERS, REPLICAS = 5, 3
+WORKERS = 5
+REPLICAS = 3
 SEVERAL = 4
 """The number of services in the *several lost* row."""
 TAIL_S = 1.0
@@ -349,7 +350,8 @@ async def two_nodes(cluster: BenchmarkCluster, results: Results) -> None:
     async with LoadGenerator(cluster.gateway, deployed.name) as generator:
         began_s = await cluster.kill([victim])
         results.add("two.repair", await generator.wait_for_replicas(1, list(deployed.replicas)) - began_s)
-    gateway_node, name = cluster.gateway_node, cluster.new_name()
+    gateway_node = cluster.gateway_node
+    name = cluster.new_name()
     results.print_timeline(cluster, "one of two nodes crashed", began_s, time.monotonic())
     since_s = time.monotonic()
     put = await cluster.store("first")
@@ -427,7 +429,8 @@ def report(election: str, results: Results) -> None:
         values = results.measured.get(key)
         if not values:
             continue
-        middle, most = statistics.median(values), max(values)
+        middle = statistics.median(values)
+        most = max(values)
         shown = "{:.2f} s" if row.unit == "s" else "{:.0f}"
         bound = row.target_max if row.target_max is not None else None
         print(

@@ -46,7 +46,8 @@ from waiting import eventually
 from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION
 
-PAGE_BYTES, FILE_BYTES = 1000, 20_000_000
+PAGE_BYTES = 1000
+FILE_BYTES = 20_000_000
 BROWSER = """
 wrk.headers["User-Agent"] = "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0"
 wrk.headers["Accept"] = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"
@@ -120,7 +121,8 @@ def start_baselines(directory: Path, stack: contextlib.ExitStack) -> dict[str, B
 
 
 async def start_nodes(directory: Path, stack: contextlib.ExitStack) -> dict[str, BenchmarkRoute]:
-    host, laptop = RealNode(directory, "host"), RealNode(directory, "laptop")
+    host = RealNode(directory, "host")
+    laptop = RealNode(directory, "laptop")
     stack.callback(host.cut_power)
     stack.callback(laptop.cut_power)
     host.create_group("bench", "hashing", everything())
@@ -129,7 +131,8 @@ async def start_nodes(directory: Path, stack: contextlib.ExitStack) -> dict[str,
     laptop.prepare_to_join(invite.join_token, NO_CONTRIBUTION)
     await laptop.up()
     await deploy(host, directory / "site", "site", 1)
-    routes, pids = {}, []
+    routes = {}
+    pids = []
     for name, node in (("local", host), ("remote", laptop)):
         await eventually(lambda one=node: fetch_front_page(one, "site"), f"{node.name} serves the site")
         assert node.process is not None

@@ -51,7 +51,8 @@ from wiki_cluster import WikiCluster, wiki_cluster
 from colla.model.service import VolumeSpec
 
 PARTS = ("program", "uses", "idle")
-CLIENTS, IDLE_SERVICES = 8, 12
+CLIENTS = 8
+IDLE_SERVICES = 12
 AS_ORDINARY_USER = ("unshare", "--user", "--map-user=1000", "--map-group=1000")
 """PostgreSQL refuses to run as root."""
 START_STANDBYS = """
@@ -99,15 +100,14 @@ async def measure_writes(
         return times_s
 
     for clients in (1, CLIENTS):
-        before_s, began_s = sum_by_role(nodes, measure_cpu_s), time.monotonic()
+        before_s = sum_by_role(nodes, measure_cpu_s)
+        began_s = time.monotonic()
         by_client = await asyncio.gather(*(run_client() for _ in range(clients)))
         took_s = [one for times in by_client for one in times]
         if FAILED in took_s:
             raise RuntimeError(f"{label}: {took_s.count(FAILED)} of {len(took_s)} writes failed.")
-        rate, used_s = (
-            len(took_s) / (time.monotonic() - began_s),
-            sum_by_role(nodes, measure_cpu_s) - before_s,
-        )
+        rate = len(took_s) / (time.monotonic() - began_s)
+        used_s = sum_by_role(nodes, measure_cpu_s) - before_s
         p99_s = quantiles(took_s, n=100, method="inclusive")[-1]
         costs = ", ".join(f"{role} {1000 * used_s[role] / len(took_s):.2f}" for role in sorted(used_s))
         print(
@@ -170,7 +170,8 @@ async def measure_baseline(base: Path, size_bytes: int, seconds: float) -> float
 async def measure_database(cluster: WikiCluster, part: str, size_bytes: int, seconds: float) -> float:
     """Measure PostgreSQL on a volume, and return its rate with eight clients."""
     primary = await deploy_postgresql(cluster, as_second_service=part == "uses")
-    execute, began_s = partial(run_sql, cluster, primary), time.monotonic()
+    execute = partial(run_sql, cluster, primary)
+    began_s = time.monotonic()
     await create_accounts(execute, size_bytes)
     loaded_bytes = int(await execute("SELECT pg_total_relation_size('accounts')"))
     print(f"{part}: loaded {loaded_bytes / 1e6:.0f} MB in {time.monotonic() - began_s:.0f} s", flush=True)

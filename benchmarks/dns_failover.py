@@ -26,7 +26,8 @@ from waiting import eventually
 
 from colla.api.domains import DomainAddRequest
 
-GATEWAYS, HOST = ("vps", "cloud", "attic"), f"wiki.{DOMAIN}"
+GATEWAYS = ("vps", "cloud", "attic")
+HOST = f"wiki.{DOMAIN}"
 
 
 async def measure(internet: SmallInternet, rounds: int, resolver_option: str) -> None:
@@ -46,7 +47,8 @@ async def measure(internet: SmallInternet, rounds: int, resolver_option: str) ->
     for number in range(rounds):
         await eventually(are_all_serving, "all gateways serve")
         await internet.wait_for_dns(HOST, *GATEWAYS)
-        victim, began_s = GATEWAYS[number % 2], time.monotonic()
+        victim = GATEWAYS[number % 2]
+        began_s = time.monotonic()
         internet.cut_power(victim)
         others = sorted(internet.addresses[name] for name in GATEWAYS if name != victim)
         while await internet.resolve(HOST) != others:  # noqa: ASYNC110 - this is the measurement

@@ -141,7 +141,9 @@ class ReconnectingConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
-        self._transport, self._head, self._left = transport, b"", -1
+        self._transport = transport
+        self._head = b""
+        self._left = -1
         transport.write(REQUEST)
 
     def data_received(self, data: bytes) -> None:
@@ -151,11 +153,13 @@ class ReconnectingConnection(asyncio.Protocol):
             if not found:
                 return
             length = head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0]
-            self._left, data = int(length), rest
+            self._left = int(length)
+            data = rest
         self._left -= len(data)
         if self._left == 0:
             self.answers += 1
-            self._head, self._left = b"", -1
+            self._head = b""
+            self._left = -1
             if self.running:
                 self._transport.write(REQUEST)
 
@@ -199,9 +203,11 @@ async def measure_rate(address: Address, clients: int, seconds: float) -> float:
     for asker in askers:
         await asker.connect()
     await asyncio.sleep(0.2)
-    before, began_s = sum(asker.answers for asker in askers), time.monotonic()
+    before = sum(asker.answers for asker in askers)
+    began_s = time.monotonic()
     await asyncio.sleep(seconds)
-    answers, took_s = sum(asker.answers for asker in askers) - before, time.monotonic() - began_s
+    answers = sum(asker.answers for asker in askers) - before
+    took_s = time.monotonic() - began_s
     for asker in askers:
         asker.stop()
     return answers / took_s
@@ -309,7 +315,8 @@ class BenchmarkRun:
             healthcheck=HealthCheck(start_period_s=TIMEOUT_S),
             **more,
         )
-        before, program_bytes = all_pids(), memory_of([psutil.Process(client.pid)])
+        before = all_pids()
+        program_bytes = memory_of([psutil.Process(client.pid)])
         began_s = time.monotonic()
         endpoint = (await client.start(spec)).endpoint
         assert isinstance(endpoint, ReplicaUnixEndpoint)
@@ -399,7 +406,8 @@ def median(runs: list[Measurement]) -> Measurement:
 
 async def measure(row: EnvironmentCase, repeat: int) -> tuple[Measurement, Measurement]:
     """Alternate between bare and replica runs, and return the medians of each."""
-    bare, replica = [], []
+    bare = []
+    replica = []
     for _ in range(repeat):
         bare.append(await row.bare())
         replica.append(await row.replica())
@@ -430,7 +438,8 @@ async def main() -> None:
     parser.add_argument("--quick", action="store_true", help="one run of half a second each")
     options = parser.parse_args()
     if options.quick:
-        options.seconds, options.repeat = 0.5, 1
+        options.seconds = 0.5
+        options.repeat = 1
     table = Table("bare → replica", "start ms", "ratio", "requests/s", "ratio", "memory MB", "ratio")
     with tempfile.TemporaryDirectory(prefix="colla-bench-") as name:
         bench = BenchmarkRun(Path(name), options)

@@ -62,7 +62,8 @@ class OneService:
     """A resolver and tunnel provider for one service with one replica."""
 
     def __init__(self, program: str, far_node: str) -> None:
-        self.program, self.far_node = program, far_node
+        self.program = program
+        self.far_node = far_node
 
     def locate(self, host_name: str) -> ResolvedService | None:
         return LOCATED
@@ -145,9 +146,12 @@ class TimedConnection(asyncio.Protocol):
     """One closed-loop connection. `times` holds the duration of each request, in seconds."""
 
     def __init__(self, size: int, requests: int) -> None:
-        self.size, self.left, self.times = size, requests, []
+        self.size = size
+        self.left = requests
+        self.times = []
         self.done = asyncio.get_running_loop().create_future()
-        self.missing, self.head = 0, b""
+        self.missing = 0
+        self.head = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -155,7 +159,8 @@ class TimedConnection(asyncio.Protocol):
         self.send_request()
 
     def send_request(self) -> None:
-        self.missing, self.head = -1, b""
+        self.missing = -1
+        self.head = b""
         request = REQUEST.format(size=self.size, number=self.left).encode()
         self.sent_at = time.perf_counter()
         self.transport.write(request)
@@ -195,7 +200,8 @@ class Run(msgspec.Struct):
 
 async def measure(port: int, size: int, requests: int, clients: int, process: psutil.Process) -> Run:
     loop = asyncio.get_running_loop()
-    before, started = sum(process.cpu_times()[:2]), time.perf_counter()
+    before = sum(process.cpu_times()[:2])
+    started = time.perf_counter()
     made = [
         await loop.create_connection(
             lambda: TimedConnection(size, max(1, requests // clients)), "127.0.0.1", port

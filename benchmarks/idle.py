@@ -81,10 +81,12 @@ async def measure(count: int, seconds: float, services: int) -> None:
             await deploy_sites(nodes, Path(directory), services)
             await asyncio.sleep(QUIET_S)
             pids = [(await one.ask(lambda client: client.get_node())).pid for one in nodes]
-            before, began = sent_bytes(pids[0]), time.monotonic()
+            before = sent_bytes(pids[0])
+            began = time.monotonic()
             cpu_before = [sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids]
             await asyncio.sleep(seconds)
-            sent, took = sent_bytes(pids[0]) - before, time.monotonic() - began
+            sent = sent_bytes(pids[0]) - before
+            took = time.monotonic() - began
             cpu = [
                 sum(psutil.Process(pid).cpu_times()[:2]) - was
                 for pid, was in zip(pids, cpu_before, strict=True)

@@ -49,7 +49,9 @@ from wiki_cluster import WikiCluster, fail_power, wiki_cluster
 from colla.model.contribution import full_contribution
 from colla.model.service import ResourceLimits, VolumeSpec
 
-UPLOAD_BYTES, PHOTO_BYTES, PHOTOS = 30_000_000, 20_000, 100_000
+UPLOAD_BYTES = 30_000_000
+PHOTO_BYTES = 20_000
+PHOTOS = 100_000
 VOLUME_BYTES = 40 << 30
 CONTRIBUTION = full_contribution(2.0, 4 << 30, 100 << 30, ("process",))
 NO_TIMEOUT = aiohttp.ClientTimeout()
@@ -75,10 +77,8 @@ async def run_in_program(cluster: WikiCluster, at: RealNode, script: str) -> flo
 
 async def run_cli(at: RealNode, *words: str | Path) -> float:
     """Run a colla command on a node, and return the seconds that it took."""
-    began_s, command = (
-        time.monotonic(),
-        [*at.prefix, sys.executable, "-m", "colla", *words, "--home", at.home],
-    )
+    began_s = time.monotonic()
+    command = [*at.prefix, sys.executable, "-m", "colla", *words, "--home", at.home]
     await asyncio.to_thread(subprocess.run, command, check=True, stdin=subprocess.DEVNULL, stdout=sys.stderr)
     return time.monotonic() - began_s
 
@@ -102,7 +102,8 @@ async def beside_clients(cluster: WikiCluster, primary: RealNode, label: str) ->
     async def read() -> bool:
         return (await cluster.ask(primary, "GET", "/")).status == 200
 
-    remarks, sent_bytes = list[str](), cluster.network.count_sent_bytes(primary.name)
+    remarks = list[str]()
+    sent_bytes = cluster.network.count_sent_bytes(primary.name)
     async with (
         timed_requests(read, 0.3) as reads_s,
         timed_requests(lambda: cluster.write(primary), 0.3) as writes_s,
@@ -148,7 +149,8 @@ async def measure_uploads(cluster: WikiCluster, scale: float) -> None:
 
 async def measure_large_files(cluster: WikiCluster, scale: float) -> None:
     primary = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES, background=("encoded",))
-    mebibytes, photos = round(1430 * scale), round(2000 * scale)
+    mebibytes = round(1430 * scale)
+    photos = round(2000 * scale)
     await run_in_program(cluster, primary, f"head -c {mebibytes}M /dev/urandom > files/video")
     await run_in_program(
         cluster, primary, f"mkdir album; head -c {photos * 500}k /dev/urandom | split -a 4 -b 500k - album/"
@@ -172,10 +174,8 @@ async def measure_postgresql(cluster: WikiCluster, scale: float) -> None:
     (directory := cluster.base / "postgresql").mkdir()
     shutil.copy(media_program.__file__, directory / "wiki.py")
     (directory / "start.sh").write_text(BESIDE_POSTGRESQL.format(programs=POSTGRESQL.parent))
-    volume, limits = (
-        VolumeSpec(consistency="consistent", max_size_bytes=VOLUME_BYTES),
-        ResourceLimits(memory_bytes=2 << 30),
-    )
+    volume = VolumeSpec(consistency="consistent", max_size_bytes=VOLUME_BYTES)
+    limits = ResourceLimits(memory_bytes=2 << 30)
     await deploy(
         cluster.nodes[0],
         directory,
@@ -208,7 +208,8 @@ class ResourceMeter:
         return [process for node in self._cluster.running_nodes for process in node.find_processes()]
 
     def _sample(self) -> tuple[dict[int, float], dict[int, int]]:
-        cpu_s, read_bytes = {}, {}
+        cpu_s = {}
+        read_bytes = {}
         for process in self._list_processes():
             with suppress(psutil.NoSuchProcess):
                 cpu_s[process.pid] = sum(process.cpu_times()[:2])
@@ -265,12 +266,15 @@ async def wait_until_idle(cluster: WikiCluster) -> None:
 
 
 async def measure_library(cluster: WikiCluster, scale: float) -> None:
-    library, size_bytes = cluster.base / "library", round(PHOTOS * scale) * PHOTO_BYTES
+    library = cluster.base / "library"
+    size_bytes = round(PHOTOS * scale) * PHOTO_BYTES
     rsync_s = await asyncio.to_thread(create_library, library, round(PHOTOS * scale))
-    primary, meter = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES), ResourceMeter(cluster)
+    primary = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES)
+    meter = ResourceMeter(cluster)
     took_s = await run_cli(primary, "volume", "import", "wiki", library, "--to", "/data/library")
     await wait_until_idle(cluster)
-    cpu_s, disk_bytes = meter.measure_cpu_s(), max(measure_disk_bytes(one.directory) for one in cluster.nodes)
+    cpu_s = meter.measure_cpu_s()
+    disk_bytes = max(measure_disk_bytes(one.directory) for one in cluster.nodes)
     print(
         f"import of {size_bytes / 1e6:.0f} MB: {took_s:.0f} s, {cpu_s:.0f} CPU s, {cpu_s / rsync_s:.1f} "
         f"x rsync ({rsync_s:.1f} CPU s); disk {disk_bytes / size_bytes:.2f} x; {meter.describe()}",
@@ -280,12 +284,14 @@ async def measure_library(cluster: WikiCluster, scale: float) -> None:
 
     await run_in_program(cluster, primary, f"truncate -s {round(25_000 * scale)}MB files/sparse")
     await wait_until_idle(cluster)
-    meter, began_s = ResourceMeter(cluster), time.monotonic()
+    meter = ResourceMeter(cluster)
+    began_s = time.monotonic()
     await run_cli(primary, "restart", "wiki")
     took_s = cluster.confirmed[await cluster.write_until_confirmed(primary)] - began_s
     print(f"restart with a sparse file of {25 * scale:g} GB: {took_s:.1f} s; {meter.describe()}", flush=True)
     await wait_until_idle(cluster)
-    primary, meter = await cluster.wait_for_primary(3), ResourceMeter(cluster)
+    primary = await cluster.wait_for_primary(3)
+    meter = ResourceMeter(cluster)
     _, outage_s = await measure_failover(cluster, primary)
     print(f"failover: {outage_s:.1f} s; {meter.describe()}", flush=True)
 
@@ -294,7 +300,8 @@ async def measure_snapshot_and_backup(cluster: WikiCluster, primary: RealNode) -
     await run_cli(primary, "snapshot", "create", "wiki")
     await wait_until_idle(cluster)
     await cluster.ask(primary, "PUT", "/direct/one", data=os.urandom(PHOTO_BYTES))
-    disk_bytes, began_s = measure_disk_bytes(primary.directory), time.monotonic()
+    disk_bytes = measure_disk_bytes(primary.directory)
+    began_s = time.monotonic()
     await primary.ask(lambda client: client.create_snapshot("wiki"))
     took_s = time.monotonic() - began_s
     await wait_until_idle(cluster)

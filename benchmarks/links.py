@@ -175,7 +175,8 @@ async def measure(size: int, seconds: float) -> None:
     table.add_row(f"echoes of {len(FRAME)} bytes, {WINDOW} in flight", f"{rate:,.0f} /s")
     for name, datagram in (("reliable frame", False), ("datagram", True)):
         took = await round_trips_ms(links, listener, peer, datagram=datagram)
-        p50, p99 = took[len(took) // 2], took[len(took) * 99 // 100]
+        p50 = took[len(took) // 2]
+        p99 = took[len(took) * 99 // 100]
         table.add_row(f"round trip, {name}", f"p50 {p50:.2f} ms, p99 {p99:.2f} ms")
     over_link = [await bulk_over_link(links, peer, size) for _ in range(RUNS)]
     over_tcp = [await bulk_over_tcp(tcp_port, size) for _ in range(RUNS)]

@@ -43,7 +43,8 @@ from sim.network import BROADBAND
 
 TIMEOUT_S = 60.0
 TOPIC = "bench.topic"
-AWAY_MESSAGES, AWAY_EVENTS = 50, 200
+AWAY_MESSAGES = 50
+AWAY_EVENTS = 200
 
 
 class DeliveryObserver(HostObserver):
@@ -74,7 +75,8 @@ def create_group(seed: int, nodes: int, loss: float) -> SimGroup:
 def measure_simulated(nodes: int, samples: int, loss: float) -> dict[str, list[float]]:
     """Return the sorted latencies in seconds, by measurement."""
     group = create_group(1, nodes, loss)
-    answers, rng = DeliveryObserver(group), group.world.random("benchmark")
+    answers = DeliveryObserver(group)
+    rng = group.world.random("benchmark")
     found: dict[str, list[float]] = {"event": [], "event, last node": [], "message": [], "receipt": []}
     for _ in range(samples):
         author, reader = rng.sample(group.hosts, 2)
@@ -111,7 +113,8 @@ def message(
     group.run_until(lambda: reader.name in answers.at_s and asked.answered, TIMEOUT_S, "the message came")
     assert isinstance(asked.result, MessageSent)
     found["message"].append(answers.at_s[reader.name] - since_s)
-    sent, mailbox = asked.result.message, author.core.mailbox
+    sent = asked.result.message
+    mailbox = author.core.mailbox
     took_s = group.world.run_until(lambda: sent in mailbox.receipts(), TIMEOUT_S, poll_interval_s=0.01)
     found["receipt"].append(float("inf") if took_s is None else group.world.now_s - since_s)
 

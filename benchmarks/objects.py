@@ -52,7 +52,8 @@ class TcpStream:
     """A `LinkStream` over TCP, without encryption."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
 
     async def read(self, max_bytes: int) -> bytes:
         try:
@@ -241,7 +242,8 @@ async def measure(directory: Path, mebibytes: int, repeat: int) -> None:
     holder.start()
     try:
         objects_port, plain_port = near.recv()
-        size, place = mebibytes * BLOCK, directory / "place"
+        size = mebibytes * BLOCK
+        place = directory / "place"
         print("| what | ms (median) | ms (range) | MB/s | against | ms | ratio |")
         print("| --- | --- | --- | --- | --- | --- | --- |")
         what = f"put {mebibytes} MiB file"

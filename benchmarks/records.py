@@ -101,7 +101,8 @@ def measure_anti_entropy(records: Sequence[Record], known_count: int) -> tuple[f
         if not wire:
             break
         to, frame = wire.pop(0)
-        frames, total = frames + 1, total + len(frame)
+        frames = frames + 1
+        total = total + len(frame)
         nodes[to][2].on_message(identities[1 - to], codec.decode(frame), NOW)
     seconds = time.perf_counter() - began
     if nodes[0][0].fingerprint((TOPIC,)) != nodes[1][0].fingerprint((TOPIC,)):
@@ -130,7 +131,8 @@ def main() -> None:
     parser.add_argument("--records", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    count, rounds = options.records, options.rounds
+    count = options.records
+    rounds = options.rounds
     records = make_records(count, Random(1))
     table = Table("what", "result", title=f"{count:,} records of {records[0].size} bytes")
 

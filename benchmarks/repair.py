@@ -180,7 +180,8 @@ def main() -> int:
             found = [(s, seed) for what, which, seed, s in results if (what, which) == (name, election.value)]
             found = sorted((seconds, seed) for seconds, seed in found if seconds == seconds)
             values = [seconds for seconds, _ in found]
-            p50, p99 = rank(values, 0.5), rank(values, 0.99)
+            p50 = rank(values, 0.5)
+            p99 = rank(values, 0.99)
             missed += p50 > p50_max or p99 > p99_max
             shown = [f"{p50:.2f}", f"{p99:.2f}", f"{values[-1]:.2f}"]
             target = f"{p50_max:g} / {p99_max:g}"

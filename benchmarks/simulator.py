@@ -87,14 +87,17 @@ class Meter:
 
     def run(self, group, call: Callable[[], object]) -> None:  # type: ignore[no-untyped-def]
         """Run `call` and measure what happens in the group meanwhile."""
-        network, world = group.network, group.world
+        network = group.network
+        world = group.world
         counted = hasattr(network, "delivered")
 
         def delivered() -> int:
             # Older commits count only sent messages, nearly all of which arrive.
             return network.delivered if counted else network.frames + network.datagrams
 
-        before, happened, began_s = delivered(), world.events_processed, world.now_s
+        before = delivered()
+        happened = world.events_processed
+        began_s = world.now_s
         cpu_s = time.process_time()
         call()
         self.slices_s.append(time.process_time() - cpu_s)
@@ -240,14 +243,17 @@ def main() -> int:
     table = Table(*columns, *(["ratio", "same trace"] if options.against else []))
     every: dict[str, list[Run]] = {}
     for name in options.only:
-        ours, theirs = [], []
+        ours = []
+        theirs = []
         for _ in range(options.repeat):
             ours.append(spawn(name, options.scale, here))
             if options.against:
                 theirs.append(spawn(name, options.scale, options.against))
         every[name] = ours
-        last, took_s = ours[-1], cpu_s(ours)
-        per_s, faster = last["messages"] / took_s, last["virtual_s"] / took_s
+        last = ours[-1]
+        took_s = cpu_s(ours)
+        per_s = last["messages"] / took_s
+        faster = last["virtual_s"] / took_s
         row = [name, str(last["messages"]), f"{last['virtual_s']:.0f}", f"{per_s:.0f}"]
         row += [f"{per_s * min(run['piece_s'] for run in ours):.2f}", f"{faster:.0f}", last["trace"]]
         if theirs:

@@ -87,9 +87,12 @@ async def run(socket: str, request: bytes, clients: int, seconds: float, pid: in
     for connection in connections:
         await loop.create_unix_connection(lambda connection=connection: connection, socket)
     await asyncio.sleep(0.2)
-    before, began, first = sum(program.cpu_times()[:2]), time.monotonic(), sum(a.answers for a in connections)
+    before = sum(program.cpu_times()[:2])
+    began = time.monotonic()
+    first = sum(a.answers for a in connections)
     await asyncio.sleep(seconds)
-    used, took = sum(program.cpu_times()[:2]) - before, time.monotonic() - began
+    used = sum(program.cpu_times()[:2]) - before
+    took = time.monotonic() - began
     answers = sum(connection.answers for connection in connections) - first
     for connection in connections:
         connection.close()

@@ -40,13 +40,19 @@ from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency
 
 PARTS = ("consistent", "available", "writes", "reads", "moves")
-NOTES, ROUND_TRIP_S, WRITES, MOVES = 100, 0.02, 100, 10
-READERS, READ_S = 8, 10.0
+NOTES = 100
+ROUND_TRIP_S = 0.02
+WRITES = 100
+MOVES = 10
+READERS = 8
+READ_S = 10.0
 
 
 async def deaths(cluster: WikiCluster, writes: Consistency, count: int) -> None:
     await cluster.deploy_wiki(VolumeSpec(consistency=writes))
-    lost_s, outages_s, undone = [], [], 0
+    lost_s = []
+    outages_s = []
+    undone = 0
     for number in range(1, count + 1):
         with_standbys = writes == "consistent" and number % 4 == 0
         death = await destroy_primary(cluster, NOTES, with_standbys=with_standbys)
@@ -115,7 +121,8 @@ async def measure_switchovers(cluster: WikiCluster) -> None:
     await cluster.deploy_wiki(VolumeSpec())
     outages_s = []
     for _ in range(MOVES):
-        writer, before = await cluster.wait_for_primary(3), len(cluster.confirmed)
+        writer = await cluster.wait_for_primary(3)
+        before = len(cluster.confirmed)
         async with cluster.background_writes(cluster.running_except(writer)[:1]):
             await cluster.wait_for_more_notes(5)
             await writer.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, draining=True)))

@@ -54,7 +54,8 @@ async def measure_colla(base: Path, commits: int, method: str) -> None:
         async with real_capture(a, method=method) as (directory, confirmed):
             with contextlib.closing(create_database(directory / "notes")) as notes:
                 await confirmed()
-                a.sent_bytes, waits = 0, []
+                a.sent_bytes = 0
+                waits = []
                 for _ in range(commits):
                     began_s = time.monotonic()
                     notes.execute(NOTE)
@@ -66,7 +67,8 @@ async def measure_colla(base: Path, commits: int, method: str) -> None:
 
 
 def measure_litestream(base: Path, commits: int, per_s: int) -> None:
-    copy, path = base / f"copy-{per_s}", base / f"notes-{per_s}"
+    copy = base / f"copy-{per_s}"
+    path = base / f"notes-{per_s}"
     sizes: dict[Path, int] = {}
 
     def shipped(after_s: float) -> int:

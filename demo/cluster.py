@@ -167,7 +167,8 @@ APP_EVERY_NTH_TICK = 5
 """The program gets fewer requests than the site, because its requests queue during a failover and then arrive
 at once, on a computer that all six nodes share.
 """
-FIRST_NODE, LAPTOP = "ana-nas", "ana-laptop"
+FIRST_NODE = "ana-nas"
+LAPTOP = "ana-laptop"
 CONTRIBUTION_OPTIONS = (
     "--contribute",
     "all",

@@ -88,7 +88,8 @@ async def send_request(
     """
     method = "GET" if data is None else "POST"
     headers = {"Host": f"{service}.localhost"}
-    at_s, started_s = time.time(), time.monotonic()
+    at_s = time.time()
+    started_s = time.monotonic()
     status = NO_RESPONSE
     replica = error = ""
     body = b""
@@ -116,7 +117,8 @@ async def generate_load(plan: LoadPlan, log: IO[bytes], stop: asyncio.Event) -> 
             record, _ = await send_request(session, plan.gateway, target.service, path, digest)
             log.write(msgspec.json.encode(record) + b"\n")
 
-        started_s, number = time.monotonic(), 0
+        started_s = time.monotonic()
+        number = 0
         while not stop.is_set():
             for target in plan.targets:
                 if len(in_flight) < IN_FLIGHT_MAX and number % target.every_nth_tick == 0:
@@ -136,7 +138,8 @@ async def generate_load(plan: LoadPlan, log: IO[bytes], stop: asyncio.Event) -> 
 
 async def generate_load_until_eof(plan: LoadPlan, log: IO[bytes]) -> None:
     """Generate load until stdin ends, which happens when the demo closes it or exits."""
-    stop, loop = asyncio.Event(), asyncio.get_running_loop()
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
 
     def wait_for_eof() -> None:
         sys.stdin.buffer.read()

@@ -16,7 +16,8 @@ import msgspec
 from colla.cli.output import CommandOutput, format_count
 from demo.load_generator import RequestRecord
 
-SITE, APP = "site", "app"
+SITE = "site"
+APP = "app"
 WIKI = "wiki"
 LATENCY_MAX_S = {SITE: 2.0, APP: 5.0}
 """Requests to a program are sticky and move only when its node is suspected. Static files are hedged."""

@@ -128,7 +128,8 @@ class GroupObserver:
             await asyncio.sleep(interval_s)
 
     async def _update_status(self, report: GroupStatusResponse | None) -> None:
-        before, self.latest = self.latest, report
+        before = self.latest
+        self.latest = report
         if report is not None:
             self._names = {item.id: item.name for item in report.services} | self._names
             for event in diff_status(before, report, self._nodes, time.time()):

@@ -16,7 +16,8 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).parent
-CORPUS, FOUND = HERE / "corpus", HERE / "found"
+CORPUS = HERE / "corpus"
+FOUND = HERE / "found"
 BYTES_MAX = 4096
 INPUT_TIMEOUT_S = 120
 """In wall-clock seconds. It is generous because rebuilding the simulated group is slow on a busy machine."""

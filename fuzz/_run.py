@@ -39,7 +39,8 @@ def main() -> None:
     name = sys.argv[1]
     target = TARGETS[name].make()
     process = psutil.Process()
-    input_count, resident_bytes = 0, 0
+    input_count = 0
+    resident_bytes = 0
 
     def one_input(data: bytes) -> None:
         nonlocal input_count, resident_bytes

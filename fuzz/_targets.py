@@ -169,10 +169,12 @@ def seeds_of_hellos() -> Iterator[bytes]:
 
 def in_pieces(data: bytes) -> Iterator[bytes]:
     """Yield the data in pieces of 1, 2, 3, ... bytes, as a network might deliver it."""
-    at, size = 0, 1
+    at = 0
+    size = 1
     while at < len(data):
         yield data[at : at + size]
-        at, size = at + size, size + 1
+        at = at + size
+        size = size + 1
 
 
 def make_stream() -> Feed:

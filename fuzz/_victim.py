@@ -101,7 +101,8 @@ class Victim:
         group.deploy("web", replicas=2, at=group[1])
         generate_activity(group)
         group.run(5.0)
-        self.target, self.peer = group[0], group[1]
+        self.target = group[0]
+        self.peer = group[1]
         for other in group.hosts[1:]:
             assert other.process is not None
             other.process.pause()
@@ -109,7 +110,8 @@ class Victim:
 
 def generate_activity(group: SimGroup) -> None:
     """Create at least one record of each kind for messages, receipts, events and named objects."""
-    writer, reader = group[1], group[0]
+    writer = group[1]
+    reader = group[0]
     sent = group.call(writer, SendMessage((group.get_owner(reader).id,), "hello"))
     group.call(writer, SendMessage((), "to all", sent.message))
     group.run(2.0)

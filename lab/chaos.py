@@ -46,10 +46,13 @@ from sim.scenario_actions import Action
 NODE_COUNTS = (2, 3, 4, 5, 6, 7, 8)
 NODE_COUNT_WEIGHTS = (2, 6, 6, 4, 2, 1, 1)
 TOTAL_NODES_MAX = 8
-ENDS_S_MIN, ENDS_S_MAX = 8.0, 40.0
+ENDS_S_MIN = 8.0
+ENDS_S_MAX = 40.0
 STABLE_FOR_S = 3.0
-KINDS_MIN, KINDS_MAX = 2, 9
-ACTIONS_MIN, ACTIONS_MAX = 3, 18
+KINDS_MIN = 2
+KINDS_MAX = 9
+ACTIONS_MIN = 3
+ACTIONS_MAX = 18
 SERVICES_WEIGHTS = (3, 2, 1)
 REPLICAS_MAX = 4
 CONCURRENT_JOINS_MAX = 3
@@ -346,7 +349,8 @@ class ChaosScenarioGenerator:
             return self._kill(at_s)
         self._disks_lost += 1
         if self._rng.random() < 0.3:
-            node, window_s = self._pick_node(), round(self._rng.uniform(0.2, 8.0), 1)
+            node = self._pick_node()
+            window_s = round(self._rng.uniform(0.2, 8.0), 1)
             crash = actions.PowerOff(
                 at_s=min(round(at_s + self._rng.uniform(0.5, 8.0), 2), self._ends_s), node=node, lasts_s=2.0
             )
@@ -398,7 +402,8 @@ class ChaosScenarioGenerator:
             return self._partition(at_s)
         middle = self._rng.randint(1, len(names) - 2)
         cut = self._rng.randint(1, len(names) - middle - 1)
-        one, other = names[middle : middle + cut], names[middle + cut :]
+        one = names[middle : middle + cut]
+        other = names[middle + cut :]
         return [
             actions.PartialPartition(
                 at_s=at_s, one=tuple(one), other=tuple(other), lasts_s=self._draw_duration_s(10.0)
@@ -462,7 +467,8 @@ class ChaosScenarioGenerator:
         ]
 
     def _bad_environment(self, at_s: float) -> list[Action]:
-        rng, bad = self._rng, actions.BadEnvironment
+        rng = self._rng
+        bad = actions.BadEnvironment
         when: dict[str, Any] = {
             "at_s": at_s,
             "node": self._pick_any_node(),
@@ -470,7 +476,8 @@ class ChaosScenarioGenerator:
         }
         match rng.randrange(8):
             case 0:
-                ready_s, prepare_s = round(rng.uniform(0.5, 20.0), 1), round(rng.expovariate(0.3), 1)
+                ready_s = round(rng.uniform(0.5, 20.0), 1)
+                prepare_s = round(rng.expovariate(0.3), 1)
                 return [bad(**when, prepare_s=prepare_s, ready_s=ready_s)]
             case 1:
                 return [bad(**when, crash_after_s=round(rng.uniform(0.0, 6.0), 2))]
@@ -507,7 +514,8 @@ class ChaosScenarioGenerator:
         ]
 
     def _change(self, at_s: float) -> list[Action]:
-        service, node = self._rng.choice(self._services), None
+        service = self._rng.choice(self._services)
+        node = None
         if self._rng.random() < 0.3:
             node = self._pick_any_node()
         match self._rng.choices(range(5), (3, 3, 3, 2, 1))[0]:
@@ -579,7 +587,9 @@ class ChaosScenarioGenerator:
 
     def _administer(self, at_s: float) -> list[Action]:
         """Draw a rename, role change or removal. A removal counts toward the limit of one lost disk."""
-        node, by, kind = self._pick_any_node(), self._pick_node(), self._rng.randrange(5)
+        node = self._pick_any_node()
+        by = self._pick_node()
+        kind = self._rng.randrange(5)
         out = kind >= 3 and not self._disks_lost and len(self._nodes) > 2 and node != "n0"
         match kind:
             case 0 | 1:
@@ -764,7 +774,8 @@ class ScenarioShrinker:
             self.runs += 1
             outcome = run_scenario(smaller, seed)
             if get_failure_key(outcome) == self._target_signature:
-                self.scenario, self.outcome = smaller, outcome
+                self.scenario = smaller
+                self.outcome = outcome
                 self._progress(self.runs, smaller)
                 return True
         return False
@@ -987,10 +998,8 @@ async def run(
     scenario = generate_chaos_scenario(seed) if file is None else load_scenario(file)
     replay_command = make_replay_command(seed) if file is None else f"{RUN_COMMAND} {file} --seed {seed}"
     if election is not None:
-        scenario, replay_command = (
-            replace_fields(scenario, election=election),
-            f"{replay_command} --election {election.value}",
-        )
+        scenario = replace_fields(scenario, election=election)
+        replay_command = f"{replay_command} --election {election.value}"
     if save is not None:
         _write_scenario_file(context, scenario, save)
         return

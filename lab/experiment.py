@@ -197,7 +197,8 @@ def _check_header(path: Path, found: ResultFileHeader, wanted: ResultFileHeader)
     if found.program != wanted.program:
         differences.append(f"program {found.program} (now {wanted.program})")
     for name in sorted({**found.parameters, **wanted.parameters}):
-        before, now = found.parameters.get(name), wanted.parameters.get(name)
+        before = found.parameters.get(name)
+        now = wanted.parameters.get(name)
         if before != now:
             differences.append(f"{name} {before} (now {now})")
     if differences:
@@ -444,7 +445,8 @@ class _ProgressReporter:
         if self._resumed is None:
             self._resumed = done
         now_s = time.monotonic()
-        took_s, new = now_s - self._started_s, done - self._resumed
+        took_s = now_s - self._started_s
+        new = done - self._resumed
         text = f"{self._label}: {done} of {total} after {format_duration(took_s)}"
         if new and done < total:
             text += f", {format_duration(took_s * (total - done) / new)} left"

@@ -177,7 +177,8 @@ class MembershipWorld:
         """For each honest removal, its record's digest and the highest number that the remover held of each
         affected log.
         """
-        member, node = self.generate_key(), self.generate_key()
+        member = self.generate_key()
+        node = self.generate_key()
         founded = bootstrap_group("club", ElectionKind.HASHING, member, node, "m0", "n0", self.rng, self.now)
         self.group: GroupId = founded.group
         founder = MembershipNode(self, "n0", node, member)
@@ -277,9 +278,11 @@ class MembershipWorld:
         return codec.decode(codec.encode(message))
 
     def invite(self, actor: MembershipNode, role: Role) -> None:
-        own_node, member = self.rng.random() < 0.2, NO_MEMBER
+        own_node = self.rng.random() < 0.2
+        member = NO_MEMBER
         if self.rng.random() < 0.25 and actor.membership.members():
-            own_node, member = True, self.rng.choice(actor.membership.members()).id
+            own_node = True
+            member = self.rng.choice(actor.membership.members()).id
         try:
             if self.rng.random() >= self.case.byzantine_probability / 2:
                 actor.core.administering.check_may_invite(role, own_node, member)
@@ -334,7 +337,8 @@ class MembershipWorld:
         if not members or not nodes:
             return
         administering = actor.core.administering
-        member, node = self.rng.choice(members).id, self.rng.choice(nodes).id
+        member = self.rng.choice(members).id
+        node = self.rng.choice(nodes).id
         kind = self.rng.choices(("role", "remove", "retire", "revoke", "leave"), (9, 5, 3, 2, 1))[0]
         join_tokens = actor.membership.join_tokens()
         try:
@@ -426,7 +430,8 @@ class MembershipWorld:
         secret = self.generate_key()
         thief.write(JoinTokenBody(secret.public, owner, WALL_S * 2, True, past=thief.membership.heads()))
         claim = sign_claim(self.group, secret, thief.id, victim.id, "mine", None, "")
-        now, self.now = self.now, Instant(self.now.boot_s, WALL_S - 1e6)
+        now = self.now
+        self.now = Instant(self.now.boot_s, WALL_S - 1e6)
         thief.write(AdmissionBody(claim, self.now.wall_s, thief.membership.heads()))
         self.now = now
 
@@ -473,7 +478,8 @@ def run_membership_case(case: MembershipCase) -> MembershipResult:
 
 def check_invariants(world: MembershipWorld) -> MembershipResult:
     """Check every membership invariant on a fully synchronized simulation, and return the result."""
-    record_set, membership = world.nodes[0].core.record_set, world.nodes[0].membership
+    record_set = world.nodes[0].core.record_set
+    membership = world.nodes[0].membership
     records = record_set.all_records(TOPIC_MEMBERSHIP)
     everything = (*records, *record_set.all_records(TOPIC_CATALOG))
     facts = sort_facts(fact for one in records if (fact := parse_fact(world.group, one)) is not None)

@@ -150,7 +150,8 @@ class _ReferenceResolver:
             member = self.get_owner(node)
             return self.seniority(member), self.ages(node, member)[0], position
 
-        record, body = self.facts[one].record, self.facts[one].body
+        record = self.facts[one].record
+        body = self.facts[one].body
         own = rank(record.log.node, record.log, record.number, record.digest)
         return max(own, rank(body.claim.author)) if isinstance(body, AdmissionBody) else own
 
@@ -187,7 +188,8 @@ class _ReferenceResolver:
 
     def _get_requirements(self, one: Digest) -> list[Requirement]:
         fact = self.facts[one]
-        body, past = fact.body, self.pasts[one]
+        body = fact.body
+        past = self.pasts[one]
         if isinstance(body, BootstrapBody):
             return []
         mine = self.get_owner(fact.author)
@@ -275,7 +277,8 @@ class _ReferenceResolver:
 
     def _is_backdated(self, action: Digest, one: Digest) -> bool:
         """Return whether the action omits a fact that it would have to name by its digest."""
-        body, fact = self.facts[action].body, self.facts[one]
+        body = self.facts[action].body
+        fact = self.facts[one]
         assert isinstance(body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody)
         if fact.is_admin_action:
             return one not in self.pasts[action] and len(body.past) < HEADS_MAX
@@ -286,7 +289,8 @@ class _ReferenceResolver:
         return fact.body.claim not in claims and len(body.preserved_admissions) < PRESERVED_ADMISSIONS_MAX
 
     def _had_seen(self, other_digest: Digest, one: Digest) -> bool:
-        body, fact = self.facts[other_digest].body, self.facts[one]
+        body = self.facts[other_digest].body
+        fact = self.facts[one]
         if not isinstance(body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody | TokenRevocationBody):
             return True
         if one in body.preserved_admissions:
@@ -461,7 +465,8 @@ class _ReferenceResolver:
         if isinstance(body, BootstrapBody):
             return body.member, Role.ADMINISTRATOR
         assert isinstance(body, AdmissionBody)
-        before, self.ignored = self.ignored, frozenset(self.facts)
+        before = self.ignored
+        self.ignored = frozenset(self.facts)
         join_token = _as_join_token(self.facts[self._find_join_token_fact(body)])
         self.ignored = before
         if body.claim.own_node:

@@ -295,7 +295,9 @@ class ActivityGenerator:
 
     def tick(self) -> None:
         """Schedule one tick's random operations, and advance virtual time by one tick."""
-        world, activity, rng = self.group.world, self._activity, self._rng
+        world = self.group.world
+        activity = self._activity
+        rng = self._rng
         actions: Sequence[tuple[float, Callable[[SimHost], None]]] = (
             (activity.disconnect, self._disconnect),
             (activity.reconnect, self._reconnect),
@@ -307,7 +309,8 @@ class ActivityGenerator:
         )
         for host in self.group.hosts:
             for probability, action in actions:
-                happens, at_s = rng.random() < probability, rng.random() * activity.tick_s
+                happens = rng.random() < probability
+                at_s = rng.random() * activity.tick_s
                 if happens:
                     world.after(at_s, action, host)
         world.run(activity.tick_s)
@@ -345,7 +348,8 @@ class ActivityGenerator:
         if not self._can_operate(host):
             return
         self._created += 1
-        name, replicas = f"s{self._created}", self._rng.randint(1, REPLICAS_MAX)
+        name = f"s{self._created}"
+        replicas = self._rng.randint(1, REPLICAS_MAX)
         request = self.group.make_create_request(name, host, replicas, OBJECT_BYTES, active=False)
         object_id = request.specification.object
         host.put_object(object_id, OBJECT_BYTES)
@@ -516,7 +520,8 @@ class PaperRun:
         """Run phase 1: the random workload, and the partition or mass return that the case's setting calls
         for.
         """
-        activity, group = self.case.activity, self.group
+        activity = self.case.activity
+        group = self.group
         ticks = max(1, round(activity.active_s / activity.tick_s))
         partition = None
         for tick in range(ticks):
@@ -534,9 +539,12 @@ class PaperRun:
         """Run phase 2, in which there is no workload, and return how fast the group converged and at what
         cost.
         """
-        case, group, network = self.case, self.group, self.group.network
+        case = self.case
+        group = self.group
+        network = self.group.network
         started_s = group.world.now_s
-        sent, sent_bytes = network.frames + network.datagrams, network.bytes
+        sent = network.frames + network.datagrams
+        sent_bytes = network.bytes
         iterations = max(1, round(case.activity.quiet_s / case.activity.tick_s))
         found: list[str] = [self._find_failing()[0]]
         problems: tuple[str, ...] = ()
@@ -979,7 +987,8 @@ async def paper(
     The default takes hours. After Ctrl-C or the end of --budget, the same command resumes where it stopped.
     """
     header = make_header("paper", {"seed": options.seed, "activity": msgspec.to_builtins(activity)})
-    cases, results_path = plan.make_cases(options.seed, activity), out / "paper.jsonl"
+    cases = plan.make_cases(options.seed, activity)
+    results_path = out / "paper.jsonl"
     outcome = await run_experiment(
         context, options, "runs", cases, run_case, PaperResult, header, results_path
     )

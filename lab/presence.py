@@ -71,7 +71,8 @@ def run_presence_case(case: PresenceCase) -> PresenceResult:
     monitor = TrafficMonitor(group)
     start_and_discover(group)
     group.run(SETTLE_S)
-    before, started_s = monitor.false_absences, group.world.now_s
+    before = monitor.false_absences
+    started_s = group.world.now_s
     detection_times_s = _run_crashes(group, monitor) if case.kind == "crash" else _run_stalls(group)
     hours = NODES * (group.world.now_s - started_s) / 3600
     return PresenceResult(detection_times_s, monitor.false_absences - before, hours)

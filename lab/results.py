@@ -123,7 +123,8 @@ def mean(values: Sequence[float]) -> float:
 
 def _beta_quantile(probability: float, a: float, b: float) -> float:
     """Return the quantile of the Beta(a, b) distribution at `probability`, found by bisection."""
-    low, high = 0.0, 1.0
+    low = 0.0
+    high = 1.0
     for _ in range(BISECTION_STEPS):
         middle = (low + high) / 2
         if _beta(middle, a, b) < probability:
@@ -146,7 +147,8 @@ def _beta(x: float, a: float, b: float) -> float:
 
 def _continued_fraction(x: float, a: float, b: float) -> float:
     """Evaluate the continued fraction of the incomplete beta function (DLMF 8.17.22) by Lentz's method."""
-    numerators, denominators = 1.0, 1.0 / (1.0 - (a + b) * x / (a + 1) or TINY)
+    numerators = 1.0
+    denominators = 1.0 / (1.0 - (a + b) * x / (a + 1) or TINY)
     value = denominators
     for term in range(1, FRACTION_TERMS_MAX):
         even = term * (b - term) * x / ((a + 2 * term - 1) * (a + 2 * term))

@@ -130,7 +130,8 @@ class TrafficMonitor(HostObserver):
         """Run `call` and return the traffic sent during it, averaged per node and over `iterations`
         iterations.
         """
-        network, nodes = self._group.network, len(self._group.hosts)
+        network = self._group.network
+        nodes = len(self._group.hosts)
         before = network.bytes
         self.sent.clear()
         call()
@@ -144,7 +145,8 @@ class TrafficMonitor(HostObserver):
 
 def run_scale_case(case: ScaleCase) -> ScaleResult:
     """Simulate one group size through startup, idling, changes and crashes, and return the measurements."""
-    memory, started_s = _get_resident_bytes(), time.process_time()
+    memory = _get_resident_bytes()
+    started_s = time.process_time()
     group = SimGroup(case.seed, case.election)
     populate_group(group, case.nodes)
     monitor = TrafficMonitor(group)
@@ -244,7 +246,8 @@ def measure_crash_detection(group: SimGroup, monitor: TrafficMonitor, number: in
     rng = group.world.random(f"crash/{number}")
     group.run(rng.uniform(0.0, 2.0))
     victim = rng.choice([one for one in group.hosts if one.is_up])
-    started_s, before = group.world.now_s, len(monitor.absences)
+    started_s = group.world.now_s
+    before = len(monitor.absences)
     victim.power_off()
     wanted = {one.name: None for one in group.hosts if one.is_up}
     detected_s: dict[str, float] = {}
@@ -374,7 +377,8 @@ def fit_power_law(points: Sequence[tuple[float, float]]) -> tuple[float, Callabl
     log_points = [(math.log(x), math.log(y)) for x, y in points if x > 0 and y > 0 and math.isfinite(y)]
     if len(log_points) < 2:
         return math.nan, lambda x: math.nan
-    middle_x, middle_y = mean([x for x, _ in log_points]), mean([y for _, y in log_points])
+    middle_x = mean([x for x, _ in log_points])
+    middle_y = mean([y for _, y in log_points])
     width = sum((x - middle_x) ** 2 for x, _ in log_points)
     if not width:
         return math.nan, lambda x: math.nan

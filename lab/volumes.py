@@ -251,7 +251,8 @@ class VolumeScenarioGenerator:
 
     def _site_failure(self, at_s: float) -> list[AnyAction]:
         """Cut the power or the uplink of a whole site."""
-        labels, lasts_s = self._base_scenario.site_labels, self._draw_duration_s()
+        labels = self._base_scenario.site_labels
+        lasts_s = self._draw_duration_s()
         site = labels[self._rng.choice(self._nodes)]
         nodes = tuple(node for node in self._nodes if labels[node] == site)
         if self._rng.random() < 0.5:
@@ -278,7 +279,8 @@ class VolumeScenarioGenerator:
 
     def _large_write(self, at_s: float) -> list[AnyAction]:
         """Write what takes seconds to replicate over slow uplinks, often while a standby is away."""
-        rng, lasts_s = self._rng, self._draw_duration_s()
+        rng = self._rng
+        lasts_s = self._draw_duration_s()
         rate = rng.choice((20_000.0, 100_000.0, 500_000.0))
         drawn: list[AnyAction] = [
             actions.DegradeNetwork(at_s=at_s, node=node, upload_bytes_s=rate, lasts_s=lasts_s)
@@ -297,7 +299,8 @@ class VolumeScenarioGenerator:
         return [self._rng.choice(choices)]
 
     def _network_fault(self, at_s: float) -> list[AnyAction]:
-        rng, lasts_s = self._rng, self._draw_duration_s()
+        rng = self._rng
+        lasts_s = self._draw_duration_s()
         one, other = rng.sample(actions.ROLE_ALIASES[: len(self._nodes)], 2)
         return self._one_of(
             actions.PartialPartition(at_s=at_s, one=(one,), other=(other,), lasts_s=lasts_s),
@@ -312,7 +315,9 @@ class VolumeScenarioGenerator:
         )
 
     def _timing_fault(self, at_s: float) -> list[AnyAction]:
-        rng, node, lasts_s = self._rng, self._pick_target(), self._draw_duration_s()
+        rng = self._rng
+        node = self._pick_target()
+        lasts_s = self._draw_duration_s()
         return self._one_of(
             actions.Stall(at_s=at_s, node=node, seconds=self._draw_gap_s()),
             actions.SlowDisk(at_s=at_s, node=node, flush_s=round(rng.uniform(0.02, 1.0), 2), lasts_s=lasts_s),
@@ -324,7 +329,8 @@ class VolumeScenarioGenerator:
         )
 
     def _graceful_withdrawal(self, at_s: float, node: str = "") -> list[AnyAction]:
-        node, lasts_s = node or self._pick_target(), self._draw_duration_s()
+        node = node or self._pick_target()
+        lasts_s = self._draw_duration_s()
         return self._one_of(
             actions.Stop(at_s=at_s, node=node, lasts_s=lasts_s, keep_replicas=self._rng.random() < 0.3),
             actions.ChangeContribution(
@@ -413,10 +419,8 @@ def run_seed(case: SeedCase) -> ScenarioResult:
 
 
 def _run_case(scenario_run: ScenarioRun, case: SeedCase) -> ScenarioResult:
-    scenario_run.scenario, scenario_run.group.replay_command = (
-        generate_volume_scenario(case.seed),
-        f"{RUN_COMMAND} {case.seed}.toml",
-    )
+    scenario_run.scenario = generate_volume_scenario(case.seed)
+    scenario_run.group.replay_command = f"{RUN_COMMAND} {case.seed}.toml"
     return replace(execute_run(scenario_run), seed=case.seed)
 
 
@@ -503,7 +507,8 @@ def measure_failover_s(case: FailoverCase) -> float:
     )
     scenario_run = ScenarioRun(scenario, case.seed)
     scenario_run.form_group()
-    group, clients = scenario_run.group, scenario_run.context.clients[SERVICE]
+    group = scenario_run.group
+    clients = scenario_run.context.clients[SERVICE]
     for host in group.hosts:
         host.environment.behavior = STARTS_IN_HALF_A_SECOND
     watch_active_services(group, renew=True)

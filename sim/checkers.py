@@ -129,7 +129,8 @@ class SafetyChecker(HostObserver):
     def before_step(self, host: SimHost, event: CoreEvent) -> None:
         if not isinstance(event, MessageReceived):
             return
-        ledger, message = self._get_ledger(host), event.message
+        ledger = self._get_ledger(host)
+        message = event.message
         if isinstance(message, Offer):
             ledger.offers[event.peer, message.offer] = message.ballot
         elif isinstance(message, StopOrder):
@@ -252,7 +253,8 @@ class SafetyChecker(HostObserver):
     # -- replicas -------------------------------------------------------------------------------------------
 
     def _check_launch_allowed(self, host: SimHost, effect: LaunchReplica) -> None:
-        core, specification = host.core, effect.specification
+        core = host.core
+        specification = effect.specification
         if core.catalog.is_removed(effect.service):
             text = f"{host.name} launches {specification.name}, which it knows to be removed"
             self._raise_violation(text, host)
@@ -283,7 +285,8 @@ class SafetyChecker(HostObserver):
 
     def check_host(self, host: SimHost) -> None:
         """Run the expensive checks (master ballots, removed services, log frontiers) on a host that is up."""
-        ledger, catalog = self._get_ledger(host), host.core.catalog
+        ledger = self._get_ledger(host)
+        catalog = host.core.catalog
         for service in host.core.dispatcher.mastered_services():
             self._check_master_ballot(
                 host, ledger, service, host.core.dispatcher.ballot_of(service) or NO_BALLOT

@@ -103,7 +103,8 @@ def _is_expelled(host: SimHost, others: list[SimHost]) -> bool:
 
 def _knows_of_removal(other: SimHost, host: SimHost) -> bool:
     """Return whether `other` knows of `host`'s removal, or does not know it but trusts a removed node."""
-    theirs, mine = other.core.membership, host.core.membership
+    theirs = other.core.membership
+    mine = host.core.membership
     is_unknown = theirs.node(host.node) is None
     return theirs.former_node(host.node) is not None or (
         is_unknown and any(theirs.former_node(info.id) is not None for info in mine.nodes())

@@ -108,7 +108,8 @@ class SimDisk:
         if power:
             since_s = self._world.now_s - self.volatile_window_s
             while self._recent_states and self._recent_states[-1][0] > since_s:
-                self._durable, lost = self._recent_states.pop()[1], True
+                self._durable = self._recent_states.pop()[1]
+                lost = True
         self._drop_pending()
         self._loaded = False
         return lost
@@ -154,7 +155,8 @@ class SimDisk:
         self.flushes += 1
         if self.volatile_window_s:
             self._save_undo_state()
-        done, self._flushing = self._flushing, []
+        done = self._flushing
+        self._flushing = []
         outcomes = [(callback, self._commit(effect)) for effect, callback in done]
         if self._waiting:
             self._flush()

@@ -86,7 +86,8 @@ class DiskCountCheck(HostObserver):
             elif isinstance(request, ModifyService) and request.service == self._service:
                 self._complete_s = {}
                 if not wants_two_disks(request.specification.volume):
-                    self.promised_s, self._is_lowering = {}, True
+                    self.promised_s = {}
+                    self._is_lowering = True
                     self._lowering_requests[host, event.id] = host.start_count
 
     def on_effect(self, host: SimHost, effect: Effect) -> None:
@@ -107,7 +108,8 @@ class DiskCountCheck(HostObserver):
             primary: The only host that serves the volume, or None.
             has_switched: Whether the volume has been reported as having become `consistent`.
         """
-        now_s, volume = self._group.world.now_s, self._get_settings(primary) if primary else None
+        now_s = self._group.world.now_s
+        volume = self._get_settings(primary) if primary else None
         if primary is None or volume is None:
             self._complete_s = {}
             return
@@ -141,7 +143,8 @@ class DiskCountCheck(HostObserver):
             pending, asked_epoch, promises = self._status
             if not pending.answered:
                 return False
-            status, self._status = pending.result, None
+            status = pending.result
+            self._status = None
             if isinstance(status, VolumeStatus) and asked_epoch == epoch and promises is self.promised_s:
                 return (status.consistency, status.min_replicas) == ("consistent", 2)
         if self._group.world.now_s - self._asked_s >= STATUS_INTERVAL_S:
@@ -175,7 +178,8 @@ class DiskCountCheck(HostObserver):
 
     def is_excluded(self, host: SimHost, primary: SimHost) -> bool:
         """Return whether `primary` knows that the host is no member, or may not store the volume."""
-        membership, service = primary.core.membership, primary.core.catalog.service(self._service)
+        membership = primary.core.membership
+        service = primary.core.catalog.service(self._service)
         role = membership.role_of(host.node)
         return (
             role is None

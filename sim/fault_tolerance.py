@@ -77,7 +77,8 @@ class GeneratedGroup:
         group.run(SETTLE_S)
 
     def _change_contribution(self, host: SimHost) -> None:
-        drawn, site = self._draw_contribution(), self._sites.get(host)
+        drawn = self._draw_contribution()
+        site = self._sites.get(host)
         host.contribute(place_at_site(drawn, site) if site else drawn)
 
     def _draw_contribution(self) -> Contribution:
@@ -96,7 +97,8 @@ class GeneratedGroup:
         )
 
     def _deploy(self, name: str, host: SimHost) -> None:
-        rng, group = self._rng, self.group
+        rng = self._rng
+        group = self.group
         volume = VolumeSpec(
             consistency=rng.choice((None, "consistent", "available")), replicas=rng.choice((1, 2, 3, 3))
         )
@@ -140,8 +142,10 @@ class GeneratedGroup:
         Raises:
             SimulationFailedError: A forecast was wrong.
         """
-        group, viewer = self.group, self._rng.choice(self.group.hosts)
-        observed, names = observe_group(group, viewer), ", ".join(one.name for one in victims)
+        group = self.group
+        viewer = self._rng.choice(self.group.hosts)
+        observed = observe_group(group, viewer)
+        names = ", ".join(one.name for one in victims)
         forecasts = forecast_failure(viewer.core.context, observed, *(one.node for one in victims))
         group.crash(*victims)
         group.run(6.0)  # The old lease and the cached locations prove nothing.
@@ -167,7 +171,8 @@ class GeneratedGroup:
 
 def check_each_site_failure(seed: int) -> list[ServiceForecast]:
     """Like `check_each_failure`, but kill each site that has several nodes."""
-    layout, forecasts = SITE_LAYOUTS[seed % len(SITE_LAYOUTS)], []
+    layout = SITE_LAYOUTS[seed % len(SITE_LAYOUTS)]
+    forecasts = []
     for site in dict.fromkeys(site for site in layout if layout.count(site) > 1):
         generated = GeneratedGroup(seed, layout)
         forecasts += generated.check_failure(

@@ -126,7 +126,8 @@ class EffectCrashTrigger(HostObserver):
         if self._remaining:
             self._remaining -= 1
             return False
-        host, self.host = self._chosen, self._chosen
+        host = self._chosen
+        self.host = self._chosen
         if host is not None:
             if self._power:
                 host.power_off()
@@ -172,7 +173,8 @@ class SimGroup:
     # -- adding hosts ---------------------------------------------------------------------------------------
 
     def _bootstrap(self, election: ElectionKind) -> GroupId:
-        member, node = self._create_member("m0"), self._derive_key("node/n0")
+        member = self._create_member("m0")
+        node = self._derive_key("node/n0")
         clock = self._create_clock("n0")
         founded = bootstrap_group(
             "friends", election, member.secret, node, member.name, "n0", self._rng, clock.now()
@@ -594,7 +596,8 @@ class AdmissionWriter:
 
     def admit(self, host: SimHost) -> None:
         """Append the records that invite the host's owner and admit the host."""
-        founder, group = self._founder, self._group
+        founder = self._founder
+        group = self._group
         join_token = SecretKey(group.world.random(f"invite/{host.name}").randbytes(32))
         member = group.get_owner(host)
         expires_s = self._wall_s + JOIN_TOKEN_EXPIRY_S

@@ -123,7 +123,8 @@ class SimReachability:
 
     def move_to_site(self, site: NatSite) -> None:
         """Move the host behind the NAT router of `site`, and tell the core its new addresses."""
-        host, network = self._host, self._network
+        host = self._host
+        network = self._network
         self.site = site
         network.detach(host.address)
         private_address, public_address = network.add_to_site(site, host)
@@ -133,7 +134,8 @@ class SimReachability:
 
     def move(self, address: str) -> None:
         """Move the host out of its site to a public `address`, and tell the core."""
-        host, network = self._host, self._network
+        host = self._host
+        network = self._network
         network.detach(host.address)
         network.remove_from_site(host)
         self.site = None
@@ -144,7 +146,8 @@ class SimReachability:
 
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses that the node announces to its peers."""
-        host, site = self._host, self.site
+        host = self._host
+        site = self.site
         if site is None:
             return (host.address,)
         forwarded = (site.public_addresses[host.name],) if site.nat is NatType.FORWARDING else ()
@@ -230,7 +233,8 @@ class SimReachability:
             self._post_addresses()
 
     def _is_usable(self, relay: SimRelay) -> bool:
-        endpoint, host = relay.endpoint, self._host
+        endpoint = relay.endpoint
+        host = self._host
         return relay.running and relay.admits(host.node) and self._network.is_connected(host, endpoint)
 
     def _get_offered_relays(self) -> list[str]:
@@ -646,7 +650,8 @@ class SimHost:
     def perform(self, effect: Effect) -> None:
         for observer in self.observers:
             observer.on_effect(self, effect)
-        links, process = self.links, self.process
+        links = self.links
+        process = self.process
         if links is None or process is None:
             return
         match effect:
@@ -715,7 +720,8 @@ class SimHost:
     def _on_response(self, request: int, result: Any) -> None:
         pending = self._pending_requests.pop(request, None)
         if pending is not None:
-            pending.answered, pending.result = True, result
+            pending.answered = True
+            pending.result = result
             if pending.request is self.settings.join:
                 self._on_join_response(pending)
 

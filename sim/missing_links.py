@@ -50,7 +50,8 @@ def draw_missing_links(rng: Random, nodes: list[str], until_s: float) -> list[Mi
     The remaining links include a star, a line or a random tree. The actions happen before `until_s`, either
     together or one by one. The result is empty for fewer than three nodes.
     """
-    order, shape = rng.sample(nodes, len(nodes)), rng.choice(("star", "star", "line", "tree"))
+    order = rng.sample(nodes, len(nodes))
+    shape = rng.choice(("star", "star", "line", "tree"))
     parents = {
         node: order[{"star": 0, "line": place - 1, "tree": rng.randrange(place)}[shape]]
         for place, node in enumerate(order[1:], 1)

@@ -232,7 +232,8 @@ class PartitionRule(NetworkRule):
         self._side_of = {name: number for number, side in enumerate(sides) for name in side}
 
     def blocks(self, source: str, target: str) -> bool:
-        one, other = self._side_of.get(source), self._side_of.get(target)
+        one = self._side_of.get(source)
+        other = self._side_of.get(target)
         return one is not None and other is not None and one != other
 
 
@@ -420,7 +421,8 @@ class SimNetwork:
 
     def _compute_path(self, source: NetworkEndpoint, target: NetworkEndpoint) -> NetworkPath:
         blocked = any(rule.blocks(source.name, target.name) for rule in self._rules)
-        here, there = self._sites.get(source.name), self._sites.get(target.name)
+        here = self._sites.get(source.name)
+        there = self._sites.get(target.name)
         if here is not None and here is there:
             return NetworkPath(
                 blocked, 2 * LAN.delay_s, 2 * LAN.jitter_s, 0.0, None, LAN.upload_bytes_s, LAN.upload_bytes_s
@@ -458,7 +460,9 @@ class SimNetwork:
 
         Any rule can drop the packet. Otherwise the delays add up and the highest number of copies applies.
         """
-        copies, delay_s, in_order = 1, 0.0, True
+        copies = 1
+        delay_s = 0.0
+        in_order = True
         for rule in self._packet_filters:
             verdict = rule.filter_packet(packet)
             if not verdict.copies:
@@ -493,7 +497,8 @@ class SimNetwork:
         self, source: NetworkEndpoint, target: NetworkEndpoint, via: SimRelay | None = None
     ) -> float:
         """Return a random one-way latency for one frame, in seconds, including retransmissions after loss."""
-        total_s, again_s = self.draw_delay_s(source, target, via), RETRANSMIT_FIRST_S
+        total_s = self.draw_delay_s(source, target, via)
+        again_s = RETRANSMIT_FIRST_S
         while self.is_lost(source, target, via):
             total_s += again_s + self.draw_delay_s(source, target, via)
             again_s = min(2 * again_s, RETRANSMIT_MAX_S)
@@ -590,11 +595,9 @@ class SimNetwork:
         Fault rules are not considered. Even if it is rejected, the packet opens the sender's router for a
         response.
         """
-        here, there, address_site = (
-            self.get_site(source),
-            self.get_site(target),
-            self._site_by_address.get(address),
-        )
+        here = self.get_site(source)
+        there = self.get_site(target)
+        address_site = self._site_by_address.get(address)
         if address_site is not None:
             return here is address_site
         if here is not None:
@@ -716,9 +719,11 @@ class SimLink:
 
     def send(self, source: SimLinkEnd, frame: bytes, message: PeerMessage, *, datagram: bool) -> None:
         """Send a frame or datagram from the `source` end to the other end, subject to the network's rules."""
-        network, ends = self._network, self.ends
+        network = self._network
+        ends = self.ends
         target = ends[1] if source is ends[0] else ends[0]
-        one, other = source.links.endpoint, target.links.endpoint
+        one = source.links.endpoint
+        other = target.links.endpoint
         source.used_s = self._world.now_s
         network.count_sent(len(frame), datagram)
         verdict = PASS
@@ -738,7 +743,8 @@ class SimLink:
                 self._deliver(target, frame, target.frame_count, verdict)
 
     def _deliver(self, target: SimLinkEnd, frame: bytes, number: int, verdict: PacketVerdict = PASS) -> None:
-        source, endpoint = self.get_other_end(target).links.endpoint, target.links.endpoint
+        source = self.get_other_end(target).links.endpoint
+        endpoint = target.links.endpoint
         delay_s = self._network.transmit_frame(source, endpoint, len(frame), self.via) + verdict.delay_s
         arrives_s = self._world.now_s + delay_s
         if verdict.in_order:
@@ -765,10 +771,8 @@ class SimLink:
 
     def _acknowledge(self, target: SimLinkEnd) -> None:
         """Retransmit blocked frames once a newer packet has been acknowledged (RFC 9002, section 6.1)."""
-        source, waiting_bytes = (
-            self.get_other_end(target),
-            sum(len(frame) for _, frame in target.blocked_frames),
-        )
+        source = self.get_other_end(target)
+        waiting_bytes = sum(len(frame) for _, frame in target.blocked_frames)
         if 0 < waiting_bytes <= WINDOW_BYTES and self.can_receive(target) and self.can_receive(source):
             way_s = self._network.draw_reliable_delay_s(
                 source.links.endpoint, target.links.endpoint, self.via
@@ -783,7 +787,8 @@ class SimLink:
         """
         source.up = False
         target = self.get_other_end(source)
-        one, other = source.links.endpoint, target.links.endpoint
+        one = source.links.endpoint
+        other = target.links.endpoint
         if target.up and self._network.is_open(one, other, self.via):
             delay_s = self._network.draw_reliable_delay_s(one, other, self.via)
             target.last_arrival_s = max(target.last_arrival_s, self._world.now_s + delay_s)
@@ -842,7 +847,8 @@ class SimLink:
 
     def _release(self, end: SimLinkEnd) -> None:
         if end.up and end.blocked_frames and self.can_receive(end):
-            blocked_frames, end.blocked_frames = sorted(end.blocked_frames), []
+            blocked_frames = sorted(end.blocked_frames)
+            end.blocked_frames = []
             for number, frame in blocked_frames:
                 self._deliver(end, frame, number)
 
@@ -966,7 +972,8 @@ class SimLinks:
             return
         if peer_state.dial_attempt is not None:
             self._finish_dial(peer_state, peer_state.dial_attempt, up=False)
-        link, peer_state.link = peer_state.link, None
+        link = peer_state.link
+        peer_state.link = None
         if link is None:
             self._drop_waiting(peer_state)
         else:
@@ -1059,7 +1066,9 @@ class SimLinks:
     def _send_handshake(
         self, endpoint: NetworkEndpoint, dial_attempt: DialAttempt, via: SimRelay | None
     ) -> bool:
-        network, here, links = self._network, self.endpoint, endpoint.links
+        network = self._network
+        here = self.endpoint
+        links = endpoint.links
         lost = network.is_lost(here, endpoint, via) or network.is_lost(endpoint, here, via)
         if links is None or lost:
             return False
@@ -1101,9 +1110,11 @@ class SimLinks:
                 self._world.after(GO_DIRECT_AFTER_S, link.go_direct)
 
     def _install_link(self, peer: NodeId, peer_state: SimPeerState, link: SimLink) -> None:
-        old, peer_state.link = peer_state.link, link
+        old = peer_state.link
+        peer_state.link = link
         end = link.get_end(self)
-        end.up, end.used_s = True, self._world.now_s
+        end.up = True
+        end.used_s = self._world.now_s
         if old is not None:
             old.get_end(self).up = False
             self._listener.on_link_closed(peer, REPLACED_REASON)

@@ -148,7 +148,8 @@ class SimProcess:
         gap_s = self._clock.boot_s() - self._paused_since_s
         if gap_s > RESUMED_AFTER_S and not self._awaiting_restart:
             self._step(NodeResumed(gap_s))
-        overdue, self._overdue = sorted(self._overdue, key=lambda item: item[:2]), []
+        overdue = sorted(self._overdue, key=lambda item: item[:2])
+        self._overdue = []
         for at_s, generation, timer in overdue:
             if generation == self._generation:
                 self._step(TimerDue(timer, self._clock.boot_s() - at_s))

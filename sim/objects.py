@@ -188,7 +188,9 @@ class SimObjectStore:
 
     def _is_reachable(self, holder: ObjectHolder) -> bool:
         """Return whether packets pass in both directions, over an existing link or a possible new one."""
-        own, there, network = self._endpoint.links, holder.links, self._network
+        own = self._endpoint.links
+        there = holder.links
+        network = self._network
         if own is None or there is None:
             return False
         via = self._get_relay(holder)
@@ -256,7 +258,8 @@ class SimObjectStore:
             transfer.done(FetchProgressed(transfer.effect.id, transfer.effect.object, done_bytes))
 
     def _on_complete(self, transfer: SimTransfer) -> None:
-        object_id, size_bytes = transfer.effect.object, transfer.size_bytes
+        object_id = transfer.effect.object
+        size_bytes = transfer.size_bytes
         free_bytes = self._disk.free_bytes
         if free_bytes is not None and free_bytes < size_bytes:
             self._finish(transfer, FetchFailed(transfer.effect.id, object_id, "the disk is full"))

@@ -122,14 +122,16 @@ class PresencePattern(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
         hour_s = self.day_s / HOURS_OF_DAY
         for day in range(int(until_s / self.day_s) + 1):
             for start_h, end_h in self.weekdays if day % DAYS_OF_WEEK < WORKING_DAYS else self.weekend:
-                comes_h, leaves_h = start_h + self._draw_jitter_h(rng), end_h + self._draw_jitter_h(rng)
+                comes_h = start_h + self._draw_jitter_h(rng)
+                leaves_h = end_h + self._draw_jitter_h(rng)
                 yield (day * HOURS_OF_DAY + comes_h) * hour_s, (day * HOURS_OF_DAY + leaves_h) * hour_s
 
     def _draw_jitter_h(self, rng: Random) -> float:
         return rng.uniform(-self.jitter_h, self.jitter_h)
 
     def _make_absence(self, node: str, from_s: float, to_s: float) -> Action:
-        at_s, lasts_s = round(from_s, 3), round(to_s - from_s, 3)
+        at_s = round(from_s, 3)
+        lasts_s = round(to_s - from_s, 3)
         match self.away:
             case "suspend":
                 return Suspend(at_s=at_s, node=node, lasts_s=lasts_s)
@@ -424,7 +426,8 @@ class ScenarioRun:
 
         Liveness is not required after a volume has lost a disk or a node, because the others may lack a link.
         """
-        context, clients = self.context, self.context.clients.values()
+        context = self.context
+        clients = self.context.clients.values()
         if clients:
             self.group.run_until(
                 context.restart_stopped, RECOVERY_TIMEOUT_S, "the nodes that were stopping are back"
@@ -452,7 +455,8 @@ class ScenarioRun:
             and clients.may_need_operator
             and not clients.get_open_hosts()
         ):
-            excluded, owner = clients.disk_count.list_excluded_hosts(), context.owners[name]
+            excluded = clients.disk_count.list_excluded_hosts()
+            owner = context.owners[name]
             if owner not in context.departed and context.get_host(owner) not in excluded:
                 self.group.run_until(
                     lambda: bool(
@@ -485,7 +489,9 @@ class ScenarioRun:
 
     def form_group(self) -> None:
         """Start all hosts, deploy the initial services, and apply the initial contributions."""
-        group, context, scenario = self.group, self.context, self.scenario
+        group = self.group
+        context = self.context
+        scenario = self.scenario
         sites = {
             name: site
             for site_spec in scenario.sites
@@ -564,7 +570,8 @@ class ScenarioRun:
         if not members:
             return ["no node is a member"]
         first, *others = members
-        held, found = first.core.record_set, []
+        held = first.core.record_set
+        found = []
         known = {info.id: None for info in first.core.membership.nodes()}
         for one in self.group.get_up_hosts():
             inside = one in members
@@ -585,7 +592,8 @@ class ScenarioRun:
 
     def make_result(self, verdict: RunVerdict, reason: str = "", report: str = "") -> ScenarioResult:
         """Return the run's statistics so far, with the given verdict."""
-        network, clients = self.group.network, self.context.clients.values()
+        network = self.group.network
+        clients = self.context.clients.values()
         return ScenarioResult(
             seed=self.group.world.seed,
             verdict=verdict,

@@ -447,7 +447,8 @@ class ScenarioContext:
         That is the case if its inviter left, became a guest and may not invite new members, or lost the disk
         with the only record of the token.
         """
-        inviter, join_token = self.invited_by.get(name), self.join_tokens.get(name)
+        inviter = self.invited_by.get(name)
+        join_token = self.join_tokens.get(name)
         if inviter is None or join_token is None:
             return False
         author = self.get_host(inviter)
@@ -547,7 +548,8 @@ class CrashAtEffect(NodeFault, frozen=True, kw_only=True):
     def apply_to(self, host: SimHost, context: ScenarioContext) -> bool:
         if host.process is None or host.process.crash_hook is not None:
             return False
-        remaining, counted = self.number, CRASH_EFFECTS[self.effect]
+        remaining = self.number
+        counted = CRASH_EFFECTS[self.effect]
 
         def trap(effect: Effect) -> bool:
             nonlocal remaining
@@ -652,7 +654,8 @@ class RestoreOldDisk(NodeAction, frozen=True, kw_only=True):
     def apply_to(self, host: SimHost, context: ScenarioContext) -> bool:
         if not host.is_running:
             return False
-        durable, objects = host.disk.snapshot(), dict(host.objects.sizes)
+        durable = host.disk.snapshot()
+        objects = dict(host.objects.sizes)
         volumes = dict(host.volumes.disk)
 
         def restore() -> None:
@@ -839,7 +842,8 @@ class DuplicateAndDelayRule(NetworkRule):
         self._in_order = in_order
 
     def filter_packet(self, packet: SimPacket) -> PacketVerdict:
-        duplicated, late = self._rng.random() < self._duplicated, self._rng.random() < self._late
+        duplicated = self._rng.random() < self._duplicated
+        late = self._rng.random() < self._late
         if not duplicated and not late:
             return PASS
         return PacketVerdict(
@@ -1216,11 +1220,9 @@ class FaultTrigger(HostObserver):
         self._remaining = triggered_fault.number
 
     def on_effect(self, host: SimHost, effect: Effect) -> None:
-        triggered_fault, context, step = (
-            self._triggered_fault,
-            self._context,
-            STEP_BY_EFFECT.get(type(effect)),
-        )
+        triggered_fault = self._triggered_fault
+        context = self._context
+        step = STEP_BY_EFFECT.get(type(effect))
         if type(effect) is Persist and any(
             isinstance(write, StoreLocalEntry) and write.name.startswith(VOTER_STATE_PREFIX)
             for write in effect.writes
@@ -1319,7 +1321,8 @@ class PutNamedObject(MemberAction, frozen=True, kw_only=True):
     size_bytes: Annotated[int, Meta(ge=1, le=1 << 30)] = 5000
 
     def apply_to(self, host: SimHost, context: ScenarioContext) -> bool:
-        object_id, size = ObjectId(digest(f"{self.path} at {self.at_s}".encode())), self.size_bytes
+        object_id = ObjectId(digest(f"{self.path} at {self.at_s}".encode()))
+        size = self.size_bytes
         host.put_object(object_id, size)
         host.submit(NameObject(ObjectNameBody(self.path, object_id, size, size, 1, False), replace=True))
         return True

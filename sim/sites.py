@@ -22,10 +22,12 @@ def get_configuration(clients: VolumeClients) -> VolumeConfiguration | None:
 
 def find_spread_problem(group: SimGroup, clients: VolumeClients) -> str:
     """Return why the volume is not spread as widely as the stable nodes allow, or "" if it is."""
-    configuration, members = get_configuration(clients), get_live_members(group)
+    configuration = get_configuration(clients)
+    members = get_live_members(group)
     if configuration is None or configuration.previous is not None:
         return "there is no primary, or the voters are changing"
-    service, voter_set = members[0].core.catalog.service(clients.service), configuration.voter_set
+    service = members[0].core.catalog.service(clients.service)
+    voter_set = configuration.voter_set
     assert service is not None
     allowed = [host for host in members if service.allows_node(host.node, group.get_owner(host).id)]
     sites = {host.node: host.contribution.site for host in allowed if host.core.own.stable}

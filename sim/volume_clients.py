@@ -108,7 +108,8 @@ class VolumeClients(HostObserver):
 
         With three voters that keep their place, one such loss is never enough.
         """
-        check, members = self.disk_count, get_live_members(self.group)
+        check = self.disk_count
+        members = get_live_members(self.group)
         excluded = check.list_excluded_hosts()
         lost = [one for one in self.group.hosts if one.disk_losses or one in (*check.data_losses, *excluded)]
         service = members[0].core.catalog.service(self.service) if members else None
@@ -123,7 +124,8 @@ class VolumeClients(HostObserver):
 
     def allow_divergence(self) -> None:
         """Stop requiring a single history. Diverged writes must still be preserved in a branch."""
-        self.strict, self._may_diverge = False, True
+        self.strict = False
+        self._may_diverge = True
 
     def _raise_violation(self, reason: str, *hosts: SimHost) -> NoReturn:
         raise SafetyViolationError(
@@ -134,7 +136,8 @@ class VolumeClients(HostObserver):
         """Return one line per host with its log position, last notes, branch count and output gate state."""
         lines = []
         for host in self.group.hosts:
-            state, gate = host.volumes.get_state(self.service), host.volumes.get_replica(self.service).gate
+            state = host.volumes.get_state(self.service)
+            gate = host.volumes.get_replica(self.service).gate
             ballot = state.position.ballot
             lines.append(
                 f"    {host.name} at {ballot.epoch}.{ballot.term}:{state.position.number}, ends with "
@@ -171,11 +174,10 @@ class VolumeClients(HostObserver):
         it. A write stores `size_bytes` besides its note.
         """
         volume_replica = host.volumes.get_replica(self.service)
-        ballot, note = (
-            volume_replica.gate.ballot,
-            make_note(self._number + 1, size_bytes) if is_write else None,
-        )
-        known, check = self._get_history(ballot).notes, self.disk_count.on_request(host, is_write=is_write)
+        ballot = volume_replica.gate.ballot
+        note = make_note(self._number + 1, size_bytes) if is_write else None
+        known = self._get_history(ballot).notes
+        check = self.disk_count.on_request(host, is_write=is_write)
         reached = volume_replica.handle_request(
             note, partial(self._on_response, host, self.group.world.now_s, is_write, known, check)
         )
@@ -263,9 +265,11 @@ class VolumeClients(HostObserver):
         volume_replica = host.volumes.get_replica(self.service)
         if not volume_replica.is_gate_open:
             return
-        ballot, history = volume_replica.gate.ballot, self._get_history(volume_replica.gate.ballot)
+        ballot = volume_replica.gate.ballot
+        history = self._get_history(volume_replica.gate.ballot)
         if ballot not in self.primary_ballots:
-            self.primary_ballots[ballot], self.primary = None, host
+            self.primary_ballots[ballot] = None
+            self.primary = host
         if not self._is_strict_for(host) or ballot == history.ballot:
             return
         if ballot < history.ballot:
@@ -347,7 +351,8 @@ class VolumeClients(HostObserver):
         With `missing_links`, only the nodes that are linked to the primary must be in sync, and a note may
         still be on a disk that the primary cannot reach.
         """
-        members, open_hosts = get_live_members(self.group), self.get_open_hosts()
+        members = get_live_members(self.group)
+        open_hosts = self.get_open_hosts()
         service = members[0].core.catalog.service(self.service) if members else None
         if service is None or service.specification.volume is None:
             return "(5) the service is not known"
@@ -368,10 +373,8 @@ class VolumeClients(HostObserver):
             if host.contribution.has_agent(AgentKind.REPOSITORY)
             and (not missing_links or self.group.network.is_connected(primary, host))
         ]
-        equal, wanted = (
-            len(self.get_in_sync_hosts(primary)),
-            min(service.specification.volume.replicas, len(eligible)),
-        )
+        equal = len(self.get_in_sync_hosts(primary))
+        wanted = min(service.specification.volume.replicas, len(eligible))
         if equal < wanted:
             return f"(5) {equal} volume replicas are in sync, {wanted} desired"
         primary_notes = primary.volumes.get_state(self.service).notes
@@ -392,7 +395,9 @@ class VolumeClients(HostObserver):
     def try_settle(self, within_s: float) -> float | None:
         """Run until the volume has recovered, and return the virtual seconds taken, or None on timeout."""
         world = self.group.world
-        since_s, write_interval_s, self.write_interval_s = world.now_s, self.write_interval_s, None
+        since_s = world.now_s
+        write_interval_s = self.write_interval_s
+        self.write_interval_s = None
         took_s = world.run_until(lambda: not self.find_problem(since_s), within_s, POLL_INTERVAL_S)
         self.write_interval_s = write_interval_s
         return took_s

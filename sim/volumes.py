@@ -246,12 +246,14 @@ class SimVolumeStore:
 
         `by_fault` marks a change that an injected fault caused, for which data loss is excused.
         """
-        before, self.disk[service] = self.get_state(service), state
+        before = self.get_state(service)
+        self.disk[service] = state
         self.host.on_volume_changed(service, before, by_fault=by_fault)
 
     def materialize(self, effect: LaunchReplica) -> bool:
         """Give a starting program its live data, and return False if this host is not the primary."""
-        volume_replica, program = self.get_replica(effect.service), self.programs.get(effect.service)
+        volume_replica = self.get_replica(effect.service)
+        program = self.programs.get(effect.service)
         if program is not None and program.replica == effect.replica and volume_replica.is_running(program):
             return True
         if volume_replica.role.primary_ballot is None:
@@ -283,7 +285,8 @@ class SimVolumeStore:
 
     def crash(self) -> None:
         """Fence and discard all in-memory volume replicas, because the node process died."""
-        replicas, self._replicas = self._replicas, {}
+        replicas = self._replicas
+        self._replicas = {}
         for volume_replica in replicas.values():
             volume_replica.crash()
 
@@ -424,7 +427,8 @@ class SimVolumeReplica:
     def _with_branch(self, effect: SaveBranch, state: SimVolumeState) -> SimVolumeState:
         if any(branch.position == state.position for branch, _ in state.branches):
             return state
-        name, size_bytes = f"branch{len(state.branches) + 1}", self._bytes_between((), state.notes)
+        name = f"branch{len(state.branches) + 1}"
+        size_bytes = self._bytes_between((), state.notes)
         branch = VolumeBranch(
             name, state.position, self._now_ms(), effect.why, effect.answers, size_bytes, effect.until_ms
         )
@@ -455,7 +459,8 @@ class SimVolumeReplica:
             self._sync()
 
     def _sync(self) -> None:
-        state, disk = self._pending_writes[0][0](self.state), self._host.disk
+        state = self._pending_writes[0][0](self.state)
+        disk = self._host.disk
         if state is self.state:
             self._schedule(0.0, self._on_synced, True)
         elif disk.free_bytes is not None and state.position != NO_POSITION:
@@ -465,7 +470,8 @@ class SimVolumeReplica:
             self._schedule(disk.draw_flush_time_s(), self._on_synced, True)
 
     def _on_synced(self, written: bool) -> None:
-        state, self._syncing = self._syncing, None
+        state = self._syncing
+        self._syncing = None
         if state is not None:
             self._received_bytes = 0
             self._volumes.set_state(self._service, state)
@@ -510,7 +516,8 @@ class SimVolumeReplica:
 
         `respond` is called with all notes if and when the output gate releases the response.
         """
-        host, program = self._host, self._volumes.programs.get(self._service)
+        host = self._host
+        program = self._volumes.programs.get(self._service)
         if program is None or program.frozen_s is not None:
             return False
         if not (host.is_up and host.is_serving(self._service) and self.is_gate_open):
@@ -523,7 +530,8 @@ class SimVolumeReplica:
 
     def capture(self) -> None:
         """Start logging the program's latest writes, if this host is the primary and is not capturing."""
-        role, program = self.role, self._volumes.programs.get(self._service)
+        role = self.role
+        program = self._volumes.programs.get(self._service)
         if role.primary_ballot is None or role.capturing or program is None or not self.is_running(program):
             return
         if program.notes == self.state.notes:
@@ -538,7 +546,8 @@ class SimVolumeReplica:
             )
 
     def _run_capture(self, role: SimReplicaRole, program: SimProgram) -> None:
-        pause_s, notes = self._volumes.workload.pause_s, program.notes
+        pause_s = self._volumes.workload.pause_s
+        notes = program.notes
         hangs = pause_s > 0 and self._volumes.freezes_hang
 
         def finish() -> None:
@@ -608,7 +617,9 @@ class SimVolumeReplica:
 
         Without a working link this sends nothing and returns 0, and dials if there is no link at all.
         """
-        here, there, network = self._host, self._volumes.find_host(node), self._host.network
+        here = self._host
+        there = self._volumes.find_host(node)
+        network = self._host.network
         if here.links is None or there is None:
             return 0.0
         link = here.links.get_link(node)
@@ -620,10 +631,8 @@ class SimVolumeReplica:
             return 0.0
         network.count_sent(size_bytes, datagram=False)
         verdict = network.filter_packet(SimPacket(here.name, there.name, SimSegment(), size_bytes, False))
-        seconds, volume_replica = (
-            network.transmit_frame(here, there, size_bytes, link.via),
-            there.volumes.get_replica(self._service),
-        )
+        seconds = network.transmit_frame(here, there, size_bytes, link.via)
+        volume_replica = there.volumes.get_replica(self._service)
         for _ in range(verdict.copies):
             volume_replica._schedule(seconds + verdict.delay_s, arrive, volume_replica)
         return seconds
@@ -658,14 +667,16 @@ class SimVolumeReplica:
             self._schedule(RETRY_S, self._run_replication_loop, role)
 
     def _replicate(self) -> None:
-        state, now_s = self.state, self._world.now_s
+        state = self.state
+        now_s = self._world.now_s
         for stream in self.role.streams.values():
             there = self._volumes.find_host(stream.node)
             if there is None or now_s < stream.retry_at_s:
                 continue
             volume_replica = there.volumes.get_replica(self._service)
             if stream.acknowledged != state.position or stream.role is not volume_replica.role:
-                sent, base = stream.sending or state, volume_replica.state
+                sent = stream.sending or state
+                base = volume_replica.state
                 size_bytes, end_bytes = self._plan_piece(volume_replica, sent.notes)
                 receive = partial(SimVolumeReplica._receive_state, sent=sent, feed=stream)
                 if end_bytes is not None:
@@ -694,12 +705,14 @@ class SimVolumeReplica:
 
     def _on_piece_acknowledged(self, stream: SimReplicationStream, sent: SimVolumeState) -> None:
         if self.role.streams.get(stream.node) is stream and stream.acknowledged <= sent.position:
-            stream.sending, stream.retry_at_s = sent, 0.0
+            stream.sending = sent
+            stream.retry_at_s = 0.0
             self._report_progress(stream.node)
             self._replicate()
 
     def _receive_state(self, sent: SimVolumeState, feed: SimReplicationStream) -> None:
-        role, ballot = self.role, sent.position.ballot
+        role = self.role
+        ballot = sent.position.ballot
 
         def change(state: SimVolumeState) -> SimVolumeState:
             late = state.position.ballot == ballot and state.position.number >= sent.position.number
@@ -727,18 +740,23 @@ class SimVolumeReplica:
         if stream.sending is not None and position >= stream.sending.position:
             stream.sending = None
         if self.role.streams.get(stream.node) is stream and not late:
-            stream.acknowledged, stream.role, stream.retry_at_s = position, role, 0.0
+            stream.acknowledged = position
+            stream.role = role
+            stream.retry_at_s = 0.0
             self._post_event(SegmentStored(self._service, stream.node, position))
             self._replicate()
 
     def _fetch(self, role: SimReplicaRole, tries: int) -> None:
-        effect, me = role.fetch, self._host.node
+        effect = role.fetch
+        me = self._host.node
         if self.role is not role or effect is None:
             return
         if not tries:
             self._set_role(SimReplicaRole())
             return
-        transfer_s, base, received_bytes = 0.0, self.state, self._received_bytes
+        transfer_s = 0.0
+        base = self.state
+        received_bytes = self._received_bytes
 
         def on_piece(end_bytes: int) -> None:
             if self.role is role and self._accept_piece(effect.source, base, end_bytes):

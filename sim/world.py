@@ -113,7 +113,8 @@ class SimWorld:
         return self.now_s - started_s
 
     def _run_to(self, until_s: float) -> None:
-        heap, pop = self._heap, heapq.heappop
+        heap = self._heap
+        pop = heapq.heappop
         while heap and heap[0][0] <= until_s:
             at_s, _, call, arguments = pop(heap)
             self.now_s = at_s

@@ -43,7 +43,8 @@ exec "$(dirname "$(readlink -f "$0")")/python" -P -m colla "$@"
 
 def build_linux_bundle(platform: str, version: str, directory: Path) -> bytes:
     """Return the bundle for `linux-x86_64` or `linux-aarch64`, using an empty directory as work space."""
-    machine, native = platform.removeprefix("linux-"), platform == get_local_platform()
+    machine = platform.removeprefix("linux-")
+    native = platform == get_local_platform()
     has_local_python = native and libc_ver()[0] == "glibc" and not shutil.which("micromamba")
     if has_local_python:
         python_version = sysconfig.get_python_version()
@@ -54,7 +55,8 @@ def build_linux_bundle(platform: str, version: str, directory: Path) -> bytes:
     python = f"python{python_version}"
     for name in ("python", "python3"):
         (directory / "python" / "bin" / name).symlink_to(python)
-    packages, programs = directory / "lib" / python / "site-packages", directory / "bin"
+    packages = directory / "lib" / python / "site-packages"
+    programs = directory / "bin"
     install_packages(packages, f"{machine}-manylinux_2_28", python_version, version)
     programs.mkdir()
     (packages / "bin" / "uv").rename(programs / "uv")

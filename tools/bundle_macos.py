@@ -25,7 +25,8 @@ CERTIFICATES = 'export SSL_CERT_FILE="${SSL_CERT_FILE:-/etc/ssl/cert.pem}"\n'
 def build_macos_bundle(platform: str, version: str, directory: Path) -> bytes:
     """Return the bundle for `macos-arm64`, using an empty directory as work space."""
     copy_published_python(directory / "python", platform)
-    packages, programs = directory / "lib" / PYTHON / "site-packages", directory / "bin"
+    packages = directory / "lib" / PYTHON / "site-packages"
+    programs = directory / "bin"
     install_packages(packages, "aarch64-apple-darwin", CONDA_PYTHON, version)
     programs.mkdir()
     (packages / "bin" / "uv").rename(programs / "uv")

@@ -83,7 +83,8 @@ def fetch_conda_packages(packages: list[str], licenses: Path, what: str) -> Iter
         )
     server = json.loads(run("micromamba", "config", "list", "channel_alias", "--all", "--json"))
     with tempfile.TemporaryDirectory(prefix="colla-python-") as name:
-        listing, prefix = Path(name, "packages.txt"), Path(name, "prefix")
+        listing = Path(name, "packages.txt")
+        prefix = Path(name, "prefix")
         urls = [f"{server['channel_alias'].rstrip('/')}/conda-forge/{package}" for package in packages]
         listing.write_text("\n".join(["@EXPLICIT", *urls, ""]), "ascii")
         create = ["micromamba", "create", "--yes", "--quiet", "--always-copy", "--no-pyc"]
@@ -153,7 +154,11 @@ def pack_shell_bundle(directory: Path, script: str, header: BundleHeader) -> byt
     """Return a shell script with its `@WORD@` placeholders filled in, followed by the directory's archive."""
 
     def normalize(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-        entry.uid, entry.gid, entry.uname, entry.gname, entry.mtime = 0, 0, "", "", PACKED_AT_S
+        entry.uid = 0
+        entry.gid = 0
+        entry.uname = ""
+        entry.gname = ""
+        entry.mtime = PACKED_AT_S
         entry.mode = 0o755 if entry.mode & 0o100 else 0o644
         return entry
 

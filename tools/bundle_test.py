@@ -96,7 +96,9 @@ def make_minimal_root() -> None:
     mirrors = [one for one in dict.fromkeys(sources) if one.startswith(("http:", "https:", "file:"))]
     proxy = 'eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"'
     through = ("sh", "-c", f'set -a; {proxy}; exec "$@"', "sh")
-    fresh, began_s, why = CACHE / "fresh", time.monotonic(), f"apt names no mirror for {release!r}"
+    fresh = CACHE / "fresh"
+    began_s = time.monotonic()
+    why = f"apt names no mirror for {release!r}"
     for mirror in mirrors:
         log(f"bootstrapping a minimal {release}")
         fresh.mkdir(parents=True, exist_ok=True)
@@ -184,7 +186,8 @@ def run_scenario(directory: Path, bundle: Path) -> None:
         ip address add {NET}.1/24 dev home0
         ip link set home0 up
     """)
-    ben, carla = create_user_machine(root, "ben", 2), create_user_machine(root, "carla", 3)
+    ben = create_user_machine(root, "ben", 2)
+    carla = create_user_machine(root, "carla", 3)
     root.run(f"ip -n carla rule add to {NET}.0/24 ipproto tcp prohibit")
     for program in ("python3", "sudo", "curl"):
         expect(ben.attempt(f"command -v {program}").returncode != 0, f"the minimal system has {program}")

@@ -29,7 +29,9 @@ PROGRAM_FILES = (
     *(f"Library/bin/lib{name}-3-x64.dll" for name in ("crypto", "ssl")),
 )
 """The files that go beside `python.exe`, where Windows looks for libraries first."""
-DOS_HEADER_BYTES, PE_HEADER_AT, UNCHECKED_BYTES = 64, 320, 512
+DOS_HEADER_BYTES = 64
+PE_HEADER_AT = 320
+UNCHECKED_BYTES = 512
 CONSOLE_SUBSYSTEM = 3
 
 

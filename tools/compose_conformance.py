@@ -25,7 +25,8 @@ TIMEOUT_S = 300.0
 
 async def check_apps(apps: list[CatalogApp], results: dict[str, list[str]], directory: Path) -> None:
     files = templates.files()
-    image, bench = templates.stub_image(files), ContainerHarness(directory)
+    image = templates.stub_image(files)
+    bench = ContainerHarness(directory)
     for app in apps:
         began_s = time.monotonic()
         try:

@@ -19,7 +19,8 @@ OPTIONS = ("--quiet", "--universal", "--generate-hashes", "--no-build", "--no-he
 
 def lock_recipe(uv: str, directory: Path) -> None:
     """Resolve one recipe's requirements to wheels for Python 3.11 and newer."""
-    about, lock = directory / ABOUT_NAME, directory / "requirements.lock"
+    about = directory / ABOUT_NAME
+    lock = directory / "requirements.lock"
     settings = tomllib.loads(about.read_text())
     pins = subprocess.check_output(
         [uv, "pip", "compile", *OPTIONS, "--python-version", "3.11", "-"],

@@ -256,7 +256,8 @@ def exit_codes() -> str:
 
 def client_calls() -> dict[tuple[str, str], str]:
     """Map each (HTTP method, path) to the method of the client that calls it, by parsing."""
-    found, senders = {}, ("self._call", "self._stream_json_lines", "self._stream_response")
+    found = {}
+    senders = ("self._call", "self._stream_json_lines", "self._stream_response")
     tree = ast.parse((ROOT / "src/colla/client/client.py").read_text("utf-8"))
     for function in ast.walk(tree):
         if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -475,7 +476,8 @@ def add_new_benchmarks() -> None:
 def decisions() -> str:
     rows = []
     for path in sorted((ROOT / "docs/decisions").glob("[0-9]*.md")):
-        number, title = path.name[:4], path.read_text("utf-8").partition("\n")[0].lstrip("# ")
+        number = path.name[:4]
+        title = path.read_text("utf-8").partition("\n")[0].lstrip("# ")
         rows.append((f"[{number}]({path.name})", re.sub(r"^\d+[.:]?\s*", "", title)))
     return table(("record", "decision"), rows)
 

@@ -37,7 +37,8 @@ from colla.model.bundle_header import name_bundle_file
 from colla.model.errors import CollaError
 from colla.version import read_version
 
-PACKAGE, RELEASE = ROOT / "src" / "colla", ROOT / "dist" / "release"
+PACKAGE = ROOT / "src" / "colla"
+RELEASE = ROOT / "dist" / "release"
 TOOLS = {"micromamba": "see https://mamba.readthedocs.io", "makensis": "package nsis"}
 SAFE_URL = re.compile(r"https://[\w./:~%+-]+(?<!/)")
 """The install script quotes the address, and only TLS protects that script."""
@@ -51,7 +52,8 @@ def main() -> None:
     chosen = parser.parse_args()
     if problem := find_problem(chosen.key, chosen.tag):
         sys.exit(f"make: no release was built: {problem}. See RELEASING.md.")
-    version, fresh = read_version(PACKAGE), RELEASE.with_name("release.unfinished")
+    version = read_version(PACKAGE)
+    fresh = RELEASE.with_name("release.unfinished")
     for directory in (RELEASE, fresh):
         if directory.exists():
             shutil.rmtree(directory)

@@ -25,7 +25,8 @@ SCRIPT_LICENSES = ROOT / "src" / "colla" / "node" / "dashboard" / "static" / "ve
 
 def build_sbom(version: str) -> str:
     """Return the bill of materials as JSON."""
-    bom, parts = Bom(), list(list_components())
+    bom = Bom()
+    parts = list(list_components())
     bom.metadata.component = Component(
         name="colla",
         version=version,

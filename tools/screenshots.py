@@ -44,8 +44,13 @@ from colla.model.service import VolumeSpec
 from demo import wiki
 
 DIRECTORY = Path(__file__).parent.parent / "docs" / "pictures"
-FRAMES, FRAME_S, CRASH_AT_S = 80, 0.1, 0.7
-WIDTH, HEIGHT, STRIP, MARGIN = 1040, 930, 112, 28
+FRAMES = 80
+FRAME_S = 0.1
+CRASH_AT_S = 0.7
+WIDTH = 1040
+HEIGHT = 930
+STRIP = 112
+MARGIN = 28
 SENTENCES = (
     (0.0, "We meet on Friday."),
     (0.3, "Ben brings soup."),
@@ -54,7 +59,9 @@ SENTENCES = (
     (7.0, "Chapter four!"),
 )
 """Each sentence, with the second at which it is sent."""
-LIGHT, GREEN, AMBER = "#efece6", "#5ecb96", "#f0b35a"
+LIGHT = "#efece6"
+GREEN = "#5ecb96"
+AMBER = "#f0b35a"
 
 
 async def save_screenshot(club: DashboardGroup, name: str) -> None:
@@ -81,7 +88,8 @@ async def take_screenshots(club: DashboardGroup) -> None:
 
 async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
     """Save the tabs of a program that runs on another member's node, and remove it again."""
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
     allows_exec = replace(everything(("static", "process")), exec=True)
     await club.nodes["cellar"].ask(lambda client: client.contribute(allows_exec))
 
@@ -273,7 +281,8 @@ async def record(club: DashboardGroup, victim: str) -> tuple[list[tuple[float, b
 def frame(at_s: float, shown: bytes, acknowledged_s: list[float], victim: str) -> Image.Image:
     image = Image.new("RGB", (WIDTH, HEIGHT + STRIP), "#1d1c1a")
     image.paste(Image.open(io.BytesIO(shown)))
-    draw, font = ImageDraw.Draw(image), ImageFont.load_default(19)
+    draw = ImageDraw.Draw(image)
+    font = ImageFont.load_default(19)
     count = sum(one <= at_s for one in acknowledged_s)
     draw.text(
         (MARGIN, HEIGHT + 16),

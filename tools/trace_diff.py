@@ -246,7 +246,8 @@ def compare_runs(
 
 def describe_difference(run: str, before: CodeVersion, after: CodeVersion, directory: Path) -> Iterator[str]:
     """Repeat a run in both versions, with trace files in `directory`, and yield the lines of a report."""
-    old_path, new_path = directory / "before.jsonl", directory / "after.jsonl"
+    old_path = directory / "before.jsonl"
+    new_path = directory / "after.jsonl"
     _, old_count, old_verdict = before.record(run, old_path).split("\t")
     _, new_count, new_verdict = after.record(run, new_path).split("\t")
     yield f"The traces differ in {run}."
@@ -327,7 +328,8 @@ def select_common_runs(options: argparse.Namespace, before: CodeVersion, after: 
     seed_counts = QUICK_SEED_COUNTS if options.quick else SEED_COUNTS
     if options.seeds is not None:
         seed_counts = dict.fromkeys(seed_counts, options.seeds)
-    old_files, new_files = set(before.list_scenario_files()), set(after.list_scenario_files())
+    old_files = set(before.list_scenario_files())
+    new_files = set(after.list_scenario_files())
     if options.run:
         return list(options.run)
     if "file" in kinds and (unmatched := sorted(old_files ^ new_files)):

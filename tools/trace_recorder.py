@@ -165,7 +165,9 @@ def strip_text_when_encoding() -> None:
     Leaving text out of the hash would not be enough. The length of a message determines when it arrives in
     the simulated network, and nodes exchange digests of encoded values that contain text.
     """
-    encode, decode, encoder_class = msgspec.msgpack.encode, msgspec.msgpack.decode, msgspec.msgpack.Encoder
+    encode = msgspec.msgpack.encode
+    decode = msgspec.msgpack.decode
+    encoder_class = msgspec.msgpack.Encoder
 
     class TextStrippingEncoder:
         def __init__(self, **options: Any) -> None:
@@ -289,7 +291,8 @@ class SimulationRecorder:
 
     def _install_hooks(self) -> None:
         core_class, start_name, step_name = find_core_class(self._root)
-        start, step = getattr(core_class, start_name), getattr(core_class, step_name)
+        start = getattr(core_class, start_name)
+        step = getattr(core_class, step_name)
 
         def recorded_start(core: Any, now: Any) -> Any:
             effects = start(core, now)
@@ -342,7 +345,8 @@ class SimulationRecorder:
             return "done"
         if kind == "file":
             name, election = arguments
-            scenario, seed = self._load_scenario(self._root / SCENARIO_FILES / f"{name}.toml"), SEED
+            scenario = self._load_scenario(self._root / SCENARIO_FILES / f"{name}.toml")
+            seed = SEED
             fields = msgspec.structs.asdict(scenario)
             (field,) = (key for key, value in fields.items() if isinstance(value, enum.Enum))
             scenario = msgspec.structs.replace(scenario, **{field: type(fields[field])(election)})

@@ -231,7 +231,8 @@ class Storage(BaseStorage):
             self.ensure_collection(path, {})
             return collection, {}, []
         before = {unquote(one) for one in self.view.collection(path)}
-        replaced, created = {}, []
+        replaced = {}
+        created = []
         collection.set_meta(props)
         suffix = {"VCALENDAR": ".ics", "VADDRESSBOOK": ".vcf"}.get(props.get("tag", ""))
         for item in (items or ()) if suffix else ():

@@ -41,7 +41,8 @@ class WorkloadApiClient:
     """A blocking, thread-safe client for the workload API."""
 
     def __init__(self, path: str, token: str) -> None:
-        self._path, self._token = path, token
+        self._path = path
+        self._token = token
 
     @classmethod
     def from_environment(cls) -> WorkloadApiClient:

@@ -116,7 +116,9 @@ class PoolSlot:
     __slots__ = ("_bytes", "_leaf", "_pool", "evict", "progressed_at", "share", "stall_deadlines")
 
     def __init__(self, pool: FairPool, share: SharePath, evict: Callable[[], object]) -> None:
-        self._pool, self.share, self.evict = pool, share, evict
+        self._pool = pool
+        self.share = share
+        self.evict = evict
         self._leaf: _Share | None = pool.root.add(share, self)
         self._bytes = 0
         self.progressed_at = pool.clock()
@@ -160,7 +162,8 @@ class PoolSlot:
     def begin_wait(self, direction: str, size_bytes: int) -> None:
         """Note that `size_bytes` are buffered in one direction. The slot stalls unless `end_wait` follows."""
         if self._leaf is not None:
-            pool, grace_s = self._pool, BULK_STALL_S if size_bytes >= BULK_BYTES else SMALL_STALL_S
+            pool = self._pool
+            grace_s = BULK_STALL_S if size_bytes >= BULK_BYTES else SMALL_STALL_S
             self.stall_deadlines[direction] = pool.clock() + grace_s
             pool.waiting[self] = None
             if len(pool.waiting) > pool.stalled_max:
@@ -183,7 +186,9 @@ class FairPool:
     """
 
     def __init__(self, capacity: int, *, idle_s: float = IDLE_S, stalled_max: int = STALLED_MAX) -> None:
-        self.capacity, self._idle_s, self.stalled_max = capacity, idle_s, stalled_max
+        self.capacity = capacity
+        self._idle_s = idle_s
+        self.stalled_max = stalled_max
         self.root = _Share()
         self.clock: Callable[[], float] = self._start_clock
         """Returns the event loop's time in seconds. Looking up the loop each time costs a system call."""
@@ -213,12 +218,14 @@ class FairPool:
         return PoolSlot(self, share, evict)
 
     def _choose_victim(self, path: SharePath) -> PoolSlot | None:
-        now, share = self.clock(), self.root
+        now = self.clock()
+        share = self.root
         slot, unused_since = next(iter(self.unused.items()), (None, math.inf))
         if now - unused_since >= UNUSED_S:
             return slot
         for name in path:
-            own, largest = share.children.get(name), share.find_largest()
+            own = share.children.get(name)
+            largest = share.find_largest()
             # Taking from a share that is larger by only one would just swap the two.
             if own is None or largest.count > own.count + 1:
                 return largest.find_victim()
@@ -258,7 +265,8 @@ class PooledConnection(asyncio.Protocol):
     """
 
     def __init__(self, protocol: asyncio.Protocol, pool: FairPool) -> None:
-        self.protocol, self._pool = protocol, pool
+        self.protocol = protocol
+        self._pool = pool
         self._slot: PoolSlot | None = None
         self._unanswered_bytes: int | None = 0
         self.client = ""

@@ -31,7 +31,8 @@ class ProgressDeadline:
     def __init__(
         self, pid: int | None, timeout_s: float, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._pid, self._clock = pid, clock
+        self._pid = pid
+        self._clock = clock
         self._sampled_s = clock()
         self._expires_s = self._sampled_s + timeout_s
         self._limit_s = self._sampled_s + timeout_s * EXTENSION_FACTOR_MAX
@@ -45,7 +46,8 @@ class ProgressDeadline:
             cpu_before_s, bytes_before = self._counters or (cpu_s, disk_bytes)
             if is_runnable or disk_bytes > bytes_before or cpu_s - cpu_before_s >= BUSY_CPU_SHARE * elapsed_s:
                 self._expires_s += elapsed_s
-            self._sampled_s, self._counters = now_s, (cpu_s, disk_bytes)
+            self._sampled_s = now_s
+            self._counters = (cpu_s, disk_bytes)
         return now_s >= min(self._expires_s, self._limit_s)
 
 

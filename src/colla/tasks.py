@@ -30,7 +30,8 @@ loop_log = logging.getLogger("asyncio")
 T = TypeVar("T")
 FailureHandler = Callable[[BaseException], object]
 
-RESTART_PAUSE_FIRST_S, RESTART_PAUSE_MAX_S = 0.5, 30.0
+RESTART_PAUSE_FIRST_S = 0.5
+RESTART_PAUSE_MAX_S = 30.0
 RECENT_S = 600.0
 CAUSES_MAX = 8
 """The most exceptions of one chain that are logged."""
@@ -131,7 +132,8 @@ def spawn_restarting(start: Callable[[], Awaitable[object]]) -> asyncio.Task[Non
     """
 
     async def supervise() -> None:
-        loop, pause_s = asyncio.get_running_loop(), RESTART_PAUSE_FIRST_S
+        loop = asyncio.get_running_loop()
+        pause_s = RESTART_PAUSE_FIRST_S
         while not _is_restarting_disabled:
             started_s = loop.time()
             try:
@@ -251,7 +253,8 @@ class TaskFailureLog:
             return list(self._failures.values())
 
     def _on_loop_exception(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        name, error = context.pop("name", ""), context.get("exception")
+        name = context.pop("name", "")
+        error = context.get("exception")
         # asyncio also reports connections that broke and operations that failed after their caller had gone.
         # Nothing depends on those, so they are only logged.
         abandoned = not name and "handle" not in context

@@ -44,7 +44,9 @@ class AdviceUser:
     """
 
     def __init__(self, node: RealNode, peer: RealNode, directory: Path) -> None:
-        self.node, self.peer, self.directory = node, peer, directory
+        self.node = node
+        self.peer = peer
+        self.directory = directory
         self.name = directory.name
         self.followed: set[str] = set()
 
@@ -534,6 +536,7 @@ def test_all_advice_has_a_case_or_a_reason() -> None:
         for one in list_suggestions()
         if one.file != "host/bundle.py" and one.command not in ("", *READ_ONLY)
     }
-    missing, stale = suggested - covered - excused, excused - (suggested - covered)
+    missing = suggested - covered - excused
+    stale = excused - (suggested - covered)
     assert not missing, f"add a case or a reason for {sorted(missing)}"
     assert not stale, f"remove the reasons for {sorted(stale)}"

@@ -59,7 +59,9 @@ class AlertCluster:
     """Real nodes and the servers that receive their alerts."""
 
     def __init__(self, base: Path, stack: contextlib.AsyncExitStack, servers: AlertServers) -> None:
-        self.base, self.stack, self.servers = base, stack, servers
+        self.base = base
+        self.stack = stack
+        self.servers = servers
         self.nodes: list[RealNode] = []
         self.expected: list[str] = []
 
@@ -82,7 +84,8 @@ class AlertCluster:
     async def expect(self, inboxes: list[list[tuple[str, str]]], *items: str) -> None:
         """Wait until each inbox has these further items, and check that it has each once and no others."""
         self.expected += items
-        began_s, count = time.monotonic(), len(self.expected)
+        began_s = time.monotonic()
+        count = len(self.expected)
         await eventually(lambda: all(len(list_items(one)) >= count for one in inboxes), str(items), 180)
         print(f"after {time.monotonic() - began_s:.0f} s: {items}")
         for inbox in inboxes:
@@ -104,10 +107,12 @@ async def list_firing(node: RealNode) -> list[int]:
 @pytest.mark.timeout(1500)
 async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
     """Each node alone can run one service, and attic and cellar together run `pair`."""
-    servers, inboxes = cluster.servers, [cluster.servers.mails, cluster.servers.hooks]
+    servers = cluster.servers
+    inboxes = [cluster.servers.mails, cluster.servers.hooks]
     for name, pair in (("attic", "yes"), ("cellar", "yes"), ("loft", "no")):
         await cluster.add(name, replace(everything(), labels=(("host", name), ("pair", pair))))
-    attic, site = cluster.nodes[0], make_site(cluster.base, "site")
+    attic = cluster.nodes[0]
+    site = make_site(cluster.base, "site")
     for node in cluster.nodes:
         await deploy(attic, site, f"on-{node.name}", 1, labels={"host": node.name})
         await eventually(lambda node=node: get_replica_locations(attic, f"on-{node.name}"))
@@ -127,7 +132,8 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
     first = next(one for one in cluster.nodes if one.name == sender)
     others = [one for one in cluster.nodes if one is not first]
     for victim in (first, others[0], first, others[1], first):
-        survivor, is_paired = next(one for one in cluster.nodes if one is not victim), victim.name != "loft"
+        survivor = next(one for one in cluster.nodes if one is not victim)
+        is_paired = victim.name != "loft"
 
         async def has_logged(count: int, node: RealNode = survivor) -> bool:
             return await list_firing(node) == [count, count]
@@ -168,7 +174,8 @@ async def test_dead_node_with_five_services_is_one_cause_everywhere(cluster: Ale
     loft.cut_power()
     await cluster.expect([cluster.servers.hooks], "Alert: loft is offline")
     await eventually(lambda: has_level("no_spare"))
-    status, sentence = await colla(attic, "status"), "loft is offline, so 5 apps have no spare. Switch it on."
+    status = await colla(attic, "status")
+    sentence = "loft is offline, so 5 apps have no spare. Switch it on."
     assert status.count(sentence) == 1 and "quorum" not in status
     assert "If attic failed" not in status, "cellar can send alerts too"
     assert "loft is offline, so wiki has no spare" in await colla(attic, "why", "wiki")
@@ -178,7 +185,8 @@ async def test_dead_node_with_five_services_is_one_cause_everywhere(cluster: Ale
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
 async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluster) -> None:
-    servers, inboxes = cluster.servers, [cluster.servers.hooks]
+    servers = cluster.servers
+    inboxes = [cluster.servers.hooks]
     attic = await cluster.add("attic", everything(("static", "process")))
     cellar = await cluster.add("cellar", NO_CONTRIBUTION, "ben")
     (project := cluster.base / "wiki").mkdir()
@@ -282,7 +290,8 @@ async def test_advice_for_a_private_address_gives_a_second_sender(cluster: Alert
 
 @needs_browser
 async def test_dashboard_adds_tests_and_removes_a_subscription(cluster: AlertCluster) -> None:
-    attic, servers = await cluster.add("attic", everything()), cluster.servers
+    attic = await cluster.add("attic", everything())
+    servers = cluster.servers
     await deploy(attic, make_site(cluster.base, "site"), "blog", 1)
     await eventually(lambda: get_replica_locations(attic, "blog"))
     async with open_dashboard(attic, "settings/alerts") as browser:

@@ -59,7 +59,8 @@ async def club(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         "-i",
         oci.write_archive(tmp_path / "image.tar", oci.image(["sh", "-c", SERVE], port=80)),
     )
-    attic, errors = RealNode(tmp_path, "attic"), []
+    attic = RealNode(tmp_path, "attic")
+    errors = []
     attic.create_group("club", "hashing", everything(("container",)))
     try:
         await attic.up()
@@ -90,7 +91,8 @@ async def wait_for_app_link(club: DashboardGroup) -> None:
 
 
 async def test_catalog_apps_and_uploaded_compose_files_install(club: DashboardGroup, tmp_path: Path) -> None:
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
 
     async def colla(*words: str) -> str:
         return await run(sys.executable, "-m", "colla", *words, "--home", attic.home)

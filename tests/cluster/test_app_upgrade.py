@@ -166,7 +166,8 @@ async def test_a_starter_app_follows_its_recipe_and_survives_a_broken_one(
     attic: RealNode, tmp_path: Path
 ) -> None:
     recipes = shutil.copytree(RECIPES_DIRECTORY, tmp_path / "recipes")
-    program, about = recipes / "wiki" / "wiki_site.py", recipes / "wiki" / "app.toml"
+    program = recipes / "wiki" / "wiki_site.py"
+    about = recipes / "wiki" / "app.toml"
     await colla(attic, "app", "install", "wiki", "--env", "TZ=Asia/Tokyo")
     secrets = await attic.ask(lambda client: client.get_secret_values("wiki"))
     assert "wiki is up to date." in await colla(attic, "app", "upgrade", recipes=recipes)

@@ -23,7 +23,8 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 async def two(tmp_path: Path) -> AsyncIterator[tuple[RealNode, RealNode]]:
-    attic, cellar = RealNode(tmp_path, "attic"), RealNode(tmp_path, "cellar")
+    attic = RealNode(tmp_path, "attic")
+    cellar = RealNode(tmp_path, "cellar")
     attic.create_group("circle", "hashing", everything(()))
     await attic.up()
     yield attic, cellar

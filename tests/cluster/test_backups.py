@@ -60,7 +60,8 @@ class BackupCluster:
     """Nodes on loopback, and the sentences that the wiki has acknowledged."""
 
     def __init__(self, base: Path, stack: contextlib.ExitStack) -> None:
-        self.base, self.stack = base, stack
+        self.base = base
+        self.stack = stack
         self.acknowledged: list[str] = []
         self._numbers = itertools.count()
 
@@ -92,7 +93,8 @@ class BackupCluster:
 
     async def request(self, node: RealNode, text: str | None, name: str = "wiki") -> list[str] | None:
         gateway = (await node.ask(lambda client: client.get_node())).gateway
-        method, headers = "POST" if text else "GET", {"Host": f"{name}.localhost"}
+        method = "POST" if text else "GET"
+        headers = {"Host": f"{name}.localhost"}
         async with aiohttp.request(
             method, f"http://{gateway}/sentences", headers=headers, data=text
         ) as answer:
@@ -157,7 +159,8 @@ def read_rows(database: Path) -> list[str]:
 async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     cluster: BackupCluster, s3_port: int
 ) -> None:
-    address, base = f"s3:http://127.0.0.1:{s3_port}/club/wiki", cluster.base
+    address = f"s3:http://127.0.0.1:{s3_port}/club/wiki"
+    base = cluster.base
     attic = await cluster.found("attic", everything(("process",)), "ben")
     laptop = await cluster.join("laptop", attic, NO_CONTRIBUTION, "anna")
     await eventually(lambda: sees_nodes(laptop, 2))
@@ -198,11 +201,9 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
 
 
 async def test_a_backup_whose_program_is_a_link_publishes_nothing(cluster: BackupCluster) -> None:
-    desk, disk, files = (
-        await cluster.found("desk", everything(("process",))),
-        cluster.base / "disk",
-        cluster.base / "files",
-    )
+    desk = await cluster.found("desk", everything(("process",)))
+    disk = cluster.base / "disk"
+    files = cluster.base / "files"
     await cluster.deploy(desk)
     key = (await colla(desk, f"backup enable wiki --to {disk}")).split()[-1]
     await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
@@ -220,7 +221,8 @@ async def test_a_backup_whose_program_is_a_link_publishes_nothing(cluster: Backu
 async def test_a_lost_pack_and_a_backup_dated_a_year_ahead_do_not_spoil_a_restore(
     cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    date_file, disk = install_dated_restic(cluster.base / "bin", monkeypatch), cluster.base / "disk"
+    date_file = install_dated_restic(cluster.base / "bin", monkeypatch)
+    disk = cluster.base / "disk"
     desk = await cluster.found("desk", everything(("process",)))
     await cluster.deploy(desk)
     key = (await colla(desk, f"backup enable wiki --to {disk}")).split()[-1]
@@ -348,7 +350,8 @@ async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its
         is_settled = volume.primary and sum(one.has_data for one in volume.replicas) == 2
         return next(one for one in nodes if one.name != volume.primary) if is_settled else None
 
-    standby, disk = await eventually(find_standby), cluster.base / "disk"
+    standby = await eventually(find_standby)
+    disk = cluster.base / "disk"
     key = (await colla(standby, f"backup enable wiki --to {disk}")).split()[-1]
     _, before = await cluster.back_up_under_load(standby)
     for node in nodes:

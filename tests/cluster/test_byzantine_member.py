@@ -89,10 +89,8 @@ async def runs_on(node: RealNode, name: str, *nodes: str) -> bool:
 
 async def ids(owner: RealNode, attacker: RealNode, name: str) -> tuple[bytes, bytes]:
     """Return the service's id and the attacker's node id."""
-    service, node = (
-        await owner.ask(lambda client: client.get_service(name)),
-        await attacker.ask(lambda client: client.get_node()),
-    )
+    service = await owner.ask(lambda client: client.get_service(name))
+    node = await attacker.ask(lambda client: client.get_node())
     return bytes.fromhex(service.id), bytes.fromhex(node.node)
 
 

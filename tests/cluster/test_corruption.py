@@ -41,7 +41,8 @@ def count_logged(node: RealNode, kind: str) -> int:
 async def test_corrupt_wal_frame_loses_no_later_writes(attic: RealNode) -> None:
     attic.create_group("choir", "hashing", everything(()))
     await attic.up()
-    log, events = attic.directory / "group.db-wal", 0
+    log = attic.directory / "group.db-wal"
+    events = 0
     assert attic.process is not None
     # Ensure that many writes follow the flipped bit, even if the node has checkpointed the first ones.
     while events < 20 or log.stat().st_size < 200_000:
@@ -50,7 +51,8 @@ async def test_corrupt_wal_frame_loses_no_later_writes(attic: RealNode) -> None:
     attic.process.kill()
     attic.cut_power()
     # Pick the first frame whose page a later frame overwrites, so that no data has to be lost.
-    data, frame_bytes = log.read_bytes(), 24 + 4096
+    data = log.read_bytes()
+    frame_bytes = 24 + 4096
     pages = [data[place : place + 4] for place in range(32, len(data), frame_bytes)]
     first = next(place for place, number in enumerate(pages) if pages.count(number) > 2)
     flip_bit(log, 32 + first * frame_bytes + 2000)
@@ -112,7 +114,8 @@ async def test_bit_rot_is_reported_with_a_remedy(attic: RealNode, tmp_path: Path
 
 
 async def test_clock_skew_and_duplicate_node_key_are_reported(attic: RealNode, tmp_path: Path) -> None:
-    cellar, copy = RealNode(tmp_path, "cellar"), RealNode(tmp_path, "copy")
+    cellar = RealNode(tmp_path, "cellar")
+    copy = RealNode(tmp_path, "copy")
     attic.create_group("choir", "hashing", everything(()))
     await attic.up()
     try:

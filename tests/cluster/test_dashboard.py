@@ -204,7 +204,8 @@ async def test_dropped_site_is_deployed_updated_and_removed(
 async def test_dropped_project_keeps_empty_directories_and_needs_grants(
     club: DashboardGroup, tab: Page, tmp_path: Path
 ) -> None:
-    site, attic = make_site(tmp_path, "clone"), club.nodes["attic"]
+    site = make_site(tmp_path, "clone")
+    attic = club.nodes["attic"]
     (site / "cache").mkdir()
     (site / "_redirects").touch()
     (site / "colla.toml").write_text("public = true")
@@ -325,7 +326,8 @@ async def test_a_setting_that_refuses_an_app_is_changed_in_place(club: Dashboard
 
 
 async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) -> None:
-    attic, victim = club.nodes["attic"], "kitchen-pi"
+    attic = club.nodes["attic"]
+    victim = "kitchen-pi"
 
     async def everywhere(*places: str) -> bool:
         return all([set(await get_replica_locations(attic, name)) == set(places) for name in SITES])
@@ -358,7 +360,8 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
 
 
 async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Page, tmp_path: Path) -> None:
-    attic, cellar = club.nodes["attic"], club.nodes["cellar"]
+    attic = club.nodes["attic"]
+    cellar = club.nodes["cellar"]
     release = write_failing_bundle(tmp_path / "release.sh", "9.1")
     with pytest.raises(CollaError, match="Only an administrator"):
         await cellar.ask(lambda client: client.publish_release([release]))

@@ -193,7 +193,9 @@ async def test_logs_are_followed_searched_and_downloaded(club: DashboardGroup) -
 
 
 async def test_a_terminal_opens_only_while_the_nodes_owner_allows_it(club: DashboardGroup) -> None:
-    tab, cellar, loaded = club.tab, club.nodes["cellar"], []
+    tab = club.tab
+    cellar = club.nodes["cellar"]
+    loaded = []
     tab.on("request", lambda request: loaded.append(urlsplit(request.url).path))
     open_directly = """service => new Promise(resolve => {
         const query = `service=${service}&node=cellar&rows=24&columns=80`
@@ -389,7 +391,8 @@ async def turn_on_backups_with_saved_key(club: DashboardGroup, repository: Backu
 
 @pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed")
 async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGroup, tmp_path: Path) -> None:
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
     await deploy_guestbook(club, tmp_path / "first", "first", "diary", volume=VolumeSpec(replicas=1))
     await sign_guestbook(club, "Monday", "diary")
     await club.visit("service/diary")
@@ -461,7 +464,8 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
 async def test_a_newcomer_restores_yesterday_and_backs_up_to_a_friend(
     club: DashboardGroup, tmp_path: Path
 ) -> None:
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
     await deploy_guestbook(club, tmp_path / "first", "first", "journal", volume=VolumeSpec(replicas=1))
     names = []
     for entry in ("morning", "evening", *["mistake"] * 3):
@@ -520,7 +524,8 @@ async def test_a_full_volume_is_enlarged(club: DashboardGroup, tmp_path: Path) -
 
 
 async def test_snapshots_branches_and_the_trash_are_cleaned_up(club: DashboardGroup, tmp_path: Path) -> None:
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
     await deploy_guestbook(club, tmp_path / "first", "first", "ledger", volume=VolumeSpec(replicas=1))
     for number in range(6):
         await sign_guestbook(club, str(number), "ledger")
@@ -600,7 +605,8 @@ async def test_warnings_about_a_volume_have_buttons_that_fix_them(
 async def test_a_service_whose_standbys_are_paused_is_shown_as_unavailable(
     club: DashboardGroup, tmp_path: Path
 ) -> None:
-    attic, standbys = club.nodes["attic"], (club.nodes["attic"], club.nodes["kitchen-pi"])
+    attic = club.nodes["attic"]
+    standbys = (club.nodes["attic"], club.nodes["kitchen-pi"])
     volume = VolumeSpec(replicas=3, consistency="consistent")
     await deploy_guestbook(club, tmp_path / "first", "first", "notes", volume=volume)
     await wait_for_api(club, lambda client: client.get_volume("notes"), lambda one: one.min_replicas == 2)
@@ -620,7 +626,8 @@ async def test_a_service_whose_standbys_are_paused_is_shown_as_unavailable(
 
 
 async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup, tmp_path: Path) -> None:
-    tab, domains = club.tab, Client.list_domains
+    tab = club.tab
+    domains = Client.list_domains
     await club.visit("service/books/domains")
     await tab.get_by_role("link", name="Add a domain").click()
     await club.fill({"Domain name": "club.example"})
@@ -689,7 +696,8 @@ async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup,
 
 async def test_gateways_and_dns_settings_are_changed(club: DashboardGroup) -> None:
     """This continues with the domain of the previous test, and removes it."""
-    tab, domains = club.tab, Client.list_domains
+    tab = club.tab
+    domains = Client.list_domains
     await club.visit("settings/domains")
     for left, name in enumerate(("cellar", "attic")):
         await club.confirm(f"Remove {name}")
@@ -729,7 +737,8 @@ async def test_gateways_and_dns_settings_are_changed(club: DashboardGroup) -> No
 
 
 async def test_files_are_uploaded_downloaded_and_removed(club: DashboardGroup, tmp_path: Path) -> None:
-    tab, content = club.tab, bytes(range(256)) * 12_000
+    tab = club.tab
+    content = bytes(range(256)) * 12_000
     (tmp_path / "minutes.html").write_bytes(content)
     (tmp_path / "covers").mkdir()
     (tmp_path / "covers" / "one.txt").write_text("one")
@@ -792,7 +801,8 @@ async def test_messages_are_sent_read_and_answered(club: DashboardGroup) -> None
 
 
 async def test_the_options_of_jobs_and_alerts_reach_the_node(club: DashboardGroup) -> None:
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
     await club.visit(f"service/{GUESTBOOK}/jobs")
     await club.fill({"Name": "digest", "Schedule": "0 7 1 1 *", "Command": "true"})
     await club.fill({"Time zone": "Asia/Tokyo", "Time limit in minutes": "5"})
@@ -873,7 +883,8 @@ async def test_a_warning_cannot_smuggle_a_command(club: DashboardGroup) -> None:
 
 
 async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGroup) -> None:
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
     repaired = offer(Fix("run_doctor"), code="founding_file_repaired")
     clock = offer(Fix("correct_clock"))
     remote = {
@@ -911,9 +922,11 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
 
 
 async def test_warnings_about_the_lan_gateway_and_tokens_have_buttons(club: DashboardGroup) -> None:
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
     with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        old, new = first.getsockname()[1], second.getsockname()[1]
+        old = first.getsockname()[1]
+        new = second.getsockname()[1]
     await attic.ask(lambda client: client.contribute(replace(everything(), gateway=f"127.0.0.1:{old}")))
     async with show_warnings(
         club, offer(Fix("change_gateway_port"), Fix("restart_node"), Fix("show_domains"))
@@ -983,7 +996,8 @@ async def test_new_warnings_move_no_element_and_so_keep_the_focus(club: Dashboar
 
 
 async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
-    tab, attic = club.tab, club.nodes["attic"]
+    tab = club.tab
+    attic = club.nodes["attic"]
     await club.visit("")
     await tab.locator(".app", has_text=GUESTBOOK).get_by_role("button", name="No spare").click()
     await club.wait_for_text("If cellar failed now")
@@ -1029,7 +1043,8 @@ async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
 
 
 async def test_roles_change_and_members_and_nodes_are_removed(club: DashboardGroup) -> None:
-    tab, members = club.tab, Client.list_members
+    tab = club.tab
+    members = Client.list_members
     await club.visit("members", "cellar")
     await club.wait_for_text("3 members, 3 nodes")
     assert await tab.get_by_text("Roles and removal").count() == 0

@@ -129,7 +129,9 @@ async def deploy_shop(attic: RealNode, directory: Path) -> None:
 @pytest.mark.usefixtures("podman")
 async def test_variables_terminals_and_jobs_reach_the_chosen_container(tmp_path: Path) -> None:
     async with one_node(tmp_path, "container") as club:
-        tab, attic, menu = club.tab, club.nodes["attic"], club.tab.get_by_label("Container", exact=True)
+        tab = club.tab
+        attic = club.nodes["attic"]
+        menu = club.tab.get_by_label("Container", exact=True)
         await deploy_shop(attic, tmp_path / "shop")
         before = await get_replica_locations(attic, "shop")
         await club.visit("service/shop/variables")
@@ -195,8 +197,10 @@ async def test_the_options_of_an_app_and_of_a_compose_file_reach_the_service(tmp
         return web.json_response({"pad": {"compose": base64.b64encode(PAD.encode()).decode()}})
 
     async with one_node(tmp_path, "container") as club, RawTestServer(serve_catalog) as server:
-        tab, attic = club.tab, club.nodes["attic"]
-        memory, internet = tab.get_by_label("Memory in GiB"), tab.get_by_label("Allow Internet access")
+        tab = club.tab
+        attic = club.nodes["attic"]
+        memory = tab.get_by_label("Memory in GiB")
+        internet = tab.get_by_label("Allow Internet access")
 
         async def wait_for_service(name: str, page: str, memory_mib: int) -> None:
             await tab.get_by_role("link", name="View service").or_(tab.get_by_role("alert")).wait_for()
@@ -264,7 +268,9 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
     key_id, secret = CREDENTIALS.values()
     with serve_s3(tmp_path / "s3") as port:
         async with one_node(tmp_path, "process") as club:
-            tab, attic, address = club.tab, club.nodes["attic"], f"s3:http://127.0.0.1:{port}/club/diary"
+            tab = club.tab
+            attic = club.nodes["attic"]
+            address = f"s3:http://127.0.0.1:{port}/club/diary"
             await deploy_guestbook(club, tmp_path / "first", "first", volume=VolumeSpec(replicas=1))
             await sign_guestbook(club, "Monday")
             await club.visit(f"service/{GUESTBOOK}/backups")
@@ -298,7 +304,8 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
 async def test_an_unreachable_node_stores_a_plain_file_and_invites_a_guest(tmp_path: Path) -> None:
     with private_lan():
         async with one_node(tmp_path, "static") as club:
-            tab, flyer = club.tab, {"name": "flyer.txt", "mimeType": "text/plain", "buffer": b"Come along"}
+            tab = club.tab
+            flyer = {"name": "flyer.txt", "mimeType": "text/plain", "buffer": b"Come along"}
             await club.visit("files")
             await tab.get_by_label("File", exact=True).set_input_files(flyer)
             await tab.get_by_label("Encrypt it").uncheck()
@@ -330,7 +337,9 @@ async def test_an_unreachable_node_stores_a_plain_file_and_invites_a_guest(tmp_p
 async def test_an_own_node_joins_and_an_own_device_gets_a_token(tmp_path: Path) -> None:
     with private_lan():  # The token opens the node's gateway to the LAN.
         async with one_node(tmp_path, "static") as club:
-            tab, attic, shed = club.tab, club.nodes["attic"], RealNode(tmp_path, "shed")
+            tab = club.tab
+            attic = club.nodes["attic"]
+            shed = RealNode(tmp_path, "shed")
             for name in ("books", "photos"):
                 await deploy(attic, make_site(tmp_path, name), name, 1)
             await club.visit("members")
@@ -427,7 +436,8 @@ async def test_a_domain_gets_its_records_and_a_certificate(tmp_path: Path) -> No
         await deploy(attic, make_site(tmp_path, "books"), "books", 1, public=True)
         chromium = write_launcher(tmp_path / "chromium", [*internet.prefixes["attic"], "chromium"])
         async with open_browser(program=chromium) as browser:
-            club, tab = DashboardGroup({"attic": attic}, browser.tab), browser.tab
+            club = DashboardGroup({"attic": attic}, browser.tab)
+            tab = browser.tab
             await club.visit("settings/domains")
             await tab.get_by_label("DNS", exact=True).select_option("rfc2136")
             await tab.get_by_text("Advanced options").click()
@@ -457,7 +467,8 @@ async def test_a_node_is_confirmed_and_each_option_of_a_removal_applies(tmp_path
     """Anna's laptop invites the administrator Eve, who adds a desktop for Anna."""
     laptop, eve, desktop = (RealNode(tmp_path, name) for name in ("laptop", "eves-pc", "desktop"))
     async with one_node(tmp_path, "static") as club, AsyncExitStack() as cleanup:
-        tab, attic = club.tab, club.nodes["attic"]
+        tab = club.tab
+        attic = club.nodes["attic"]
 
         async def start(node: RealNode, inviter: RealNode, request: InviteRequest) -> None:
             invite = await inviter.ask(lambda client: client.create_invite(request))

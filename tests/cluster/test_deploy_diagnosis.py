@@ -159,7 +159,8 @@ def quickstart(name: str, cache: pytest.Cache) -> Path:
 async def streamlit_writes(url: str) -> None:
     """Wait for the script's output. Streamlit only runs the script when a WebSocket client requests it."""
     host = url.split("/")[2]
-    address, headers = f"ws://127.0.0.1:{host.partition(':')[2]}/_stcore/stream", {"Host": host}
+    address = f"ws://127.0.0.1:{host.partition(':')[2]}/_stcore/stream"
+    headers = {"Host": host}
     async with (
         aiohttp.ClientSession() as session,
         session.ws_connect(

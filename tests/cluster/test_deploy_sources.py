@@ -81,7 +81,8 @@ async def test_repository_image_and_pod_are_deployed_and_their_variables_changed
 ) -> None:
     for name, text in oci.podman_settings(tmp_path / "podman").items():
         monkeypatch.setenv(name, text)
-    attic, repository = nodes[0], tmp_path / "repository"
+    attic = nodes[0]
+    repository = tmp_path / "repository"
     attic.create_group(
         "club", "hashing", msgspec.structs.replace(everything(("process", "container")), memory_bytes=4 << 30)
     )
@@ -142,7 +143,8 @@ async def create_key(node: RealNode, service: str, port: int) -> str:
 async def upload_in_dashboard(node: RealNode, directory: Path) -> None:
     """Replace the service that is named like `directory` with its files, as the dashboard's page does."""
     port = (await node.ask(lambda client: client.get_node())).gateway.rpartition(":")[2]
-    url, headers = f"http://localhost:{port}/api/uploads/0123abcd", {"X-Colla-Dashboard": "1"}
+    url = f"http://localhost:{port}/api/uploads/0123abcd"
+    headers = {"X-Colla-Dashboard": "1"}
     async with aiohttp.ClientSession(headers=headers, raise_for_status=True) as session:
         for file in await asyncio.to_thread(lambda: [one for one in directory.rglob("*") if one.is_file()]):
             await session.put(f"{url}/{file.relative_to(directory.parent)}", data=file.read_bytes())
@@ -206,7 +208,8 @@ async def test_the_dashboard_moves_data_in_and_a_key_leaves_it_alone(
     attic = nodes[0]
     attic.create_group("club", "hashing", everything(("process",)))
     await attic.up()
-    code, settings = "{open('notes/a').read()}", 'volume.paths = ["notes"]'
+    code = "{open('notes/a').read()}"
+    settings = 'volume.paths = ["notes"]'
     app = write_app(tmp_path / "shop", code, settings=settings)
     (app / "notes").mkdir()
     (app / "notes/a").write_text("moved")

@@ -40,7 +40,8 @@ PORT = 8080
 """The port of the server on every host. It is also the programs' own, which must not be confused with it."""
 RESET_PORT = 8081
 """The server resets a connection to this port in the middle of its response."""
-OWN_PUBLIC, METADATA = "93.184.216.34", "169.254.169.254"
+OWN_PUBLIC = "93.184.216.34"
+METADATA = "169.254.169.254"
 SERVER = """
 import socket, struct, sys, threading
 def serve(client):

@@ -21,7 +21,8 @@ FULL = "This node's disk is full"
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[tuple[RealNode, RealNode]]:
-    attic, cellar = RealNode(tmp_path, "attic"), RealNode(tmp_path, "cellar")
+    attic = RealNode(tmp_path, "attic")
+    cellar = RealNode(tmp_path, "cellar")
     attic.create_group("choir", "hashing", everything())
     yield attic, cellar
     attic.cut_power()

@@ -169,7 +169,8 @@ class Shop:
     """The deployed project, as its visitors and the recipients of its mail see it."""
 
     def __init__(self, home: HomeNetwork, maildir: Path) -> None:
-        self.home, self.maildir = home, maildir
+        self.home = home
+        self.maildir = maildir
 
     async def request(self, node: RealNode, *options: str) -> dict[str, Any]:
         """Return the page through the node's gateway, or nothing if the request fails."""
@@ -205,7 +206,8 @@ class Shop:
 async def test_django_project_keeps_working_after_its_node_is_killed(
     home: HomeNetwork, tmp_path: Path
 ) -> None:
-    project, shop = await make_project(tmp_path / "shop"), Shop(home, tmp_path / "mail")
+    project = await make_project(tmp_path / "shop")
+    shop = Shop(home, tmp_path / "mail")
     nodes = await home.start_group(["attic", "cellar", "loft"])
     owner = nodes["attic"]
     for name in ("cellar", "loft"):

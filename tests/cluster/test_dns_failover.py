@@ -66,13 +66,15 @@ def expire_certificates(node: RealNode) -> None:
     for path in (node.directory / "https").glob("*.certificate.json"):
         stored = json.loads(path.read_text())
         if stored["issued"]:
-            stored["issued"]["expires_s"], stored["schedule"] = 1, {}
+            stored["issued"]["expires_s"] = 1
+            stored["schedule"] = {}
             path.write_text(json.dumps(stored))
 
 
 async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certificate(tmp_path: Path) -> None:
     with SmallInternet(tmp_path) as internet:
-        name_server, everyone = replace(GATEWAY, name_server=True), ("vps", "cloud", "attic")
+        name_server = replace(GATEWAY, name_server=True)
+        everyone = ("vps", "cloud", "attic")
         vps, cloud = (await internet.start_group(["vps", "cloud"], contribution=name_server)).values()
         internet.add_home("attic")
         await internet.add_node("attic")

@@ -27,7 +27,9 @@ pytestmark = [
     pytest.mark.skipif(bool(PROBLEM), reason=PROBLEM or "all is there"),
 ]
 
-DOCKER_USER, PODMAN_USER, THIRD_USER = 7021, 7022, 7023
+DOCKER_USER = 7021
+PODMAN_USER = 7022
+THIRD_USER = 7023
 COMPOSE_FILE = b"""
 services:
   app:

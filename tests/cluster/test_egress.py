@@ -13,7 +13,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.partition]
 
 ALONE = ("unshare", "-Urn", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
 """A namespace without routes, so no packet leaves and every permitted request gets a 502."""
-HOME, OUTSIDE = "93.184.216.34", "93.184.216.35"
+HOME = "93.184.216.34"
+OUTSIDE = "93.184.216.35"
 PROBE_PROGRAM = """
 import os, socket, sys
 def knock(place):

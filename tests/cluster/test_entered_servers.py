@@ -18,7 +18,8 @@ async def test_a_refused_domain_leaves_no_server_exempt(tmp_path: Path) -> None:
     async def add(name: str, directory: str) -> None:
         await node.ask(lambda client: client.add_domain(DomainAddRequest(name, acme_directory=directory)))
 
-    node, accepted = RealNode(tmp_path, "desk"), "https://192.168.77.1/"
+    node = RealNode(tmp_path, "desk")
+    accepted = "https://192.168.77.1/"
     node.create_group("club", "hashing", everything(()))
     try:
         await node.up()

@@ -49,7 +49,8 @@ async def group(
 ) -> AsyncIterator[list[tuple[RealNode, Engine]]]:
     found: list[tuple[RealNode, Engine]] = []
     for name in ("home1", "home2"):
-        node, engine = RealNode(tmp_path, name), Engine(tmp_path / f"podman-{name}")
+        node = RealNode(tmp_path, name)
+        engine = Engine(tmp_path / f"podman-{name}")
         for variable, value in engine.settings.items():
             monkeypatch.setenv(variable, value)
         if found:

@@ -17,7 +17,8 @@ from waiting import eventually
 
 from colla.api.invites import InviteRequest
 
-FLOOD_S, CONNECTIONS = 10, 3000
+FLOOD_S = 10
+CONNECTIONS = 3000
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.nightly,
@@ -29,7 +30,8 @@ pytestmark = [
 
 
 async def test_members_are_served_and_nobody_suspects_the_node_during_a_flood(tmp_path: Path) -> None:
-    gateway, peer = RealNode(tmp_path, "gateway"), RealNode(tmp_path, "peer")
+    gateway = RealNode(tmp_path, "gateway")
+    peer = RealNode(tmp_path, "peer")
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     (site := tmp_path / "site").mkdir()

@@ -30,7 +30,8 @@ pytestmark = [
 
 WIKI = f"wiki.{DOMAIN}"
 URL = f"https://{WIKI}/"
-CURL_REFUSED, CURL_TIMED_OUT = 7, 28
+CURL_REFUSED = 7
+CURL_TIMED_OUT = 28
 
 
 def write_site(tmp_path: Path) -> Path:
@@ -148,7 +149,8 @@ async def check_sandbox_and_restarts(
 async def check_removal(
     internet: SmallInternet, owner: RealNode, certificates: dict[str, x509.Certificate]
 ) -> None:
-    router, attic = internet.network.sites["attic-router"], internet.nodes["attic"]
+    router = internet.network.sites["attic-router"]
+    attic = internet.nodes["attic"]
     forwarded = router.count_forwarded_ports()
     words = ("domain", "add", DOMAIN, "--remove-gateway", "attic", "--no-wait")
     assert (await internet.run_colla(owner, *words)).returncode == 0
@@ -169,7 +171,8 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
     with SmallInternet(tmp_path) as internet:
         (vps,) = (await internet.start_group(["vps"], contribution=everything())).values()
         internet.add_home("attic", ("UPnP", "shy"))
-        attic, address = await internet.add_node("attic", everything()), internet.addresses["attic"]
+        attic = await internet.add_node("attic", everything())
+        address = internet.addresses["attic"]
         await deploy(attic, write_site(tmp_path), "wiki", 1, public=True, domains=(WIKI,))
         internet.delegate({})
 
@@ -219,7 +222,8 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
 
 async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path: Path) -> None:
     platform = get_local_platform()
-    bundle, caddy = tmp_path / f"colla-{platform}.sh", tmp_path / f"caddy-{platform}"
+    bundle = tmp_path / f"colla-{platform}.sh"
+    caddy = tmp_path / f"caddy-{platform}"
     bundle.write_text(
         f"#!/bin/sh\n{format_bundle_header(BundleHeader(build_version(), platform, 'Linux'))}\n"
     )
@@ -292,7 +296,8 @@ async def test_another_member_cannot_lead_a_gateway_into_its_lan(tmp_path: Path)
             "hostile", "infra", sys.executable, "-c", HOSTILE_AUTHORITY, f"{LAN_DEVICE}:8080"
         )
         internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
-        received, hostile = internet.directory / "device.log", f"https://{internet.addresses['infra']}:8443"
+        received = internet.directory / "device.log"
+        hostile = f"https://{internet.addresses['infra']}:8443"
 
         for directory, reason in {
             f"{hostile}/http": "names a URL without HTTPS",

@@ -25,8 +25,15 @@ from waiting import eventually
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 
 HOST = f"app.{DOMAIN}"
-DNS, HTTP, HTTPS, PLAIN, TCP, UDP = 53, 80, 443, 8000, 7001, 7000
-VISITS, VISIT_INTERVAL_S, VISIT_TIMEOUT_S = 20, 0.3, 30
+DNS = 53
+HTTP = 80
+HTTPS = 443
+PLAIN = 8000
+TCP = 7001
+UDP = 7000
+VISITS = 20
+VISIT_INTERVAL_S = 0.3
+VISIT_TIMEOUT_S = 30
 GROWTH_MIB_MAX = 200
 PROGRAM = """
 import asyncio, contextlib
@@ -197,7 +204,8 @@ async def test_one_client_neither_locks_out_others_nor_fills_memory(
         tracking.cancel()
         attacker.stdin.close()
         output, _ = await attacker.communicate()
-    counts, slowest_s = json.loads(output), max(served_s, default=0)
+    counts = json.loads(output)
+    slowest_s = max(served_s, default=0)
     print(f"\n{port} {kind}: {len(served_s)} of {VISITS} visits, the slowest in {slowest_s:.1f} s;", end=" ")
     print(f"growth from {samples_mib[0]} to {max(samples_mib)} MiB; sent {counts}")
 

@@ -133,7 +133,8 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
 @needs_browser
 async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_path: Path) -> None:
     project = write_project(tmp_path / "bot", "bot: echo listening; sleep 1000\n")
-    attic, shed = RealNode(tmp_path, "attic"), RealNode(tmp_path, "shed")
+    attic = RealNode(tmp_path, "attic")
+    shed = RealNode(tmp_path, "shed")
     with ExitStack() as stack:
         for node in (attic, shed):
             stack.callback(node.cut_power)
@@ -200,7 +201,8 @@ async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> N
         with os.fdopen(master, "r+b", buffering=0) as screen, os.fdopen(terminal, "rb"):
             os.set_blocking(master, False)
             termios.tcsetwinsize(master, (20, 77))
-            mode, shown = termios.tcgetattr(terminal), bytearray()
+            mode = termios.tcgetattr(terminal)
+            shown = bytearray()
 
             def shows(text: bytes) -> bool:
                 shown.extend(screen.read(4096) or b"")

@@ -73,7 +73,8 @@ async def test_a_second_member_joins_and_deploys_with_one_command(tmp_path: Path
 
 async def test_a_join_token_admits_one_person_only(tmp_path: Path, founder: RealNode) -> None:
     join_token = (await founder.ask(lambda client: client.create_invite(InviteRequest()))).join_token
-    second, third = RealNode(tmp_path, "laptop"), RealNode(tmp_path, "tower")
+    second = RealNode(tmp_path, "laptop")
+    third = RealNode(tmp_path, "tower")
     second.prepare_to_join(join_token, NO_CONTRIBUTION, member="ben")
     third.prepare_to_join(join_token, NO_CONTRIBUTION, member="cleo")
     try:

@@ -44,7 +44,8 @@ def make_web_image() -> dict[str, bytes]:
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as archive:
         entry = tarfile.TarInfo("tmp")
-        entry.type, entry.mode = tarfile.DIRTYPE, 0o1777
+        entry.type = tarfile.DIRTYPE
+        entry.mode = 0o1777
         archive.addfile(entry)
     return oci.with_layer(WEB, layer.getvalue())
 
@@ -133,7 +134,8 @@ class MixedGroup:
     """A gateway, an ordinary node with Podman, and the cluster's node, each of another member."""
 
     def __init__(self, cluster: KubernetesCluster, base: Path) -> None:
-        self.cluster, self.base = cluster, base
+        self.cluster = cluster
+        self.base = base
         self.gateway = RealNode(base, "gateway", cluster.prefix)
         variables = [f"{name}={value}" for name, value in cluster.variables.items()]
         self.desktop = RealNode(base, "desktop", (*cluster.prefix, "env", *variables))
@@ -278,7 +280,8 @@ async def check_failures(group: MixedGroup, replicas: dict[str, str]) -> None:
 
 
 async def check_refusals(group: MixedGroup, web: dict[str, Any]) -> None:
-    cluster, only_there = group.cluster, ("--allow", "cluster", "--no-wait")
+    cluster = group.cluster
+    only_there = ("--allow", "cluster", "--no-wait")
 
     async def expect(name: str, text: str) -> None:
         async def is_explained() -> bool:

@@ -58,7 +58,8 @@ urlpatterns = [path("", front_page), path("checksum", checksum)]
 
 @pytest.mark.skipif(bool(power.UNAVAILABLE_REASON), reason=power.UNAVAILABLE_REASON)
 async def test_thirty_primary_deaths_during_uploads_lose_nothing_acknowledged(tmp_path: Path) -> None:
-    rng, confirmed = Random(0), list[str]()
+    rng = Random(0)
+    confirmed = list[str]()
     async with wiki_cluster(tmp_path, 3) as cluster:
         await deploy_library(cluster)
         for number in range(30):
@@ -174,10 +175,8 @@ async def test_django_accepts_200_mb_through_a_form_on_slow_uplinks(tmp_path: Pa
         django-admin startproject club ."""
     await run(program, "sh", "-ec", script)
     (program / "club/urls.py").write_text(DJANGO_VIEWS)
-    video, form = (
-        os.urandom(VIDEO_BYTES),
-        aiohttp.FormData({"title": "video", "csrfmiddlewaretoken": "a" * 32}),
-    )
+    video = os.urandom(VIDEO_BYTES)
+    form = aiohttp.FormData({"title": "video", "csrfmiddlewaretoken": "a" * 32})
     form.add_field("video", video, filename="video.mp4")
     cookie = {"Cookie": f"csrftoken={'a' * 32}"}
     async with wiki_cluster(tmp_path, 3, track_unsynced=False) as cluster:

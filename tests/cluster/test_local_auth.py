@@ -73,7 +73,8 @@ LISTEN = """url => new Promise(done => {
 async def board(tmp_path: Path) -> AsyncIterator[RealNode]:
     """Yield a node that runs a private notice board and an unrelated static site."""
     [node] = await make_group(tmp_path, "hashing", 1, ("process", "static"))
-    program, pages = tmp_path / "program", tmp_path / "pages"
+    program = tmp_path / "program"
+    pages = tmp_path / "pages"
     program.mkdir()
     pages.mkdir()
     (program / "app.py").write_text(BOARD)
@@ -123,7 +124,8 @@ async def test_gateway_admits_own_user_and_rejects_other_users(board: RealNode) 
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 async def test_cross_origin_pages_cannot_read_or_write(board: RealNode) -> None:
     port = await port_of(board)
-    own, neighbor = f"http://board.localhost:{port}/", f"http://neighbor.localhost:{port}/"
+    own = f"http://board.localhost:{port}/"
+    neighbor = f"http://neighbor.localhost:{port}/"
 
     # `colla open` creates such a forward for programs that cannot resolve `*.localhost`.
     forward = (await board.ask(lambda client: client.open_port_forward("board"))).port

@@ -137,7 +137,8 @@ async def test_default_answers_make_the_node_a_service(group: MachineGroup) -> N
 
 
 async def test_sandbox_has_limits_under_cgroup_v2(group: MachineGroup) -> None:
-    attic, directory = group.nodes[0], group.base / "probe"
+    attic = group.nodes[0]
+    directory = group.base / "probe"
     directory.mkdir()
     (directory / "probe.py").write_text(PROBE)
     limits = ResourceLimits(cpus=1.0, memory_bytes=200 << 20, processes=40)
@@ -198,7 +199,9 @@ async def test_power_cut_of_the_primary_loses_no_acknowledged_write(group: Machi
 
 async def test_power_cut_of_the_only_disk_loses_no_row_of_postgresql(group: MachineGroup) -> None:
     """The mount ignores `fsync` and there is no standby, so the rows must come from the machine's store."""
-    attic, directory, confirmed = group.nodes[0], group.base / "ledger", set[str]()
+    attic = group.nodes[0]
+    directory = group.base / "ledger"
+    confirmed = set[str]()
     directory.mkdir()
     shutil.copy(postgresql_program.__file__, directory / "ledger.py")
     (directory / "colla.toml").write_text(LEDGER)

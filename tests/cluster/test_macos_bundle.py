@@ -17,11 +17,14 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba"),
 ]
-ARM64_MACH_O, UNIVERSAL = struct.pack("<II", 0xFEEDFACF, 0x0100000C), b"\xca\xfe\xba\xbe"
+ARM64_MACH_O = struct.pack("<II", 0xFEEDFACF, 0x0100000C)
+UNIVERSAL = b"\xca\xfe\xba\xbe"
 
 
 def test_bundle_unpacks_to_complete_programs_for_apple_silicon(tmp_path: Path) -> None:
-    bundle, program, commands = tmp_path / "colla.sh", tmp_path / "program", tmp_path / "bin"
+    bundle = tmp_path / "colla.sh"
+    program = tmp_path / "program"
+    commands = tmp_path / "bin"
     build = [sys.executable, Path(__file__).parents[2] / "tools" / "bundle.py", "--platform", "macos-arm64"]
     subprocess.run([*build, bundle], check=True)
     for directory in (program, commands):

@@ -70,7 +70,8 @@ class StreamCluster:
     """A gateway node, and a node that runs the public `blog` and the private `wiki`."""
 
     def __init__(self, base: Path) -> None:
-        self.gateway, self.runner = RealNode(base, "gateway"), RealNode(base, "runner")
+        self.gateway = RealNode(base, "gateway")
+        self.runner = RealNode(base, "runner")
         self.writers: list[asyncio.StreamWriter] = []
         self.private_port = 0
         with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -106,7 +107,8 @@ class StreamCluster:
 async def cluster(tmp_path: Path) -> AsyncIterator[StreamCluster]:
     raise_open_file_limit()
     made = StreamCluster(tmp_path)
-    gateway, runner = made.gateway, made.runner
+    gateway = made.gateway
+    runner = made.runner
     (app := tmp_path / "app").mkdir()
     (app / "app.py").write_text(PROGRAM)
     try:

@@ -80,7 +80,8 @@ async def test_removed_member_is_disconnected_and_service_awaits_transfer(tmp_pa
 
 
 async def test_guest_node_runs_nothing_despite_its_contribution(tmp_path: Path) -> None:
-    owner, guest = RealNode(tmp_path, "home1"), RealNode(tmp_path, "home2")
+    owner = RealNode(tmp_path, "home1")
+    guest = RealNode(tmp_path, "home2")
     try:
         owner.create_group("circle", "hashing", everything())
         await owner.up()

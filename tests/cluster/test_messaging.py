@@ -15,7 +15,8 @@ from colla.model.errors import CollaError
 
 pytestmark = [pytest.mark.cluster]
 
-MESSAGES, EVENTS = 50, 200
+MESSAGES = 50
+EVENTS = 200
 TOPIC = "shop.orders"
 
 

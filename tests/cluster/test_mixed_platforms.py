@@ -59,7 +59,8 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
     bundles = emulation.build_bundles(base / "dist", PLATFORMS)
     files = [str(bundles / name_bundle_file(one)) for one in PLATFORMS]
     with emulation.emulate_arm64(base / "arm64") as prefix:
-        attic, pi = InstalledNode(base, "attic", "club"), InstalledNode(base, "pi", "club", prefix)
+        attic = InstalledNode(base, "attic", "club")
+        pi = InstalledNode(base, "pi", "club", prefix)
         try:
             await attic.run(f"sh {files[0]} group create club --member anna --node-name attic {OPTIONS}")
             await attic.run(f"""

@@ -25,7 +25,8 @@ pytestmark = [
     pytest.mark.skipif(bool(problem()), reason=problem() or "all is there"),
 ]
 
-ANNA, BEN = 7031, 7032
+ANNA = 7031
+BEN = 7032
 POSTGRES = "docker.io/library/postgres:16"
 # `check` runs before the database starts, so it sees the files as they have arrived.
 COMPOSE_FILE = """

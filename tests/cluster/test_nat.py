@@ -112,7 +112,8 @@ async def runs_on(node: RealNode, service: str, names: set[str]) -> bool:
 
 async def test_hole_punched_links_survive_loss_of_public_node(tmp_path: Path) -> None:
     with Network(INTERNET) as network:
-        home_a, home_b = network.add_nat_site("home-a"), network.add_nat_site("home-b")
+        home_a = network.add_nat_site("home-a")
+        home_b = network.add_nat_site("home-b")
         places = {
             "public": network.add("public"),
             "a1": home_a.add("a1"),
@@ -156,7 +157,8 @@ async def test_hole_punched_links_survive_loss_of_public_node(tmp_path: Path) ->
 
 async def test_members_relay_connects_symmetric_nat(tmp_path: Path) -> None:
     with Network(INTERNET) as network:
-        home_a, home_b = network.add_nat_site("home-a"), network.add_nat_site("home-b", symmetric=True)
+        home_a = network.add_nat_site("home-a")
+        home_b = network.add_nat_site("home-b", symmetric=True)
         places = {"public": network.add("public"), "a": home_a.add("a"), "b": home_b.add("b")}
         relay = f"http://{network.addresses['public']}:{RELAY_PORT}"
         async with nodes_of(tmp_path, places) as by_name:

@@ -260,7 +260,8 @@ async def test_object_survives_losing_two_holders_during_and_after_put(
     for node in five:
         await eventually(lambda one=node: sees_nodes(one, 5), f"{node.name} sees all again")
     # Two holders die permanently. The last one serves the object, and new copies are made.
-    dead, survivors = [one for one in left if one is not kept[-1]], [kept[-1], *first[:2]]
+    dead = [one for one in left if one is not kept[-1]]
+    survivors = [kept[-1], *first[:2]]
     for node in dead:
         node.cut_power()
     died_s = time.monotonic()

@@ -60,10 +60,8 @@ async def test_a_request_to_the_own_url_loses_the_visitors_identity(tmp_path: Pa
             used_by=(),
             healthcheck=HealthCheck(start_period_s=300.0),
         )
-        found, itself = (
-            json.loads(await eventually(lambda: fetch_front_page(node, "loop"))),
-            [None, None, "loop"],
-        )
+        found = json.loads(await eventually(lambda: fetch_front_page(node, "loop")))
+        itself = [None, None, "loop"]
         assert found == [["anna", "anna", None], itself, itself, 421, "127.0.0.1"]
     finally:
         node.cut_power()

@@ -60,7 +60,8 @@ async def test_both_sides_of_partition_serve_and_converge_after_healing(
     site.mkdir()
     (site / "index.html").write_text("<h1>our site</h1>")
     async with group_of(tmp_path, election, 4) as (network, nodes):
-        left, right = nodes[:2], nodes[2:]
+        left = nodes[:2]
+        right = nodes[2:]
         await deploy(nodes[0], site, "web", 2)
         for node in nodes:
             await eventually(lambda c=node: fetch(c, "web"), f"{node.name} is served")

@@ -324,7 +324,8 @@ async def test_wordpress_with_mariadb(tmp_path: Path) -> None:
         await cluster.colla(cluster.nodes[0], "deploy", str(directory), "--timeout=900")
         writer, other = await wait_for_primary_and_standby(cluster, "blog")
         given = json.loads(await cluster.colla(other, "token", "create", "phone", "blog", "--json"))
-        url, lan_url = await other.url("blog"), given["addresses"]["blog"].rstrip("/")
+        url = await other.url("blog")
+        lan_url = given["addresses"]["blog"].rstrip("/")
         phone = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(local_addr=(PHONE, 0)),
             cookie_jar=aiohttp.CookieJar(unsafe=True),

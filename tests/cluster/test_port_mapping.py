@@ -58,7 +58,8 @@ class BackgroundProgram:
 
     async def wait_for_output(self, pattern: str) -> str:
         async def found() -> re.Match[str] | None:
-            ended, output = self.process.poll() is not None, self._output.read_text()
+            ended = self.process.poll() is not None
+            output = self._output.read_text()
             assert re.search(pattern, output) or not ended, output
             return re.search(pattern, output)
 
@@ -69,13 +70,15 @@ class NatNetwork:
     """A network of NAT sites with one node each."""
 
     def __init__(self, base: Path, stack: ExitStack) -> None:
-        self.base, self.stack = base, stack
+        self.base = base
+        self.stack = stack
         self.network = stack.enter_context(Network(INTERNET))
         self.request_counters: dict[str, Callable[[], int]] = {}
 
     def add_node(self, name: str, words: str, switch: str = "on") -> RealNode:
         site = self.network.add_nat_site(f"home-{name}", symmetric="symmetric" in words)
-        prefix, number = site.add(name), len(self.network.sites)
+        prefix = site.add(name)
+        number = len(self.network.sites)
         if "ipv6" in words:
             site.enable_ipv6(prefix, number, 3 - number)
         outside = "100.64.0.7" if "shared" in words else self.network.addresses[f"home-{name}"]
@@ -170,7 +173,8 @@ async def test_port_mapped_node_relays_between_symmetric_nats(nat: NatNetwork) -
     await a.ask(
         lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, relay=f"http://{INTERNET}.1:3340"))
     )
-    b, c = nat.add_node("b", "symmetric"), nat.add_node("c", "symmetric")
+    b = nat.add_node("b", "symmetric")
+    c = nat.add_node("c", "symmetric")
     for inviter, joiner in ((a, b), (b, c)):
         invited = await invite(inviter)
         assert not invited.findings

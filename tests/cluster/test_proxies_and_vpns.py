@@ -69,7 +69,8 @@ async def colla(internet: SmallInternet, command: str) -> str:
 
 def start_proxy(internet: SmallInternet, proxy: str) -> None:
     """Start a proxy with the guide's configuration, for the wiki and the sign-in page."""
-    directory, names = internet.directory, f"wiki.{DOMAIN} login.{DOMAIN}"
+    directory = internet.directory
+    names = f"wiki.{DOMAIN} login.{DOMAIN}"
     block = read_blocks(PROXY_SECTION, proxy)[0].replace(f"wiki.{DOMAIN}", names)
     if proxy == "caddyfile":
         options = f"admin off\nacme_ca {internet.acme_url}\nstorage file_system {directory}/caddy"

@@ -139,7 +139,8 @@ async def test_gitea_accepts_git_push_over_ssh_before_and_after_a_failover(inter
         is_safe = sum(one.role == "voter" and one.has_data for one in status.replicas) == len(SERVERS)
         return status.primary if is_safe else ""
 
-    remote, commit = f"git@git.{DOMAIN}:anna/club.git", "git -c user.name=A -c user.email=a@b.c commit -qm"
+    remote = f"git@git.{DOMAIN}:anna/club.git"
+    commit = "git -c user.name=A -c user.email=a@b.c commit -qm"
     assert await succeeds("ssh-keygen -q -t ed25519 -N '' -f key; git init -q -b main work")
     post = f"curl -sSf --cacert {internet.roots} -u anna:long-secret https://git.{DOMAIN}/api/v1/user"
     add_key = f"{post}/keys -d title=laptop --data-urlencode key@key.pub"

@@ -45,7 +45,8 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
     anna, ben, cleo = nodes = await make_group(tmp_path, "hashing", 3)
     laptop = RealNode(tmp_path, "laptop")
     laptop.directory = laptop.home / "circle"
-    revoked, file = tmp_path / "revoked.recovery", tmp_path / "circle.recovery"
+    revoked = tmp_path / "revoked.recovery"
+    file = tmp_path / "circle.recovery"
     restore = ("group", "recovery", "restore", "--no-lan", "--gateway-port", "0", "--node-name", "laptop")
     try:
         (site := tmp_path / "site").mkdir()

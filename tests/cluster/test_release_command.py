@@ -141,7 +141,9 @@ class NoteWriter:
     """Writes notes without pause, and remembers each response."""
 
     def __init__(self, gateway: str) -> None:
-        self.gateway, self.acknowledged, self.pages = gateway, list[str](), list[dict[str, Any]]()
+        self.gateway = gateway
+        self.acknowledged = list[str]()
+        self.pages = list[dict[str, Any]]()
 
     async def run(self) -> None:
         async with aiohttp.ClientSession(headers={"Host": "notes.localhost"}) as session:
@@ -160,7 +162,8 @@ class NoteWriter:
         await read_page(node, "notes", code)
         count = len(self.pages)
         await eventually(lambda: len(self.pages) > count, "another note is written", 120)
-        acknowledged, page = set(self.acknowledged), await read_page(node, "notes", code)
+        acknowledged = set(self.acknowledged)
+        page = await read_page(node, "notes", code)
         assert page["steps"] == [f"{step} {one}" for one in migrations for step in ("begin", "end")]
         assert acknowledged <= set(page["notes"])
         assert all(one["steps"][-1] == f"end {one['code']}" for one in self.pages), "code and data agree"

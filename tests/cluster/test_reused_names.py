@@ -54,15 +54,19 @@ class RenamingGateway:
     """A gateway with one program, which belongs to the service `owner` and asks to be cached for a year."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.owner, self.port = directory, "old", 0
+        self.directory = directory
+        self.owner = "old"
+        self.port = 0
         self.program = RawTestServer(self.respond)
         self.cookies: list[str] = []
 
     async def respond(self, request: web.BaseRequest) -> web.Response:
         self.cookies += request.headers.getall("Cookie", [])
-        text, kind = f"<h1>{self.owner} page</h1>", "text/html"
+        text = f"<h1>{self.owner} page</h1>"
+        kind = "text/html"
         if request.path == "/worker.js" and self.owner == "old":
-            text, kind = WORKER, "text/javascript"
+            text = WORKER
+            kind = "text/javascript"
         return web.Response(text=text, content_type=kind, headers={"Cache-Control": "max-age=31536000"})
 
     def locate(self, name: str) -> ResolvedService:

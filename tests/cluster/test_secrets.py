@@ -30,7 +30,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         pass
 http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
 """
-FIRST, SECOND = "correct-horse-battery", "staple-of-another-kind"
+FIRST = "correct-horse-battery"
+SECOND = "staple-of-another-kind"
 
 
 @pytest.fixture

@@ -31,7 +31,8 @@ async def follow(node: RealNode, first: asyncio.Event) -> list[NodeEventInfo]:
 async def test_event_stream_does_not_delay_shutdown(tmp_path: Path) -> None:
     left, right = nodes = await make_group(tmp_path, "hashing", 2)
     try:
-        first, gone = asyncio.Event(), asyncio.Event()
+        first = asyncio.Event()
+        gone = asyncio.Event()
         following = asyncio.create_task(follow(right, first))
         await first.wait()
 

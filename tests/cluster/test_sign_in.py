@@ -21,7 +21,8 @@ from demo import wiki
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 
-GATEWAYS, HOMES = ("vps", "cloud"), ("attic", "loft", "shed")
+GATEWAYS = ("vps", "cloud")
+HOMES = ("attic", "loft", "shed")
 LOGIN = f"https://login.{DOMAIN}"
 GITEA_SETTINGS = f"""[server]
 ROOT_URL = https://git.{DOMAIN}/
@@ -57,7 +58,8 @@ class OnlineClub:
     """Two gateways that run nothing, and three nodes that run the services."""
 
     def __init__(self, internet: SmallInternet) -> None:
-        self.internet, self.nodes = internet, internet.nodes
+        self.internet = internet
+        self.nodes = internet.nodes
         self.admin: RealNode = internet.nodes[GATEWAYS[0]]
 
     async def colla(self, *words: str) -> str:
@@ -67,7 +69,8 @@ class OnlineClub:
 
     async def publish(self, directory: Path, name: str, *options: str) -> None:
         """Deploy a stateful service, and wait until it can fail over and both gateways have certificates."""
-        host, volume = f"{name}.{DOMAIN}", ("--volume", "/data", "--consistency", "consistent")
+        host = f"{name}.{DOMAIN}"
+        volume = ("--volume", "/data", "--consistency", "consistent")
         print(await self.colla("deploy", str(directory), "--name", name, "--domain", host, *volume, *options))
         for gateway in GATEWAYS:
             for url in (LOGIN, f"https://{host}"):
@@ -120,7 +123,8 @@ async def keep_writing(phone: Page, acknowledged: list[str]) -> None:
 async def test_a_phone_stays_signed_in_when_its_gateway_and_the_primary_die(
     club: OnlineClub, tmp_path: Path
 ) -> None:
-    internet, url = club.internet, f"https://wiki.{DOMAIN}/"
+    internet = club.internet
+    url = f"https://wiki.{DOMAIN}/"
     (directory := tmp_path / "wiki").mkdir()
     shutil.copy(wiki.__file__, directory / "wiki.py")
     await club.publish(directory, "wiki", "--command", "python3 wiki.py")
@@ -176,7 +180,8 @@ async def test_a_phone_stays_signed_in_when_its_gateway_and_the_primary_die(
 async def test_gitea_signs_a_member_in_by_openid_connect_also_after_a_failover(
     club: OnlineClub, tmp_path: Path
 ) -> None:
-    internet, url = club.internet, f"https://git.{DOMAIN}"
+    internet = club.internet
+    url = f"https://git.{DOMAIN}"
     (directory := tmp_path / "git").mkdir()
     shutil.copy(gitea.PROGRAM, directory)
     (directory / "app.ini").write_text(GITEA_SETTINGS)

@@ -29,7 +29,8 @@ HOMES = {"home1": "anna", "home2": "anna", "home3": "anna", "home4": "ben", "hom
 
 
 def connect_in_home(cluster: WikiCluster, name: str) -> list[str]:
-    network, home = cluster.network, HOMES[name]
+    network = cluster.network
+    home = HOMES[name]
     if home not in network.sites:
         network.add_nat_site(home).start_port_mapper(network.addresses[home], "PCP")
     return [*network.sites[home].add(name), "env", "COLLA_PORT_MAPPING=on"]

@@ -43,7 +43,8 @@ AXE = Path(sys.prefix) / "axe.min.js"
 
 class SnapshotCluster:
     def __init__(self, base: Path) -> None:
-        self.base, self.directory = base, base / "wiki"
+        self.base = base
+        self.directory = base / "wiki"
         self.nodes = {name: RealNode(base, name) for name in ("attic", "laptop")}
         self.attic, self.laptop = self.nodes.values()
         self.directory.mkdir()
@@ -339,7 +340,8 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         browser = await playwright.chromium.launch(
             executable_path=CHROMIUM, args=["--no-sandbox", "--no-proxy-server", "--disable-gpu"]
         )
-        tab, errors = await browser.new_page(locale="en-GB", viewport={"width": 1040, "height": 900}), []
+        tab = await browser.new_page(locale="en-GB", viewport={"width": 1040, "height": 900})
+        errors = []
         tab.set_default_timeout(0)
         tab.on("pageerror", lambda error: errors.append(str(error)))
         club = DashboardGroup(cluster.nodes, tab)

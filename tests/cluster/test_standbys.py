@@ -35,10 +35,8 @@ exec({program!r})
 
 
 async def start_colla(node: RealNode, *words: str) -> asyncio.subprocess.Process:
-    command, pipe = (
-        [*node.prefix, sys.executable, "-m", "colla", *words, "--home", node.home],
-        asyncio.subprocess.PIPE,
-    )
+    command = [*node.prefix, sys.executable, "-m", "colla", *words, "--home", node.home]
+    pipe = asyncio.subprocess.PIPE
     return await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
     )
@@ -62,7 +60,8 @@ async def wait_for_summaries(cluster: WikiCluster, text: str, count: int = 1) ->
 
 async def test_standby_keeps_the_packages_of_six_services(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
-        (first,), names = cluster.nodes, [f"app{number}" for number in range(6)]
+        (first,) = cluster.nodes
+        names = [f"app{number}" for number in range(6)]
         for name in names:
             wheel = make_wheel(tmp_path / name / "wheelhouse", name, {f"{name}.py": ""})
             locked = LockedWheel(name, "1.0", hashlib.sha256(wheel.read_bytes()).hexdigest(), wheel.name)
@@ -116,7 +115,8 @@ async def test_drill_proves_each_standby_while_clients_write(tmp_path: Path) -> 
         await cluster.deploy_wiki(VolumeSpec())
         await cluster.deploy_wiki(None, "notes")
         await wait_for_summaries(cluster, "survives", 2)
-        home, at = await cluster.wait_for_primary(3), cluster.nodes[0]
+        home = await cluster.wait_for_primary(3)
+        at = cluster.nodes[0]
         first, second = cluster.running_except(home)
         assert f"{first.name} has not run this version yet" in await run_colla(at, "why", "wiki")
         assert "Nothing was moved" in await run_colla(at, "drill", code=1)
@@ -159,7 +159,8 @@ async def test_drill_reports_a_standby_that_cannot_start_the_program(tmp_path: P
     check = "import resource\nassert resource.getrlimit(resource.RLIMIT_MSGQUEUE)[1] != 1\n"
     program.write_text(f"{check}exec({inspect.getsource(wiki)!r})")
     async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
-        at, broken = cluster.nodes[0], await cluster.add()
+        at = cluster.nodes[0]
+        broken = await cluster.add()
         broken.prefix = [*broken.prefix, "prlimit", "--msgqueue=1"]  # Its programs inherit this mark.
         await broken.up()
         await cluster.wait_until_connected()

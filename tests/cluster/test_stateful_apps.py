@@ -90,7 +90,8 @@ async def assert_survives_failovers(
     `write` confirms a note with the status `good`. It returns None if it cannot tell whether the note was
     saved.
     """
-    confirmed, numbers = [], itertools.count(1000)
+    confirmed = []
+    numbers = itertools.count(1000)
 
     async def written(at: RealNode, enough: float) -> bool:
         note = f"note{next(numbers)}"
@@ -103,7 +104,8 @@ async def assert_survives_failovers(
 
     for _ in range(2):
         primary = await cluster.wait_for_primary(3)
-        at, enough = cluster.running_except(primary)[0], len(confirmed) + 15
+        at = cluster.running_except(primary)[0]
+        enough = len(confirmed) + 15
         await eventually(lambda at=at, enough=enough: written(at, enough), "notes are confirmed")
         death = asyncio.create_task(fail_power(primary, destroyed=primary))
         while not death.done():
@@ -198,7 +200,8 @@ async def test_tiddlywiki(directory: Path) -> None:
     ) as cluster:
 
         async def save(at: RealNode, note: str) -> GatewayResponse | None:
-            path, headers = f"/recipes/default/tiddlers/{note}", {"X-Requested-With": "TiddlyWiki"}
+            path = f"/recipes/default/tiddlers/{note}"
+            headers = {"X-Requested-With": "TiddlyWiki"}
             put = await cluster.ask(at, "PUT", path, headers=headers, json={"title": note, "text": note})
             if put.status != 204:
                 return put

@@ -69,7 +69,8 @@ async def run_maintenance(cluster: WikiCluster) -> None:
 @pytest.mark.skipif(not POSTGRESQL, reason="PostgreSQL is not installed")
 async def test_postgresql_survives_ten_deaths_of_the_primary(tmp_path: Path) -> None:
     assert POSTGRESQL
-    rng, options = Random(0), "--install-missing --heapallindexed --parent-check -h /tmp -U app postgres"
+    rng = Random(0)
+    options = "--install-missing --heapallindexed --parent-check -h /tmp -U app postgres"
     check = f"COPY (SELECT WHERE false) TO PROGRAM '{POSTGRESQL.with_name('pg_amcheck')} {options}'"
     async with wiki_cluster(tmp_path, 3) as cluster:
         primary = await deploy_postgresql(cluster)
@@ -139,7 +140,8 @@ async def test_sparse_file_of_256_gb_fits_a_default_volume(tmp_path: Path) -> No
 async def test_no_number_or_depth_of_files_stops_a_service_with_default_limits(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
         node = await deploy_scriptable_server(cluster, VolumeSpec(min_replicas=1))
-        program, sidecar = find_process(node, "python3 wiki.py"), find_process(node, "capture.sidecar")
+        program = find_process(node, "python3 wiki.py")
+        sidecar = find_process(node, "capture.sidecar")
         await execute(cluster, node, "os.makedirs('a/' * 101)")
         too_deep = "try: os.makedirs('b/' * 300)\nexcept OSError as error: answer = error.strerror"
         assert await execute(cluster, node, too_deep) == "File name too long"

@@ -69,7 +69,8 @@ async def test_large_write_on_slow_uplinks_survives_a_reboot_and_the_loss_of_the
 
 async def test_restore_that_loses_its_second_disk_reports_an_unknown_outcome(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 3) as cluster:
-        primary, archive = await deploy_on_three(cluster), tmp_path / "wiki.tar"
+        primary = await deploy_on_three(cluster)
+        archive = tmp_path / "wiki.tar"
         await primary.ask(lambda client: client.export_volume("wiki", archive, ""))
         with tarfile.open(archive, "a") as tar:
             database = next(one.name for one in tar.getmembers() if one.name.endswith("wiki.db"))

@@ -64,7 +64,8 @@ async def mallory() -> AsyncIterator[Mallory]:
 @pytest.fixture
 async def two(tmp_path: Path) -> AsyncIterator[tuple[RealNode, RealNode]]:
     """Yield the founder's node, not yet started, and a node that may join."""
-    attic, cellar = RealNode(tmp_path, "attic"), RealNode(tmp_path, "cellar")
+    attic = RealNode(tmp_path, "attic")
+    cellar = RealNode(tmp_path, "cellar")
     attic.create_group("circle", "hashing", everything(()))
     yield attic, cellar
     attic.cut_power()
@@ -113,7 +114,8 @@ async def test_join_refusals_redirect_to_a_bounded_number_of_addresses(
     """The bound also holds for an attacker who knows the group id."""
     attic, cellar = two
     await attic.up()
-    join_token, her = decode_join_token(await invite(attic)), mallory.links
+    join_token = decode_join_token(await invite(attic))
+    her = mallory.links
     cellar.prepare_to_join(
         encode_join_token(replace(join_token, contacts=(JoinContact(her.node_id, her.my_addresses()),))),
         NO_CONTRIBUTION,

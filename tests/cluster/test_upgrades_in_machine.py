@@ -49,7 +49,8 @@ pytestmark = [
 UNIT_STATE = f"systemctl --user show --property=MainPID,NRestarts,ActiveState {UNIT}"
 SERVER_PORT, SERVER = 8000, f"http://{OUTSIDE_ADDRESS}:8000"
 """It stands in for the project's download address and for PyPI, because the machine has no Internet."""
-WIKI, SENTENCE = "http://wiki.localhost:8642", "The picnic is on Sunday"
+WIKI = "http://wiki.localhost:8642"
+SENTENCE = "The picnic is on Sunday"
 EDIT_WIKI = f"""
     curl -fsS -c cookies {WIKI}/_edit/ >form
     field() {{ sed -n "s/.*name=\\"$1\\" value=\\"\\([^\\"]*\\).*/$1=\\1/p" form | head -n 1; }}
@@ -85,7 +86,8 @@ def write_release(
     group: MachineGroup, bundle: Path, directory: Path, version: str, edits: Sequence[SourceEdit] = ()
 ) -> None:
     """Write a signed release whose program downloads its successors from `SERVER`."""
-    key, url = group.base / "key", f"{SERVER}/latest"
+    key = group.base / "key"
+    url = f"{SERVER}/latest"
     public_key = key.with_suffix(".pub").read_text().strip() if key.exists() else create_signing_key(key)
     directory.mkdir()
     settings = list_distribution_edits(url, public_key)
@@ -129,7 +131,8 @@ async def invite_anna(group: MachineGroup) -> None:
         env=os.environ | {NODE_MARKER_ENV: str(node.home)},
         check=True,
     )
-    node.directory, node.python = node.home / "circle", str(account / "colla-program/current/bin/python")
+    node.directory = node.home / "circle"
+    node.python = str(account / "colla-program/current/bin/python")
     await group.colla(node, "down")
     await node.up()
     group.nodes.append(node)

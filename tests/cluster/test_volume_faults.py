@@ -121,7 +121,8 @@ async def test_writes_continue_through_update_drain_and_shutdowns(
     async with wiki(tmp_path, consistency) as (cluster, primary):
         async with writes_during(cluster, primary, "update"):
             await deploy_update(cluster, consistency)
-        drained, before = await cluster.wait_for_primary(3), await get_replica_locations(primary, "wiki")
+        drained = await cluster.wait_for_primary(3)
+        before = await get_replica_locations(primary, "wiki")
         async with writes_during(cluster, drained, "drain"):
             await drained.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, draining=True)))
             await wait_for_new_replica(drained, before)
@@ -252,7 +253,8 @@ async def test_stale_node_returning_first_waits_for_newer_data(
 async def test_resumed_primary_serves_no_stale_data(tmp_path: Path, consistency: Consistency) -> None:
     async with wiki(tmp_path, consistency) as (cluster, primary):
         await cluster.get_until_ok(primary, "/")
-        program, processes = program_of(primary), primary.find_processes()
+        program = program_of(primary)
+        processes = primary.find_processes()
         signal_all(processes, signal.SIGSTOP)
         waiting = asyncio.create_task(cluster.ask(primary, "GET", "/"))
         newer = await cluster.write_until_confirmed(cluster.running_except(primary)[0])
@@ -352,7 +354,8 @@ async def test_watchdog_thaws_a_hung_freeze(tmp_path: Path, consistency: Consist
         wiki(tmp_path, consistency, program=str(source)) as (cluster, primary),
         cluster.background_writes([primary]),
     ):
-        program, sidecar = program_of(primary), sidecar_of(primary)
+        program = program_of(primary)
+        sidecar = sidecar_of(primary)
 
         def frozen() -> bool:
             waits_in = Path(f"/proc/{program.pid}/wchan").read_text()

@@ -112,7 +112,8 @@ async def test_bit_that_flips_in_a_warm_cache_is_repaired_and_never_replicated(t
         for standby in cluster.running_except(first):
             flip_bit_silently(await eventually(partial(find_cached, standby)), 5_000_000)
         await asyncio.to_thread(first.cut_power)
-        at, intact = cluster.running_nodes[0], hashlib.sha256(photo).hexdigest()
+        at = cluster.running_nodes[0]
+        intact = hashlib.sha256(photo).hexdigest()
 
         async def ask(method: str) -> str:
             answer = await cluster.ask(at, method, "/")

@@ -65,7 +65,8 @@ def kill(node: ContainerNode, text: str) -> None:
 
 
 async def deploy_counter(cluster: ContainerCluster, way: str) -> None:
-    (node,), command = cluster.nodes, ("/bin/sh", "-c", COUNTER)
+    (node,) = cluster.nodes
+    command = ("/bin/sh", "-c", COUNTER)
     environment = "process" if way in SANDBOXES else "container"
     await cluster.colla(node, "node", "contribute", "--environments", environment)
     if way == "fusermount":
@@ -81,7 +82,8 @@ async def test_mount_survives_restarts_and_is_removed_after_crashes(way: str) ->
     mode, _, engine = way.partition("-")
     if engine == "docker" and (problem := docker_daemon.problem()):
         pytest.skip(problem)
-    user, modes = 0 if way == "root-podman" else USER, {USER: mode} if engine == "docker" else {}
+    user = 0 if way == "root-podman" else USER
+    modes = {USER: mode} if engine == "docker" else {}
     async with container_cluster.container_cluster(user, docker_modes=modes) as cluster:
         (node,) = cluster.nodes
         await deploy_counter(cluster, way)
@@ -89,7 +91,8 @@ async def test_mount_survives_restarts_and_is_removed_after_crashes(way: str) ->
 
         async def assert_replaced() -> None:
             nonlocal replica, lines
-            before, (replica, found) = replica, await count(node)
+            before = replica
+            (replica, found) = await count(node)
             assert replica != before and found > lines
             assert (await node.ask(lambda client: client.get_volume("counter"))).capture_mode == "tracking"
             await eventually(lambda: node.list_volume_mounts() <= {replica}, "the old mount is gone")

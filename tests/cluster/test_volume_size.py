@@ -44,7 +44,8 @@ def create_project(base: Path) -> Path:
 
 async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
-        project, first = create_project(tmp_path), cluster.nodes[0]
+        project = create_project(tmp_path)
+        first = cluster.nodes[0]
         await run_colla(first, "deploy", project)
         primary = await cluster.wait_for_primary(2)
         (other,) = cluster.running_except(primary)

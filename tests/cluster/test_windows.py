@@ -77,7 +77,8 @@ async def group(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
 
 
 async def test_invite_installs_colla_and_joins(group: MixedGroup) -> None:
-    laptop, version = group.laptop, read_bundle_header(group.bundle).version
+    laptop = group.laptop
+    version = read_bundle_header(group.bundle).version
     assert "The node laptop is running in the group circle (member: zoe)." in group.joined.stdout
     assert "3 of 3 nodes online" in (await laptop.colla("status")).stdout
     assert json.loads((await laptop.colla("version", "--json")).stdout)["nodes"] == {"circle": version}
@@ -149,7 +150,8 @@ async def test_only_the_windows_user_reaches_the_node(group: MixedGroup) -> None
 
 
 async def test_site_is_deployed_from_windows_and_served_by_it(group: MixedGroup) -> None:
-    laptop, page = group.laptop, "<h1>Grüße</h1>\r\nsecond line\nthird\x1a line"
+    laptop = group.laptop
+    page = "<h1>Grüße</h1>\r\nsecond line\nthird\x1a line"
     files = {"index.html": page.encode(), "a b/ü.txt": b"deep", ".hidden": b"x", "private/key.txt": b"key"}
     write_files(laptop.profile / "my site", files | {"private/.htaccess": b"Require all denied\r\n"})
     write_files(laptop.profile / "my site", {"colla.toml": b'[labels]\r\nos = "windows"\r\n'})
@@ -174,7 +176,8 @@ async def test_node_stops_and_starts_again(group: MixedGroup) -> None:
 
 
 async def test_objects_are_stored_on_windows_byte_for_byte(group: MixedGroup) -> None:
-    laptop, content = group.laptop, b"\r\n\n\x1a" + os.urandom(3 << 20)
+    laptop = group.laptop
+    content = b"\r\n\n\x1a" + os.urandom(3 << 20)
     write_files(laptop.profile, {"album/one.bin": content})
     await laptop.colla("object", "put", "album", "albums/2026")
     await laptop.colla("object", "get", "albums/2026", "copy")
@@ -205,7 +208,8 @@ async def test_programs_are_refused_with_advice(group: MixedGroup) -> None:
 
 
 async def test_script_from_windows_is_executable_on_linux(group: MixedGroup) -> None:
-    laptop, script = group.laptop, b"#!/bin/sh\nexec python3 -m http.server $PORT\n"
+    laptop = group.laptop
+    script = b"#!/bin/sh\nexec python3 -m http.server $PORT\n"
     write_files(laptop.profile / "tool", {"bin/start": script, "note.txt": b"served by Linux"})
     deploy_tool = ("deploy", "tool", "--environment", "process", "--command", "./bin/start")
     await laptop.colla(*deploy_tool)
@@ -238,9 +242,11 @@ async def wait_for_roles(at: RealNode, name: str, **roles: str) -> VolumeStatusR
 
 @pytest.mark.parametrize(("role", "copies"), [("witness", 2), ("voter", 3)])
 async def test_windows_vote_decides_a_failover(group: MixedGroup, role: str, copies: int) -> None:
-    laptop, name = group.laptop, f"wiki-{role}"
+    laptop = group.laptop
+    name = f"wiki-{role}"
     directory = write_files(group.bundle.parent / name, {"wiki.py": WIKI})
-    volume, command = VolumeSpec(consistency="consistent", replicas=copies), ("python3", "wiki.py")
+    volume = VolumeSpec(consistency="consistent", replicas=copies)
+    command = ("python3", "wiki.py")
     await deploy(group.servers[0], directory, name, 1, environment="process", command=command, volume=volume)
     status = await wait_for_roles(laptop, name, home1="voter", home2="voter", laptop=role)
     await fetch_until_ok(laptop, name, "/", "Written before the failure.")

@@ -86,7 +86,8 @@ async def test_unprivileged_node_limits_processes_and_memory() -> None:
 
 async def test_untrusted_program_is_refused_without_process_limits(tmp_path: Path) -> None:
     """The kernel does not enforce the process limit for root."""
-    attic, other = RealNode(tmp_path, "attic", HIDDEN), RealNode(tmp_path, "other")
+    attic = RealNode(tmp_path, "attic", HIDDEN)
+    other = RealNode(tmp_path, "other")
     attic.create_group("choir", "hashing", everything(()))
 
     async def refused() -> bool:

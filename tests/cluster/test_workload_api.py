@@ -67,7 +67,9 @@ class WorkloadApiClient:
     """Makes workload API requests through one specific replica."""
 
     def __init__(self, replica: str, gateway: str, cookie: str) -> None:
-        self.replica, self.gateway, self.cookie = replica, gateway, cookie
+        self.replica = replica
+        self.gateway = gateway
+        self.cookie = cookie
 
     async def ask(self, method: str, path: str, body: str = "", **headers: str) -> tuple[int, Any, str]:
         names = {name.replace("_", "-"): value for name, value in headers.items()}
@@ -75,7 +77,8 @@ class WorkloadApiClient:
 
         async def try_request() -> Any:
             # Until the gateway knows this replica, another one receives the request and ignores it.
-            url, host = f"http://{self.gateway}/", {"Host": "app.localhost", "Cookie": self.cookie}
+            url = f"http://{self.gateway}/"
+            host = {"Host": "app.localhost", "Cookie": self.cookie}
             async with (
                 aiohttp.ClientSession() as session,
                 session.post(url, json=payload, headers=host) as response,

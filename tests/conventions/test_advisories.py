@@ -13,7 +13,8 @@ def fake_audit_script(**package: object) -> str:
     return f"echo '{json.dumps({'dependencies': [{'name': 'a', 'version': '1', **package}]})}'"
 
 
-BAD, CLEAN = fake_audit_script(vulns=[{"id": "PYSEC-1"}]), fake_audit_script(vulns=[])
+BAD = fake_audit_script(vulns=[{"id": "PYSEC-1"}])
+CLEAN = fake_audit_script(vulns=[])
 
 
 @pytest.mark.parametrize(

@@ -102,7 +102,8 @@ def test_portable_modules_use_only_portable_calls(modules: dict[str, ast.Module]
 def test_windows_can_import_every_portable_module(modules: dict[str, ast.Module]) -> None:
     """Follow the top-level imports from the portable modules, also into the modules for Linux."""
     pending = [name for name in modules if is_portable(name)]
-    importers, found = dict.fromkeys(pending, ""), []
+    importers = dict.fromkeys(pending, "")
+    found = []
     for name in pending:
         for node in modules[name].body:
             for imported in (

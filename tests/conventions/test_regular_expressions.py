@@ -88,9 +88,12 @@ def list_patterns(source: Any, sources: list[Any]) -> Iterator[tuple[int, str, i
         owner, _, function = ast.unparse(call.func).rpartition(".")
         keywords = {one.arg: one.value for one in call.keywords}
         if function == "Meta" and "pattern" in keywords:
-            argument, modes, flags = keywords["pattern"], ["search"], []
+            argument = keywords["pattern"]
+            modes = ["search"]
+            flags = []
         elif owner == "re" and function in (*MODES, "compile"):
-            argument, flags = call.args[0], call.args[FLAGS_POSITIONS.get(function, 2) :]
+            argument = call.args[0]
+            flags = call.args[FLAGS_POSITIONS.get(function, 2) :]
             modes = (
                 [MODES[function]]
                 if function in MODES
@@ -116,7 +119,8 @@ def list_patterns(source: Any, sources: list[Any]) -> Iterator[tuple[int, str, i
 
 @pytest.mark.extended
 def test_regular_expressions_take_linear_time(product_sources: list[Any]) -> None:
-    found, count = [], 0
+    found = []
+    count = 0
     for source in product_sources:
         for line, pattern, flags, mode in list_patterns(source, product_sources):
             count += 1

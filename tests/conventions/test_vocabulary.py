@@ -59,7 +59,8 @@ def list_project_files(root: Path) -> Iterator[Path]:
 
 @pytest.mark.extended
 def test_no_file_uses_a_coined_word(root: Path) -> None:
-    found, checked = [], 0
+    found = []
+    checked = 0
     for path in list_project_files(root):
         name = path.relative_to(root).as_posix()
         if name.startswith(EXEMPT_PATHS):

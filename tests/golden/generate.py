@@ -208,7 +208,8 @@ async def write_data_directory(target: Path) -> None:
     """Run two real nodes, and archive the data directory of the first one. This needs bubblewrap."""
     with tempfile.TemporaryDirectory(prefix="golden-") as scratch:
         base = Path(scratch)
-        node, guest = RealNode(base, "attic"), RealNode(base, "laptop")
+        node = RealNode(base, "attic")
+        guest = RealNode(base, "laptop")
         try:
             expected = await fill_group(node, guest, base, target)
         except BaseException:

@@ -31,7 +31,9 @@ class GoldenDirectory:
     """A private copy of one golden data directory."""
 
     def __init__(self, source: Path, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.source, self.base, self._monkeypatch = source, base, monkeypatch
+        self.source = source
+        self.base = base
+        self._monkeypatch = monkeypatch
         self.expected = json.loads((source / EXPECTED_NAME).read_bytes())
         self.machine = RealNode(base, "attic")
         self.path = self.machine.directory = self.machine.home / "golden"

@@ -45,7 +45,8 @@ def test_samples_of_every_set_keep_their_values(label: str) -> None:
     decode = codec_for(label).decode
     for samples in SAMPLES[label]:
         for sample in samples:
-            old, new = decode(sample), decode(reencode(label, TYPES[label], sample))
+            old = decode(sample)
+            new = decode(reencode(label, TYPES[label], sample))
             assert preserves(new, old), f"{old} was read as {new}"
 
 

@@ -30,13 +30,16 @@ def run_once(ledger: JobLedger, at_s: int) -> JobLedger:
 @settings(max_examples=40, deadline=None)
 @given(st.randoms(use_true_random=True))
 def test_no_time_is_claimed_twice_in_any_order_of_reports(rng) -> None:
-    ledger, claims, runs = EMPTY, Counter[int](), [JobRun(0, 1, NODE, 0)]
+    ledger = EMPTY
+    claims = Counter[int]()
+    runs = [JobRun(0, 1, NODE, 0)]
     for token in range(1, 200):
         run = JobRun(token, rng.randrange(1, 40 + token), NODE, 0, rng.choice(["running", "skipped"]))
         if rng.random() < 0.5:
             state = rng.choice(["running", "failed", "lost", "succeeded"])
             run = msgspec.structs.replace(rng.choice(runs[-2:]), state=state, renewals=rng.randrange(2))
-        before, ledger = ledger.get_history("job"), record_run(ledger, "job", run)
+        before = ledger.get_history("job")
+        ledger = record_run(ledger, "job", run)
         history = ledger.get_history("job")
         if history.running and (not before.running or before.running.token != history.running.token):
             claims[run.scheduled_s] += 1
@@ -71,7 +74,8 @@ def test_daylight_saving_time(schedule: str, start: str, expected: list[str]) ->
     def parse(text: str) -> float:
         return datetime.fromisoformat(f"2027-{text}Z").timestamp()
 
-    job, wanted = JobSpec(schedule, ("x",), "Europe/Berlin"), list(map(parse, expected))
+    job = JobSpec(schedule, ("x",), "Europe/Berlin")
+    wanted = list(map(parse, expected))
     assert list(islice(iterate_times(job, parse(start)), len(wanted))) == wanted
     # A node finds the same times whenever it looks, also during the change.
     for after_s in range(int(parse(start)), int(wanted[-1]), 1740):

@@ -52,7 +52,9 @@ class RecordAuthor:
     """A node that signs consecutive records in its own membership log."""
 
     def __init__(self, group: GroupId, secret: SecretKey, member: SecretKey) -> None:
-        self.group, self.secret, self.member = group, secret, member
+        self.group = group
+        self.secret = secret
+        self.member = member
         self.id = NodeId(secret.public)
         self.log = LogName(self.id, LogId(secret.seed[:16]), TOPIC_MEMBERSHIP)
         self.number = 1
@@ -72,7 +74,8 @@ def key(number: int) -> SecretKey:
 @cache
 def history() -> tuple[GroupId, tuple[Record, ...], bytes]:
     """Return a history in which two nodes race for one join token and the loser admits another node."""
-    member, node = key(1), key(2)
+    member = key(1)
+    node = key(2)
     founded = bootstrap_group(
         "club", ElectionKind.HASHING, member, node, "ada", "desk", Random(1), Instant(0.0, 1.0)
     )
@@ -150,7 +153,8 @@ def test_membership_proofs_verify_for_any_subset_of_records(chosen: set[int]) ->
 def join_token_text() -> str:
     rng = Random(5)
     contact = JoinContact(NodeId(rng.randbytes(32)), ("198.51.100.7:7000",))
-    group, author = GroupId(rng.randbytes(32)), NodeId(rng.randbytes(32))
+    group = GroupId(rng.randbytes(32))
+    author = NodeId(rng.randbytes(32))
     return encode_join_token(
         JoinTokenPayload(group, "club", rng.randbytes(32), author, False, 2e9, (contact,))
     )

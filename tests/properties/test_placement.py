@@ -82,7 +82,9 @@ def specifications(draw: st.DrawFn) -> SignedSpecification:
 
 def naively_fit(one: PlacementCandidate, wanted: SignedSpecification) -> bool:
     """Return whether a candidate is eligible, with one line per constraint."""
-    contribution, capacity, limits = one.contribution, one.capacity, wanted.limits
+    contribution = one.contribution
+    capacity = one.capacity
+    limits = wanted.limits
     assert capacity is not None
     rules = [
         not contribution.paused,
@@ -124,7 +126,8 @@ def test_eligibility_matches_reference_model_and_has_a_reason(
 def test_choice_has_best_spread_and_a_top_three_score(
     group: list[PlacementCandidate], wanted: SignedSpecification, keeping: int, seed: int
 ) -> None:
-    placed, others = group[:keeping], group[keeping:]
+    placed = group[:keeping]
+    others = group[keeping:]
     verdicts = judged(others, wanted, placed)
     chosen = choose_executor(verdicts, Random(seed), 3)
     fit = [one for one in others if naively_fit(one, wanted)]

@@ -70,7 +70,8 @@ def test_token_proof_is_bound_to_gateway_and_service(monkeypatch: pytest.MonkeyP
 def test_only_authorized_members_can_revoke_a_token() -> None:
     group = start_sim_group(3, settle_s=3.0)
     ada, bob, eve = group.hosts
-    laptop, group_id = group.join_own_host(bob), ada.core.identity.group
+    laptop = group.join_own_host(bob)
+    group_id = ada.core.identity.group
     keys = {name: derive_token_key(group_id, name) for name in "abcde"}
     for name, key in keys.items():
         group.call(laptop if name == "c" else bob, CreateAccessToken(key, name, (), 3600))

@@ -60,10 +60,13 @@ WITH_EGRESS = replace(
     environments=("process", "static"),
 )
 BOUND_S = 120.0
-DOWN, UP = "Alert: {} is down", "Resolved: {} is up again"
-AT_RISK, SAFE = "Alert: {} no longer tolerates a node failure", "Resolved: {} tolerates a node failure again"
+DOWN = "Alert: {} is down"
+UP = "Resolved: {} is up again"
+AT_RISK = "Alert: {} no longer tolerates a node failure"
+SAFE = "Resolved: {} tolerates a node failure again"
 
-OFFLINE, BACK = "Alert: {} is offline", "Resolved: {} is back or no longer needed"
+OFFLINE = "Alert: {} is offline"
+BACK = "Resolved: {} is back or no longer needed"
 
 
 class ReceivedItem(NamedTuple):
@@ -164,11 +167,9 @@ def check_kill(seed: int) -> None:
         deaths.append((group.world.now_s, host.name))
 
     def run_phase(wanted: list[str], may_die: list[SimHost]) -> None:
-        since_s, count, moment = (
-            group.world.now_s,
-            len(list_items(group)),
-            rng.choice(("", "early", "sending")),
-        )
+        since_s = group.world.now_s
+        count = len(list_items(group))
+        moment = rng.choice(("", "early", "sending"))
         if moment == "early":
             group.run(rng.uniform(1.0, 45.0))
         while (
@@ -465,7 +466,8 @@ def test_heartbeat_continues_until_the_last_node_dies() -> None:
 def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> None:
     group = start_group(3)
     deploy_on(group, "pinned", group[2])
-    subscription, attacker = subscribe(group, group[0], allows_any_node=False), group[1]
+    subscription = subscribe(group, group[0], allows_any_node=False)
+    attacker = group[1]
     body = attacker.core.subscriptions.get(subscription).body
     opened = encode_body(replace(body, options=replace(body.options, allows_any_node=True)))
     problem = ProblemBody("disk", group[0].node, "", "It is full.")
@@ -489,7 +491,8 @@ def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> N
 
 def test_subscription_can_leave_out_the_services_of_others() -> None:
     group = start_group(2)
-    mine, theirs = deploy_with_job(group, "mine", group[0]), deploy_with_job(group, "theirs", group[1])
+    mine = deploy_with_job(group, "mine", group[0])
+    theirs = deploy_with_job(group, "theirs", group[1])
     subscribe(group, group[0], is_own_only=True)
     for service in (mine, theirs):
         group[1].post(JobOutcomeReported(service, "cleanup", "exit code 1"))
@@ -690,10 +693,8 @@ def run_until_next_item(group: SimGroup) -> SimHost:
     raise AssertionError("No message has arrived.")
 
 
-DISK_FULL, DISK_FINE = (
-    "Alert: The disk of n2 is filling up",
-    "Resolved: The disk of n2 has enough space again",
-)
+DISK_FULL = "Alert: The disk of n2 is filling up"
+DISK_FINE = "Resolved: The disk of n2 has enough space again"
 FILLING = NodeInspected((("disk", "", "It is 95% full."),))
 
 
@@ -775,7 +776,8 @@ def start_slowly(group: SimGroup, step: str, release: str = "true") -> ServiceId
 def is_shown_as_starting(group: SimGroup, service: ServiceId) -> bool:
     """Return what the API of the service's master would report while no replica is ready."""
     core = group.get_master(service).core
-    known, spans = core.catalog.service(service), core.dispatcher.list_observations(service)
+    known = core.catalog.service(service)
+    spans = core.dispatcher.list_observations(service)
     return is_starting(core.context, known, spans, group.get_master(service).clock.now().wall_ms)
 
 
@@ -910,7 +912,8 @@ def test_lasting_failure_to_publish_a_backup_schedule_is_reported_once(
 
 def test_latest_backup_schedule_holds_unless_a_wrong_clock_made_it() -> None:
     group = start_group(2)
-    web, laptop = deploy_on(group, "web", group[0]), group.join_own_host(group[0])
+    web = deploy_on(group, "web", group[0])
+    laptop = group.join_own_host(group[0])
     subscribe(group, group[0])
     schedule_backup(group[0], web, 100.0)
     group.run(5.0)
@@ -937,7 +940,8 @@ def test_jobs_whose_voters_are_all_gone_are_reported() -> None:
 
 def test_certificate_that_no_gateway_renews_is_reported() -> None:
     group = start_group(3)
-    gateways, day_s = group.hosts[1:], 86400
+    gateways = group.hosts[1:]
+    day_s = 86400
     settings = DomainSettings(tuple(one.node for one in gateways))
     group.call(group[0], SetDomain(GroupDomain("club.example", group.get_owner(group[0]).id, settings)))
     subscribe(group, group[0])

@@ -47,7 +47,8 @@ def test_restarts_from_old_disk_are_not_reported_as_duplicate_key(new_scenario):
 
 def test_object_is_reported_lost_only_while_no_online_node_has_it(new_scenario):
     scenario = new_scenario(2, replicas=2)
-    group, (here, other) = scenario.group, scenario.group.hosts
+    group = scenario.group
+    (here, other) = scenario.group.hosts
     files = here.core.catalog.service(scenario.services["web"]).specification.object
 
     def rot():

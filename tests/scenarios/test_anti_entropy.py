@@ -56,8 +56,10 @@ def test_record_after_a_gap_is_applied_and_gap_is_filled(new_scenario):
 def test_removal_wins_over_concurrent_change(new_scenario):
     """Across a partition, one of a member's nodes removes a service that the other modifies and scales."""
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
-    owner, second = group[0], group.join_own_host(group[0])
+    group = scenario.group
+    web = scenario.services["web"]
+    owner = group[0]
+    second = group.join_own_host(group[0])
     group.run(MEETING_S)
     group.partition([owner, group[1]], [second, group[2], group[3]])
     group.run(6.0)
@@ -77,7 +79,8 @@ def test_removal_wins_over_concurrent_change(new_scenario):
 def test_concurrent_changes_have_the_same_winner_everywhere(new_scenario):
     """Two nodes scale one service across a partition. The later stamp wins, and the conflict is reported."""
     scenario = new_scenario(4, replicas=2)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     second = group.join_own_host(group[0])
     group.run(5.0)
     group.partition([group[0], group[1]], [second, group[2], group[3]])
@@ -96,7 +99,8 @@ def test_concurrent_changes_have_the_same_winner_everywhere(new_scenario):
 
 def test_return_after_a_long_absence(new_scenario):
     scenario = new_scenario(4, replicas=2)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     absent = group[3]
     group.crash(absent)
     group.run(10.0)
@@ -121,7 +125,8 @@ def test_restored_disk_forks_log_without_losing_records(new_scenario):
     author = group[1]
     before = group.deploy("before", replicas=1, at=author)
     group.run(15.0)
-    backup, objects = author.disk.snapshot(), dict(author.objects.sizes)
+    backup = author.disk.snapshot()
+    objects = dict(author.objects.sizes)
     lost = group.deploy("after-backup", replicas=1, at=author)
     group.run(5.0)
     author.power_off()

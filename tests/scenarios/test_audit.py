@@ -36,10 +36,8 @@ def test_node_retains_own_audit_events_longer_than_the_group() -> None:
 def test_rotation_is_suggested_for_exposed_secrets_until_done() -> None:
     group = start_sim_group(3, settle_s=3.0)
     ada, bob, eve = group.hosts
-    laptop, guest = (
-        group.join_own_host(ada),
-        group.prepare_join(group.call(ada, CreateJoinToken(role="guest")).text),
-    )
+    laptop = group.join_own_host(ada)
+    guest = group.prepare_join(group.call(ada, CreateJoinToken(role="guest")).text)
     guest.start()
     group.run_until(lambda: group.has_joined(guest), 10.0)
     group.run(2.0)

@@ -288,7 +288,8 @@ def reactivations(group: SimGroup) -> list[str]:
 def test_reactivation_overrides_a_forged_maximum_term(election: ElectionKind, selector: str) -> None:
     group, web, honest, attacker = make_unrestricted_service(election)
     ballot = Ballot(1, TERM_MAX, 2**64 - 1, attacker.node)
-    claim, order = MasterClaim(web, ballot, 0), supervising(web, ballot)
+    claim = MasterClaim(web, ballot, 0)
+    order = supervising(web, ballot)
     if "away" in selector:
         group.crash(honest[0])
     inject_messages(

@@ -50,7 +50,8 @@ class ByzantineAttack(HostObserver):
         group.observers.append(self)
 
     def _deploy(self) -> ServiceId:
-        group, owner = self.group, self.named[0]
+        group = self.group
+        owner = self.named[0]
         creation = group.make_create_request("shop", owner, replicas=2)
         runs_on = AllowedNodes((group.get_owner(self.named[1]).id.hex(),), (self.named[2].node.hex(),))
         specification = replace(
@@ -89,7 +90,8 @@ class ByzantineAttack(HostObserver):
         self.group.run(TURN_S)
         self.require(not self.attacker.core.keyring.decrypt_all(self.shop), "the liar reads no secret")
         for one in (one for one in self.honest if one.is_up):
-            called, ballot = one.core.catalog.by_name("shop"), one.core.dispatcher.ballot_of(self.shop)
+            called = one.core.catalog.by_name("shop")
+            ballot = one.core.dispatcher.ballot_of(self.shop)
             self.require(called is not None and called.id == self.shop, "it keeps its name")
             self.require(one.core.catalog.by_domain(DOMAIN) == called, "it keeps its domain")
             full = one.core.catalog.by_name("shop--m0")
@@ -122,7 +124,8 @@ def test_byzantine_node_cannot_take_a_name_or_domain(number: int) -> None:
     administrator, attacker, owner, witness, latecomer = group.hosts
     group.restart(administrator, attacker, owner, witness)
     group.run(3.0)
-    rng, older = group.world.random("liar"), group.deploy("older", 1, attacker, active=False)
+    rng = group.world.random("liar")
+    older = group.deploy("older", 1, attacker, active=False)
     if number % 2:
         group.crash(administrator)
     creation = group.make_create_request("shop", owner, active=False)

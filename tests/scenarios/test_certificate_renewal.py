@@ -48,7 +48,8 @@ class LimitedAuthority:
         self.issued: list[tuple[float, str]] = []
         self.revoked: list[tuple[bytes, str]] = []
         self.crashes = 0
-        self._rng, self._has_ari = rng, has_ari
+        self._rng = rng
+        self._has_ari = has_ari
         self._orders: list[tuple[float, str]] = []
         self._counted: list[tuple[float, str]] = []
         self._new_names: list[tuple[float]] = []
@@ -187,9 +188,12 @@ def skip_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def inject_fault(gateways: SimGateways, week: int) -> None:
     """Cause this week's faults. The first gateway stays online and keeps its disk."""
-    group, authority, rng = gateways.group, gateways.authority, gateways.rng
+    group = gateways.group
+    authority = gateways.authority
+    rng = gateways.rng
     group.heal()
-    sleeper, others = group.hosts[1], group.hosts[2:]
+    sleeper = group.hosts[1]
+    others = group.hosts[2:]
     for host in group.hosts[1:]:
         # The second gateway stays away for longer than its certificates last.
         is_down = 10 <= week % 26 < 18 if host is sleeper else rng.random() < 0.2
@@ -223,8 +227,10 @@ async def test_a_year_of_failures_stays_within_the_limits_and_lists_no_expired_c
 ) -> None:
     names = 3
     gateways = SimGateways(tmp_path, 4, names, seed=7 + has_ari, has_ari=has_ari)
-    group, authority = gateways.group, gateways.authority
-    authority.failure_rate, authority.crash_rate = 0.3, 0.15
+    group = gateways.group
+    authority = gateways.authority
+    authority.failure_rate = 0.3
+    authority.crash_rate = 0.15
     await gateways.run(WEEK_S)
     unlisted = 0
 
@@ -287,7 +293,9 @@ async def test_an_interrupted_order_is_completed_and_an_early_suggestion_is_foll
 
 async def test_a_failed_renewal_is_a_cause_for_an_alert_until_one_succeeds(tmp_path: Path) -> None:
     gateways = SimGateways(tmp_path, 1, 1)
-    manager, authority, name = gateways.managers["n0"], gateways.authority, gateways.domain.login_host
+    manager = gateways.managers["n0"]
+    authority = gateways.authority
+    name = gateways.domain.login_host
     node = SimpleNamespace(core=gateways.group[0].core, https=SimpleNamespace(certificates=manager))
     await gateways.step()
     assert not list(AlertService(node)._inspect_certificates())
@@ -304,7 +312,8 @@ async def test_the_others_revoke_the_certificates_of_a_gateway_that_was_removed_
     tmp_path: Path,
 ) -> None:
     gateways = SimGateways(tmp_path, 2, 2)
-    group, (owner, stolen) = gateways.group, gateways.group.hosts
+    group = gateways.group
+    (owner, stolen) = gateways.group.hosts
     await gateways.run(HOUR_S)
     group.crash(stolen)
     await gateways.run(DAY_S)

@@ -46,7 +46,8 @@ def test_placement_respects_contributions(new_scenario):
 
 def test_replica_stops_when_its_member_is_no_longer_allowed(new_scenario):
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     refusing = next(node for node in group.get_serving_hosts(web) if node is not group[0])
     change(refusing, allowed_members=(group.get_owner(refusing).id.hex(),))
     group.run_until(lambda: refusing not in group.get_serving_hosts(web), 3.0, "its replica stops at once")
@@ -56,7 +57,8 @@ def test_replica_stops_when_its_member_is_no_longer_allowed(new_scenario):
 
 def test_pause_stops_replicas_on_isolated_node(new_scenario):
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     alone = group.get_serving_hosts(web)[0]
     group.partition([alone], [one for one in group.hosts if one is not alone])
     group.run(1.0)
@@ -93,7 +95,8 @@ def test_pause_does_not_start_queued_replicas(new_scenario):
 
 def test_a_drain_moves_replicas_first(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     draining = group.get_serving_hosts(web)[0]
     change(draining, draining=True)
     fewest = 3
@@ -110,7 +113,8 @@ def test_a_drain_moves_replicas_first(new_scenario):
 
 def test_drain_without_target_keeps_replica_running(new_scenario):
     scenario = new_scenario(3)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     draining = group.get_serving_hosts(web)[0]
     change(draining, draining=True)
     group.run(30.0)
@@ -125,7 +129,8 @@ def test_drain_without_target_keeps_replica_running(new_scenario):
 def test_reduced_contribution_stops_replica_at_once(new_scenario, less):
     """Each reason for refusal has its own unit test. This covers one reason of each kind."""
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     unwilling = next(one for one in group.get_serving_hosts(web) if one is not group[0])
     change(unwilling, **less)
     group.run_until(lambda: unwilling not in group.get_serving_hosts(web), 0.5, "it stops")
@@ -190,7 +195,8 @@ def test_memory_limits_are_reserved(new_scenario):
 @ONE_SEED
 def test_service_removed_during_downtime_stops_at_startup(new_scenario):
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     down = next(one for one in group.get_serving_hosts(web) if one is not group[0])
     down.kill()
     group.remove_service(web, group[0])
@@ -206,7 +212,8 @@ def test_service_removed_during_downtime_stops_at_startup(new_scenario):
 
 def test_a_master_drains_and_leaves(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     master = group.get_master(web)
     change(master, draining=True)
     group.run_until(lambda: not master.environment.replicas, 20.0, "it is empty")

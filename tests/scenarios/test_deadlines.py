@@ -149,7 +149,8 @@ def test_primary_whose_program_cannot_be_stopped_gives_up_the_lease() -> None:
 @pytest.mark.parametrize(("cause", "timeout_s"), [("update", 30.0), ("draining", 30.0), ("paused", 0.0)])
 def test_only_a_planned_stop_waits_for_requests(cause: str, timeout_s: float) -> None:
     wiki = SimulatedWiki("consistent")
-    host, stops = wiki.primary, []
+    host = wiki.primary
+    stops = []
     host.environment.stop = lambda effect, done: stops.append(effect)  # type: ignore[method-assign]
     if cause == "update":
         wiki.apply(acts.Modify(at_s=0, service="wiki"))

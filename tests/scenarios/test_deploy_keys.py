@@ -88,7 +88,8 @@ class KeyedService:
         keyed = self.gateway.core.catalog.keyed_specification(service)
         target = keyed.target
         wanted = replace(target.specification, object=name_object(content), version=keyed.version + 1)
-        now_ms, flags = self.gateway.clock.now().wall_ms, changes.pop("flags", target.origins.flags)
+        now_ms = self.gateway.clock.now().wall_ms
+        flags = changes.pop("flags", target.origins.flags)
         wanted = with_program_of(wanted, (), replace(wanted, release_command=changes.pop("release", ())))
         return sign_deployment(
             key, Deployment(service, key.public, target.mark.base, now_ms, flags, replace(wanted, **changes))
@@ -188,10 +189,8 @@ def test_gateway_can_neither_alter_a_deployment_nor_move_it(shop: KeyedService) 
     blog = shop.group.deploy("blog", 1, shop.owner, active=False)
     blog_files = shop.get_object(blog)
     genuine = shop.sign("good")
-    signature, content = (
-        msgspec.msgpack.decode(genuine, type=SignedDeployment).signature,
-        parse_deployment(genuine),
-    )
+    signature = msgspec.msgpack.decode(genuine, type=SignedDeployment).signature
+    content = parse_deployment(genuine)
     for change in ({"object": name_object("evil")}, {"command": ("evil",)}, {"version": 9}):
         altered = replace(content, specification=replace(content.specification, **change))
         shop.forge(encode_body(SignedDeployment(encode_body(altered), signature)))
@@ -284,7 +283,8 @@ def test_concurrent_confirmations_keep_the_later_deployment(shop: KeyedService) 
 
 def test_only_the_owner_creates_keys_and_delegates_revoke_none(shop: KeyedService) -> None:
     shop.call(shop.owner, SetDelegates(shop.id, (shop.group.get_owner(shop.other).id,)))
-    create, revoke = CreateDeployKey(shop.id, b"n" * 32, "new"), RevokeDeployKey(shop.id, KEY.public)
+    create = CreateDeployKey(shop.id, b"n" * 32, "new")
+    revoke = RevokeDeployKey(shop.id, KEY.public)
     attempts = [(shop.admin, create), (shop.other, create), (shop.gateway, create), (shop.other, revoke)]
     assert [shop.call(*one) for one in attempts] == ["not_owner"] * 4
     assert shop.call(shop.owner, replace(create, name="ci")) == "name_taken"
@@ -292,10 +292,12 @@ def test_only_the_owner_creates_keys_and_delegates_revoke_none(shop: KeyedServic
 
 def test_another_encoding_of_a_deployment_does_not_repeat_its_release(shop: KeyedService) -> None:
     shop.stop_confirmers()
-    data, catalog = shop.sign("good", release=("migrate",)), shop.other.core.catalog
+    data = shop.sign("good", release=("migrate",))
+    catalog = shop.other.core.catalog
     shop.submit(data)
     shop.call(shop.other, ReportReleasePhase(shop.id, catalog.service(shop.id).release.id, "passed"))
-    before, fields = catalog.service(shop.id), msgspec.msgpack.decode(data)
+    before = catalog.service(shop.id)
+    fields = msgspec.msgpack.decode(data)
     for variant in (msgspec.msgpack.encode([*fields, 0]), b"\xdc\x00\x02" + data[1:]):
         assert msgspec.msgpack.decode(variant)[:2] == fields
         shop.forge(variant)
@@ -357,7 +359,8 @@ def test_node_that_may_not_run_the_service_cannot_revive_a_failed_release(shop: 
 
 
 def test_failed_release_does_not_restore_access_that_the_owner_has_withdrawn(shop: KeyedService) -> None:
-    core, owner = shop.owner.core, shop.group.get_owner(shop.owner).id
+    core = shop.owner.core
+    owner = shop.group.get_owner(shop.owner).id
     current = core.catalog.service(shop.id).specification
     shop.call(shop.owner, ModifyService(shop.id, replace(current, uses=("network:internet",))))
     closed = with_program_of(current, (), replace(current, release_command=("migrate",)))

@@ -127,7 +127,9 @@ def answer(group, node, request, within_s=5.0):
 @ONE_SEED
 def test_single_node_with_full_disk_keeps_serving(new_scenario):
     scenario = new_scenario(1, replicas=1)
-    group, web, full = scenario.group, scenario.services["web"], scenario.group[0]
+    group = scenario.group
+    web = scenario.services["web"]
+    full = scenario.group[0]
     running = list(full.environment.replicas)
     full.disk.fill()
     answer(group, full, group.make_create_request("mine", full))
@@ -156,7 +158,8 @@ def test_full_disk_never_counts_as_a_copy(new_scenario):
 @pytest.mark.parametrize(("slow", "slow_s", "copies"), [(0, 8.0, 2), (1, 8.0, 2), (1, 3600.0, 1)])
 def test_slow_disk_delays_writes_but_not_lookups(new_scenario, slow, slow_s, copies):
     scenario = new_scenario(2, replicas=2)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     group[slow].disk.speed = DiskSpeed(slow_probability=1.0, slow_s=slow_s)
     written = group[0].submit(group.make_create_request("more", group[0]))
     group.run(5.0)
@@ -170,7 +173,8 @@ def test_slow_disk_delays_writes_but_not_lookups(new_scenario, slow, slow_s, cop
 def test_full_disk_makes_only_that_node_read_only(new_scenario):
     """The node is read-only until space is freed. Other nodes are unaffected, and nothing is lost."""
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     full = group.get_serving_hosts(web)[0]
     full.disk.fill()
     writers = [node for node in group.hosts if node is not full]
@@ -192,7 +196,8 @@ def test_full_disk_makes_only_that_node_read_only(new_scenario):
 
 def test_slow_disk_does_not_trigger_failure_detection(new_scenario):
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     for node in group.hosts[:2]:
         node.disk.speed = DiskSpeed(flush_s=0.6, slow_probability=0.3, slow_s=2.5)
     for number in range(4):

@@ -31,7 +31,8 @@ from colla.node.api.diagnostics import list_name_conflicts
 from sim.group import SimGroup
 from sim.host import SimHost
 
-CLUB, WIKI = "club.example", "wiki.club.example"
+CLUB = "club.example"
+WIKI = "wiki.club.example"
 EARLY = Instant(0.0, 0.0)
 
 
@@ -91,7 +92,8 @@ def test_a_host_name_needs_the_approval_of_the_domain_owner() -> None:
     impostor = deploy(group, eve, "impostor", WIKI, "login.club.example", "elsewhere.example")
     deploy(group, bob, "blog", "blog.club.example")
     wiki = deploy(group, ada, "wiki")
-    domain, registry = make_domain(group, bob), ada.core.domains
+    domain = make_domain(group, bob)
+    registry = ada.core.domains
     write(group, ada, SetDomain(domain))
     assert registry.list_certified_hosts(domain) == ["blog.club.example", "login.club.example"]
     assert registry.find_service(WIKI) is None
@@ -113,7 +115,8 @@ def test_a_host_name_needs_the_approval_of_the_domain_owner() -> None:
 def test_only_consenting_online_gateways_with_valid_certificates_serve() -> None:
     group = start_sim_group(3, settle_s=3.0)
     ada, bob, eve = group.hosts
-    domain, registry = make_domain(group, ada, ada, bob, eve), ada.core.domains
+    domain = make_domain(group, ada, ada, bob, eve)
+    registry = ada.core.domains
     deploy(group, ada, "wiki", WIKI)
     write(group, ada, SetDomain(domain))
 

@@ -23,7 +23,8 @@ def break_one_environment(scenario, behavior):
 @pytest.mark.standard
 def test_crash_loops_and_failing_starts_move_elsewhere(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     for behavior in (CRASHES, ReplicaBehavior(launch_error="no memory", launch_error_probability=0.7)):
         bad = break_one_environment(scenario, behavior)
         group.run_until(
@@ -40,7 +41,8 @@ def test_crash_loops_and_failing_starts_move_elsewhere(new_scenario):
 
 def test_new_version_does_not_wait_for_the_backoff_of_a_crash_loop(new_scenario):
     scenario = new_scenario(1, replicas=1)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     host = break_one_environment(scenario, ReplicaBehavior(launch_error="it exits"))
     group.run(100.0)
     launches = host.environment.launches
@@ -64,7 +66,8 @@ def test_slow_starts_are_waited_for(new_scenario):
 
 def test_hanging_and_flapping_replicas_are_replaced(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     for behavior in (HANGS, FLAPS):
         break_one_environment(scenario, behavior)
     group.run_until(lambda: group.count_serving(web) >= 3, 30.0, "all begin")
@@ -81,7 +84,8 @@ def test_hanging_and_flapping_replicas_are_replaced(new_scenario):
 def test_environment_disconnects_while_replicas_must_stop(new_scenario):
     """A running replica must not count as stopped, nor be duplicated when the environment reconnects."""
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     away = group.get_serving_hosts(web)[0]
     away.detach_environments(25.0)
     group.set_active(web, False)
@@ -94,7 +98,8 @@ def test_environment_disconnects_while_replicas_must_stop(new_scenario):
 
 def test_replica_exit_is_detected_after_environment_reconnects(new_scenario):
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     away = group.get_serving_hosts(web)[0]
     away.detach_environments(5.0)
     away.environment.crash(web)
@@ -103,7 +108,8 @@ def test_replica_exit_is_detected_after_environment_reconnects(new_scenario):
 
 def test_replicas_that_ignore_stop_are_killed(new_scenario):
     scenario = new_scenario(3)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     for node in group.hosts:
         node.environment.behavior = IGNORES_STOP
     group.remove_service(web)

@@ -116,7 +116,8 @@ class SharedWiki:
 )
 def test_writes_of_a_disallowed_node_become_a_branch_that_the_owner_sees(how: Exclusion, fault: str) -> None:
     wiki = SharedWiki()
-    group, friend = wiki.group, wiki.friend
+    group = wiki.group
+    friend = wiki.friend
     wiki.switch_without_friend(how)
     if fault == "restart before":
         friend.power_off()
@@ -169,7 +170,8 @@ def test_checker_fails_a_node_that_serves_after_it_has_learned(monkeypatch: pyte
 
 def test_node_that_is_allowed_again_does_not_serve_alone_in_the_old_mode() -> None:
     wiki = SharedWiki()
-    group, friend = wiki.group, wiki.friend
+    group = wiki.group
+    friend = wiki.friend
     wiki.switch_without_friend("disallow")
     group.heal()
     group.run_until(lambda: not friend.environment.get_replicas(wiki.service), 60.0, "it stops")

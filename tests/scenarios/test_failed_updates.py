@@ -51,7 +51,8 @@ class UpdatedService:
         """Run until the version with `command` is in effect, has passed, and is the only one that serves."""
 
         def is_done() -> bool:
-            service, hosts = self.get_service(), self.group.get_serving_hosts(self.id)
+            service = self.get_service()
+            hosts = self.group.get_serving_hosts(self.id)
             found = [one.specification for host in hosts for one in host.environment.get_replicas(self.id)]
             is_wanted = "".join(service.specification.command) == command
             return is_wanted and service.release.is_proven and found == [service.specification]

@@ -144,7 +144,8 @@ async def test_report_says_how_to_let_another_node_run_a_service_with_egress(
     labels: dict[str, str], egress: bool, options: str
 ) -> None:
     group = SimGroup(1, ElectionKind.HASHING)
-    first, is_open = group[0], replace(DEFAULT_CONTRIBUTION, egress=True, port_25=True)
+    first = group[0]
+    is_open = replace(DEFAULT_CONTRIBUTION, egress=True, port_25=True)
     first.contribute(is_open)
     wanted = replace(group.make_specification("a", first), uses=(EGRESS_USE,), labels=labels)
     first.put_object(wanted.object, wanted.object_bytes)
@@ -326,7 +327,8 @@ async def test_service_survives_only_if_those_that_it_uses_do() -> None:
 async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    group, replicas = make_group(DEFAULT_CONTRIBUTION), AsyncMock()
+    group = make_group(DEFAULT_CONTRIBUTION)
+    replicas = AsyncMock()
     monkeypatch.setattr(standby, "PREPARED_KINDS", ("static",))  # The simulator has only this kind.
     monkeypatch.setattr(standby, "now", group[1].clock.now)
     preparer = standby.StandbyPreparer(lambda: group[1].core, replicas, AsyncMock(), lambda: 0, group[1].post)
@@ -378,7 +380,8 @@ async def list_causes(group: SimGroup) -> list[str]:
     for _ in range(4):
         watch_active_services(group, renew=True)
         group.run(10.0)
-    core, observed = group[0].core, observe_group(group, group[0])
+    core = group[0].core
+    observed = observe_group(group, group[0])
     node = SimpleNamespace(core=core, snapshot_service=None)
     with patch("colla.node.monitoring.fault_tolerance._check_volume", AsyncMock(side_effect=lambda *_: [])):
         reports = await describe_fault_tolerance(node, observed)

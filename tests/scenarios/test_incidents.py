@@ -37,7 +37,8 @@ class MemoryRpc:
     """The transport of one host, which reaches the hosts that it sees online."""
 
     def __init__(self, observed: ObservedGroup, host: SimHost) -> None:
-        self.observed, self.host = observed, host
+        self.observed = observed
+        self.host = host
         self.handlers: dict[RpcMethod[Any, Any], Any] = {}
         self.require_member = None
 
@@ -47,7 +48,8 @@ class MemoryRpc:
     async def call(self, node: NodeId, method: RpcMethod[Any, Any], request: Any, timeout_s: float) -> Any:
         if not self.observed.group.get_host(node).is_up:
             raise CollaError("unreachable", "The node is off.")
-        handle, codec = self.observed.rpcs[node].handlers[method], msgspec.msgpack
+        handle = self.observed.rpcs[node].handlers[method]
+        codec = msgspec.msgpack
         answer = await handle(self.host.node, codec.decode(codec.encode(request), type=method.request))
         return codec.decode(codec.encode(answer), type=method.response)
 
@@ -56,7 +58,8 @@ class ObservedGroup:
     """A simulated group that runs `web` with one replica, and the history of each host."""
 
     def __init__(self, scenario: Any, directory: Path, volume: VolumeSpec | None = None) -> None:
-        self.group, self.directory = scenario.group, directory
+        self.group = scenario.group
+        self.directory = directory
         self.rpcs: dict[NodeId, MemoryRpc] = {}
         self.histories: dict[NodeId, AvailabilityHistory] = {}
         self.web = self.group.deploy("web", 1, volume=volume)
@@ -97,10 +100,8 @@ class ObservedGroup:
         for host in self.group.get_up_hosts():
             await self.histories[host.node].pull(self.web)
         for host in self.group.get_up_hosts():
-            timeline, service = (
-                self.histories[host.node].get_timeline(self.web),
-                host.core.catalog.service(self.web),
-            )
+            timeline = self.histories[host.node].get_timeline(self.web)
+            service = host.core.catalog.service(self.web)
             reports.append(summarize_timeline("web", timeline, self.now_ms, is_active=service.active))
         assert all(one.incidents == reports[0].incidents for one in reports)
         return reports[0]
@@ -134,7 +135,8 @@ async def observed(new_scenario: Any, tmp_path: Path, request: pytest.FixtureReq
 
 @pytest.mark.standard
 async def test_crash_loop_is_one_incident_with_the_reason_of_the_crash(observed: ObservedGroup) -> None:
-    group, events = observed.group, EffectRecorder(observed.group)
+    group = observed.group
+    events = EffectRecorder(observed.group)
     observed.set_behavior(ReplicaBehavior(launch_error="no such file"))
     group.get_serving_hosts(observed.web)[0].environment.crash(observed.web)
     await observed.run(20.0)
@@ -168,7 +170,8 @@ async def test_replica_that_crashes_soon_after_each_start_makes_one_incident(obs
     "observed", [None, pytest.param(VolumeSpec(), marks=pytest.mark.extended)], indirect=True
 )
 async def test_incident_of_each_lost_node_survives_the_loss_of_the_next(observed: ObservedGroup) -> None:
-    group, victims = observed.group, []
+    group = observed.group
+    victims = []
     for _ in range(3):
         (victim,) = group.get_serving_hosts(observed.web)
         victims.append((victim.name, sorted(host.clock.now().wall_s for host in group.hosts)))
@@ -225,7 +228,8 @@ async def test_isolated_node_does_not_add_an_incident(
     new_scenario: Any, tmp_path: Path, nodes: int, can_start: bool
 ) -> None:
     observed = await observe_group(new_scenario(nodes, replicas=0), tmp_path)
-    group, (serving,) = observed.group, observed.group.get_serving_hosts(observed.web)
+    group = observed.group
+    (serving,) = observed.group.get_serving_hosts(observed.web)
     # The master is isolated if it does not run the replica. That is the harder case.
     master = group.get_master(observed.web)
     alone = next(host for host in (master, *group.hosts) if host is not serving)
@@ -257,7 +261,8 @@ async def test_outage_of_a_node_that_reboots_is_recorded_in_full(
     new_scenario: Any, tmp_path: Path, nodes: int
 ) -> None:
     observed = await observe_group(new_scenario(nodes, replicas=0), tmp_path)
-    group, (victim,) = observed.group, observed.group.get_serving_hosts(observed.web)
+    group = observed.group
+    (victim,) = observed.group.get_serving_hosts(observed.web)
     observed.set_behavior(ReplicaBehavior(launch_error="it does not run here"))
     victim.environment.behavior = WELL_BEHAVED
     group.crash(victim)
@@ -270,7 +275,8 @@ async def test_outage_of_a_node_that_reboots_is_recorded_in_full(
 
 
 async def test_time_in_which_all_nodes_slept_is_unknown(observed: ObservedGroup) -> None:
-    group, master = observed.group, observed.group.get_master(observed.web)
+    group = observed.group
+    master = observed.group.get_master(observed.web)
     for host in group.hosts:
         host.suspend()
     group.run(600.0)

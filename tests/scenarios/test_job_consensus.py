@@ -35,7 +35,9 @@ from sim.host import HostObserver, SimHost, SimRequest
 from sim.network import BROADBAND
 
 CAPABLE = replace(DEFAULT_CONTRIBUTION, environments=("process",))
-JOB, PERIOD_S, STEP_S = "tick", 5, 0.25
+JOB = "tick"
+PERIOD_S = 5
+STEP_S = 0.25
 TOKENS = count(1)
 
 
@@ -173,12 +175,11 @@ def test_a_node_that_may_not_run_the_service_cannot_write_its_ledger() -> None:
         group[0], SetAllowedNodes(service, AllowedNodes(members=(group.get_owner(group[0]).id.hex(),)))
     )
     group.run(15.0)
-    ledger, hostile = group[0].core.jobs.replicas[service].ledger, group[2].node
+    ledger = group[0].core.jobs.replicas[service].ledger
+    hostile = group[2].node
     assert ledger.voters == (group[0].node,)
-    forged, version = (
-        replace(ledger, number=ledger.number + 1, voters=(hostile,)),
-        (ledger.epoch, ledger.number),
-    )
+    forged = replace(ledger, number=ledger.number + 1, voters=(hostile,))
+    version = (ledger.epoch, ledger.number)
     inject_message(group[0], hostile, JobLedgerAccept(service, *version, VolumeBallot(0, 9, hostile), forged))
     inject_message(group[0], hostile, JobLedgerUpdate(service, ledger.epoch, forged.number, forged))
     assert claim(group, service, group[0], 60)
@@ -224,7 +225,8 @@ class ModelRunner:
     """When the command ends, on the boot clock, or None if none is running."""
 
     def step(self, service: ServiceId, starts: Counter[int], duration_s: float) -> None:
-        now, answer = self.host.clock.now(), self.request.result if self.request else None
+        now = self.host.clock.now()
+        answer = self.request.result if self.request else None
         if (
             self.run
             and isinstance(answer, JobLedger)
@@ -254,7 +256,8 @@ class ModelRunner:
 
 def inject_fault(group: SimGroup) -> None:
     rng = group.world.random(f"fault at {group.world.now_s}")
-    host, hosts = rng.choice(group.hosts), rng.sample(group.hosts, len(group.hosts))
+    host = rng.choice(group.hosts)
+    hosts = rng.sample(group.hosts, len(group.hosts))
     cut = rng.randrange(1, len(hosts))
     match rng.randrange(9):
         case 0:
@@ -280,7 +283,9 @@ def inject_fault(group: SimGroup) -> None:
 def run_with_faults(seed: int, seconds: int) -> None:
     group, service = start_group(2 + seed % 4, seed, loss=0.02 * (seed % 3))
     group.observers.append(AgreementChecker())
-    rng, runners, starts = group.world.random("jobs"), dict[str, ModelRunner](), Counter[int]()
+    rng = group.world.random("jobs")
+    runners = dict[str, ModelRunner]()
+    starts = Counter[int]()
 
     def run(duration_s: float, durations_s: list[float]) -> None:
         for _ in range(int(duration_s / STEP_S)):

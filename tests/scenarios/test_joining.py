@@ -40,7 +40,8 @@ def test_join_token_used_on_both_sides_of_partition_admits_one(new_scenario):
     inviter = group[0]
     join_token = group.invite(inviter)
     group.run(5.0)
-    one, other = group.prepare_join(join_token), group.prepare_join(join_token)
+    one = group.prepare_join(join_token)
+    other = group.prepare_join(join_token)
     group.partition([inviter, group[1], one], [group[2], group[3], group[4], other])
     group.run(8.0)
     for joiner in (one, other):

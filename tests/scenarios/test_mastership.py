@@ -28,7 +28,8 @@ def election(request: pytest.FixtureRequest) -> ElectionKind:
 @pytest.mark.standard
 def test_successor_takes_over_after_master_crash(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     master = group.get_master(web)
     group.crash(master)
     group.run_until(lambda: group.get_masters(web), TAKEN_OVER_S, "somebody masters web")
@@ -40,7 +41,8 @@ def test_successor_takes_over_after_master_crash(new_scenario):
 
 def test_graceful_shutdown_fails_over_without_timeout(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     master = group.get_master(web)
     master.stop()
     group.run_until(lambda: group.get_masters(web) not in ([], [master]), 1.5, "somebody else masters web")
@@ -49,7 +51,8 @@ def test_graceful_shutdown_fails_over_without_timeout(new_scenario):
 
 def test_master_and_secondaries_die(new_scenario):
     scenario = new_scenario(6, replicas=2)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     master = group.get_master(web)
     secondaries = master.core.dispatcher._masterships.mine[web].secondaries
     assert len(secondaries) == 2
@@ -64,8 +67,10 @@ def test_node_with_dead_masters_higher_ballot_accepts_live_master(new_scenario):
     Found in run 149 of the paper's validation with contention, where recovery took nine iterations.
     """
     scenario = new_scenario(4, replicas=2)
-    group, web = scenario.group, scenario.services["web"]
-    master, many = group.get_master(web), list(group.hosts)
+    group = scenario.group
+    web = scenario.services["web"]
+    master = group.get_master(web)
+    many = list(group.hosts)
     # They have no executors, which would report the rival's ballot to the master.
     contribution = msgspec.structs.replace(
         master.contribution, agents=(AgentKind.GROUP, AgentKind.DISPATCHER)
@@ -94,7 +99,8 @@ def test_node_with_dead_masters_higher_ballot_accepts_live_master(new_scenario):
 
 def test_survivor_of_two_nodes_manages_services(new_scenario):
     scenario = new_scenario(2, replicas=2)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     left, dead = group.hosts
     group.crash(dead)
     group.run_until(lambda: group.get_masters(web) == [left], TAKEN_OVER_S, "the other masters web")
@@ -112,7 +118,8 @@ def test_survivor_of_two_nodes_manages_services(new_scenario):
 
 def test_hung_master_is_replaced(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     master = group.get_master(web)
     master.stall(25.0)
     group.run_until(lambda: group.get_masters(web), 15.0, "somebody else masters web")
@@ -139,8 +146,10 @@ def test_a_hanging_nearest_dispatcher_blocks_nobody(new_scenario, election):
 
 def test_a_partition_with_two_masters_heals(new_scenario):
     scenario = new_scenario(6)
-    group, web = scenario.group, scenario.services["web"]
-    left, right = group.hosts[:3], group.hosts[3:]
+    group = scenario.group
+    web = scenario.services["web"]
+    left = group.hosts[:3]
+    right = group.hosts[3:]
     group.partition(left, right)
     group.run_until(
         lambda: all(any(one in side for one in group.get_masters(web)) for side in (left, right)),
@@ -167,7 +176,8 @@ def test_a_partition_with_two_masters_heals(new_scenario):
 
 def test_partial_partition_keeps_replicas_running(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     group.partition(group.hosts[:2], group.hosts[3:])
     for _ in range(40):
         group.run(1.0)
@@ -180,7 +190,8 @@ def test_partial_partition_keeps_replicas_running(new_scenario):
 def test_master_behind_one_way_partition_is_replaced(new_scenario, deaf):
     """The master can only send, or can only receive."""
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     master = group.get_master(web)
     others = [node for node in group.hosts if node is not master]
     if deaf:
@@ -197,7 +208,8 @@ def test_master_behind_one_way_partition_is_replaced(new_scenario, deaf):
 
 def test_flapping_dispatcher_does_not_regain_mastership(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     flapping = group.get_master(web)
     taken_over = 0
     for _ in range(4):
@@ -216,7 +228,8 @@ def test_flapping_dispatcher_does_not_regain_mastership(new_scenario):
 def test_nearest_dispatcher_regains_mastership_once_caught_up(new_scenario, election):
     """This applies to hashing only. With contention, the current master keeps the service."""
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     nearest_one = group.get_master(web)
     group.crash(nearest_one)
     group.run_until(lambda: group.get_masters(web), TAKEN_OVER_S, "somebody masters web")
@@ -236,7 +249,8 @@ def test_nearest_dispatcher_regains_mastership_once_caught_up(new_scenario, elec
 def test_stalled_master_steps_down(new_scenario):
     """The stall is too short for the node to be marked offline, but longer than secondaries wait."""
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     master = group.get_master(web)
     master.stall(3.0)
     group.run(4.5)
@@ -247,7 +261,8 @@ def test_stalled_master_steps_down(new_scenario):
 def test_replicas_keep_running_when_dispatchers_are_withdrawn(new_scenario):
     """Another dispatcher takes over. With none left, replicas keep running, even on an isolated node."""
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     master = group.get_master(web)
     contribution = master.settings.contribution
     agents = tuple(agent for agent in contribution.agents if agent is not AgentKind.DISPATCHER)

@@ -48,7 +48,8 @@ def test_removed_member_is_disconnected_and_services_await_transfer(new_scenario
 def test_removed_members_writes_during_partition_are_discarded(new_scenario):
     scenario = new_scenario(5, replicas=2)
     group = scenario.group
-    removed, misled = group[3], group[4]
+    removed = group[3]
+    misled = group[4]
     before = group.deploy("before", replicas=1, at=removed)
     scenario.settle(30.0)
     group.partition(group.hosts[:3], group.hosts[3:])
@@ -70,7 +71,8 @@ def test_removed_members_writes_during_partition_are_discarded(new_scenario):
 def test_guest_cannot_deploy_and_removed_node_learns_the_reason(new_scenario):
     scenario = new_scenario(4, replicas=2)
     group = scenario.group
-    guest, away = group[2], group[3]
+    guest = group[2]
+    away = group[3]
     group.call(group[0], SetMemberRole(member_of(group, guest), Role.GUEST))
     group.run(1.0)
     refused = group.call(guest, CreateService(group.make_specification("more", guest), 1, True))
@@ -90,7 +92,8 @@ def test_guest_cannot_deploy_and_removed_node_learns_the_reason(new_scenario):
 def test_join_token_is_revoked_when_inviter_becomes_guest(new_scenario):
     group = new_scenario(2, replicas=1).group
     joiner = group.prepare_join(group.invite(group[1]))
-    join, joiner.settings.join = joiner.settings.join, None
+    join = joiner.settings.join
+    joiner.settings.join = None
     group.call(group[0], SetMemberRole(member_of(group, group[1]), Role.GUEST))
     joiner.start()
     refused = group.call(joiner, join)

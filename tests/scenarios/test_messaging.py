@@ -86,7 +86,8 @@ def test_offline_node_catches_up_within_seconds(new_scenario):
     """It gets 50 messages, 200 events and a renamed service within 5 s, in order and exactly once."""
     scenario = new_scenario(6, replicas=2)
     group = scenario.group
-    away, authors = group[5], group.hosts[:4]
+    away = group[5]
+    authors = group.hosts[:4]
     name = ListEvents(subscriber="bookkeeping", topics=("shop.orders",))
     group.call(away, name)
     away.stop()
@@ -134,7 +135,8 @@ def test_offline_node_catches_up_within_seconds(new_scenario):
 def test_messages_and_events_cross_a_healed_partition(new_scenario):
     scenario = new_scenario(5, replicas=0)
     group = scenario.group
-    left, right = group.hosts[:2], group.hosts[2:]
+    left = group.hosts[:2]
+    right = group.hosts[2:]
     group.partition(left, right)
     group.run(8.0)
     for number in range(10):
@@ -165,11 +167,13 @@ def test_restored_disk_loses_and_duplicates_no_event(new_scenario):
     """
     scenario = new_scenario(4, replicas=0)
     group = scenario.group
-    author, others = group[1], [group[0], group[2], group[3]]
+    author = group[1]
+    others = [group[0], group[2], group[3]]
     for number in range(3):
         publish(group, author, b'"before %d"' % number)
     group.run(12.0)
-    backup, objects = author.disk.snapshot(), dict(author.objects.sizes)
+    backup = author.disk.snapshot()
+    objects = dict(author.objects.sizes)
     for number in range(5):
         publish(group, author, b'"lost %d"' % number)
     send(group, author, (group[0],), "before the disk died")
@@ -227,7 +231,9 @@ def test_subscriber_processes_each_event_once_across_crashes(new_scenario):
     """
     scenario = new_scenario(3, replicas=0)
     group = scenario.group
-    reader, program, published = group[2], Subscriber(), 0
+    reader = group[2]
+    program = Subscriber()
+    published = 0
     ask = ListEvents(subscriber="program", topics=("shop.orders",), limit=4)
     group.call(reader, ask)
     for round_number in range(8):
@@ -421,7 +427,8 @@ def test_node_without_a_network_does_not_flood_the_group_events(new_scenario):
 
 def test_only_a_replaced_replica_is_called_repaired(new_scenario):
     scenario = new_scenario(4, replicas=1)
-    group, service = scenario.group, scenario.services["web"]
+    group = scenario.group
+    service = scenario.services["web"]
     if (master := group.get_master(service)) in group.get_serving_hosts(service):
         master.contribute(replace(master.core.contribution, environments=()))
         group.run(15.0)

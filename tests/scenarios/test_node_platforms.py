@@ -16,7 +16,8 @@ from sim.fault_tolerance import observe_group
 from sim.group import SimGroup
 from sim.host import SimHost
 
-PC, PI = NodePlatform("linux-x86_64", "3.12"), NodePlatform("linux-aarch64", "3.11")
+PC = NodePlatform("linux-x86_64", "3.12")
+PI = NodePlatform("linux-aarch64", "3.11")
 
 
 def add_node(group: SimGroup, platform: NodePlatform) -> SimHost:

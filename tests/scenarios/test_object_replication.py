@@ -142,7 +142,8 @@ def test_corrupt_copies_are_repaired_from_peers(new_scenario):
 def test_only_unreferenced_objects_are_garbage_collected(new_scenario):
     scenario = new_scenario(5, replicas=0, config=CoreConfig(copies=FAST_COPIES))
     group = scenario.group
-    old, draft = ObjectId(digest(b"first cut")), ObjectId(digest(b"never named"))
+    old = ObjectId(digest(b"first cut"))
+    draft = ObjectId(digest(b"never named"))
     put(group, group[0], "film", old)
     put(group, group[1], "also", old)
     put(group, group[0], "film", FILM)
@@ -187,7 +188,8 @@ def test_concurrent_writes_of_a_name_keep_the_loser(new_scenario):
     scenario = new_scenario(6, replicas=0, config=CoreConfig(copies=FAST_COPIES))
     group = scenario.group
     other = ObjectId(digest(b"another film"))
-    left, right = group.hosts[:3], group.hosts[3:]
+    left = group.hosts[:3]
+    right = group.hosts[3:]
     group.partition(left, right)
     group.run(15.0)
     put(group, left[0], "film", FILM)

@@ -17,7 +17,8 @@ from sim.volumes import Notes, VolumeWorkload
 both_modes = pytest.mark.parametrize(
     "writes", ["consistent", pytest.param("available", marks=pytest.mark.extended)]
 )
-SAVED_BYTES, UPLINK_BYTES_S = 12_000_000, 500_000
+SAVED_BYTES = 12_000_000
+UPLINK_BYTES_S = 500_000
 SENT_S = 100.0
 """The uplink carries the saved state to both standbys in half of this time."""
 
@@ -201,7 +202,8 @@ def test_disallowed_node_keeps_and_reports_the_last_writes() -> None:
 
 @pytest.mark.parametrize(("can_wait", "grace_s"), [(True, 5.0), (False, 2.0)])
 def test_program_gets_its_grace_period_if_the_node_can_wait(can_wait: bool, grace_s: float) -> None:
-    wiki, granted_s = SimulatedWiki("consistent"), []
+    wiki = SimulatedWiki("consistent")
+    granted_s = []
 
     class StopObserver(HostObserver):
         def on_effect(self, host: SimHost, effect: Effect) -> None:

@@ -50,7 +50,8 @@ def test_crashed_node_is_not_reported_as_a_missing_link() -> None:
 @pytest.mark.parametrize(("group_agents", "cut_off"), [(2, 1), (2, 2), (3, 1)])
 def test_nodes_without_a_group_agent_repair_after_losing_all_others(group_agents: int, cut_off: int) -> None:
     group = start_sim_group(group_agents + cut_off)
-    lost, left = group.hosts[:group_agents], group.hosts[group_agents:]
+    lost = group.hosts[:group_agents]
+    left = group.hosts[group_agents:]
     for host in left:
         host.contribute(replace(WITHOUT_GROUP_AGENT, paused=True))
     group.run(3.0)

@@ -118,10 +118,8 @@ def test_another_node_runs_the_command_with_the_secrets_if_the_first_one_fails()
 
 def test_failed_command_leaves_the_old_replicas_alone_and_lost_ones_are_replaced():
     group, service = start_shop()
-    old, launches = (
-        group[0].core.catalog.service(service),
-        sum(one.environment.launches for one in group.hosts),
-    )
+    old = group[0].core.catalog.service(service)
+    launches = sum(one.environment.launches for one in group.hosts)
     deploy(group, service, "false")
     group.crash(group[0])
     group.run(25.0)
@@ -209,10 +207,12 @@ def test_change_that_a_failure_would_undo_is_refused_during_the_release():
 def test_long_migrations_do_not_keep_other_services_from_starting():
     group = SimGroup(3, ElectionKind.HASHING, replay_command="pytest tests/scenarios/test_release_phase.py")
     group.grow(1)
-    host, environment = group[0], group[0].environment
+    host = group[0]
+    environment = group[0].environment
     services = [group.deploy(name, 1, volume=VolumeSpec()) for name in ("shop", "wiki")]
     group.run_until(lambda: all(map(group.count_serving, services)), 30.0, "they run")
-    quick, environment.behavior = environment.behavior, replace(environment.behavior, prepare_s=900.0)
+    quick = environment.behavior
+    environment.behavior = replace(environment.behavior, prepare_s=900.0)
     for service in services:
         deploy(group, service, "true")
 
@@ -246,7 +246,8 @@ def make_api_call(group, service, body, on_written=lambda: None):
 
 async def test_release_never_begins_without_the_secrets_of_its_deploy():
     group, service = start_shop()
-    core, seen = group[0].core, []
+    core = group[0].core
+    seen = []
     group.call(group[0], SetSecrets(service, (("DATABASE", SecretText("old")),)))
     existing = core.catalog.service(service)
     wanted = replace(existing.specification, release_command=("true",))
@@ -363,7 +364,8 @@ def test_rollback_offers_no_snapshot_unless_the_release_has_passed():
     call = make_api_call(group, service, None)
     snapshot = SimpleNamespace(metadata=SimpleNamespace(trigger="update", version=1))
     call.node = SimpleNamespace(snapshot_service=SimpleNamespace(list_snapshots=lambda _: [snapshot]))
-    phase, offered = deploy(group, service, "true").release, []
+    phase = deploy(group, service, "true").release
+    offered = []
     for state in ("pending", "failed", "passed"):
         group.call(group[0], ReportReleasePhase(service, phase.id, state))
         offered.append(volume_routes._find_rollback_snapshot(call, call.resolve_service()))

@@ -54,7 +54,8 @@ def list_versions(host: SimHost) -> list[str]:
 
 
 def sign(group: SimGroup, author: SimHost, release: ReleaseBody, number: int = 1) -> SignedRecord:
-    log, key = LogName(author.node, bytes(16), TOPIC_RELEASES), RecordKey(KIND_RELEASE, b"%d" % number)
+    log = LogName(author.node, bytes(16), TOPIC_RELEASES)
+    key = RecordKey(KIND_RELEASE, b"%d" % number)
     body = encode_body(replace(release, node=release.node or author.node))
     payload = RecordPayload(log, number, key, Stamp(1), (), body)
     return sign_record(group.group, author.core.identity.secret, payload).signed
@@ -153,7 +154,8 @@ def test_only_an_administrator_withdraws_a_release_and_that_is_final() -> None:
     assert not publish(group, ada, make_release("1")) and not publish(group, ada, make_release("999"))
     assert group.call(eve, WithdrawRelease("999")).code == "not_allowed"
     assert group.call(bob, WithdrawRelease("998")).code == "not_found"
-    log, key = LogName(eve.node, bytes(16), TOPIC_RELEASES), RecordKey(KIND_WITHDRAWN, digest(b"999"))
+    log = LogName(eve.node, bytes(16), TOPIC_RELEASES)
+    key = RecordKey(KIND_WITHDRAWN, digest(b"999"))
     forged = sign_record(
         group.group, eve.core.identity.secret, RecordPayload(log, 1, key, Stamp(1), (), b"999")
     )

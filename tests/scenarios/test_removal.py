@@ -86,7 +86,8 @@ def forge_admission(
     group: SimGroup, author: SimHost, node: SecretKey, *, signed: bool = True
 ) -> list[Record]:
     """Return backdated records that add `node` to the member of `author`."""
-    token, node_id = SecretKey(author.node), NodeId(node.public)
+    token = SecretKey(author.node)
+    node_id = NodeId(node.public)
     claim = sign_claim(group.group, token, author.node, node_id, "ghost", None, "")
     claim = add_node_signature(group.group, claim, node) if signed else claim
     invite = JoinTokenBody(token.public, group.get_owner(author).id, 1e12, True)
@@ -119,7 +120,8 @@ def test_the_nodes_that_a_removed_member_added_for_others_are_removed(leaves_fir
     group, anna, ben, eve = start_with_eve()
     change(group, anna, RemoveNode(ben.node))
     planted = add_node_for(group, eve, ben)
-    second, friend = group.join_own_host(planted), group.join(inviter=eve)
+    second = group.join_own_host(planted)
+    friend = group.join(inviter=eve)
     group.run(2.0)
     assert anna.core.membership.owner_of(second.node) == group.get_owner(ben).id
     if leaves_first:
@@ -158,7 +160,8 @@ def test_a_member_without_the_role_still_removes_her_own_stolen_node() -> None:
     group, anna, ben, desktop = start_with_eve()
     laptop = group.join_own_host(desktop)
     change(group, anna, RemoveNode(ben.node))
-    planted, own = add_node_for(group, laptop, ben), group.join_own_host(laptop)
+    planted = add_node_for(group, laptop, ben)
+    own = group.join_own_host(laptop)
     change(group, laptop, SetMemberRole(group.get_owner(desktop).id, Role.MEMBER))
     scope, _ = desktop.core.administration.prepare_removal(RemoveNode(laptop.node), EARLY)
     assert (scope.nodes, scope.out_of_reach) == ((laptop.node, own.node), (planted.node,))
@@ -171,8 +174,10 @@ def test_a_member_without_the_role_still_removes_her_own_stolen_node() -> None:
 def test_a_removal_spares_its_own_node_the_kept_ones_and_what_they_added() -> None:
     group = start_sim_group(2, settle_s=3.0)
     anna, laptop = group.hosts
-    between, nas = group.join_own_host(laptop), group.join_own_host(laptop)
-    desktop, camera = group.join_own_host(between), group.join_own_host(nas)
+    between = group.join_own_host(laptop)
+    nas = group.join_own_host(laptop)
+    desktop = group.join_own_host(between)
+    camera = group.join_own_host(nas)
     tablet = group.join_own_host(desktop)
     group.run(2.0)
     change(group, desktop, RemoveNode(laptop.node, keep=(nas.node,)))
@@ -183,9 +188,11 @@ def test_a_removal_spares_its_own_node_the_kept_ones_and_what_they_added() -> No
 def test_members_whom_a_stolen_node_invited_go_only_on_request(with_invited: bool) -> None:
     group = start_sim_group(1, settle_s=3.0)
     (anna,) = group.hosts
-    laptop, honest = group.join_own_host(anna), group.join(inviter=anna)
+    laptop = group.join_own_host(anna)
+    honest = group.join(inviter=anna)
     friend = group.join(inviter=laptop)
-    second, distant = group.join_own_host(friend), group.join(inviter=friend)
+    second = group.join_own_host(friend)
+    distant = group.join(inviter=friend)
     group.run(2.0)
     change(group, anna, RemoveNode(laptop.node, with_invited=with_invited))
     assert list_nodes(honest) == names(anna, honest, *(() if with_invited else (friend, second, distant)))
@@ -196,8 +203,10 @@ def test_members_whom_a_stolen_node_invited_go_only_on_request(with_invited: boo
 def test_a_retired_node_keeps_what_it_made(retire: bool) -> None:
     group = start_sim_group(2, settle_s=3.0)
     anna, old = group.hosts
-    new, nas = group.join_own_host(old), group.join_own_host(old)
-    token, key = derive_token_key(group.group, "phone"), SecretKey(b"k" * 32).public
+    new = group.join_own_host(old)
+    nas = group.join_own_host(old)
+    token = derive_token_key(group.group, "phone")
+    key = SecretKey(b"k" * 32).public
     create = replace(group.make_create_request("wiki", old, 1), origins=SettingOrigins("files"))
     service = group.call(old, create).service
     group.call(old, CreateAccessToken(token, "phone", (), 3600))
@@ -277,7 +286,8 @@ def test_a_removed_administrator_cannot_strike_back_under_an_old_sequence_number
 def test_a_node_with_two_owners_does_not_return_as_the_other_one(removal: str) -> None:
     group = start_sim_group(2, settle_s=3.0)
     anna, ben = group.hosts
-    laptop, ghost = group.join_own_host(ben), SecretKey(b"g" * 32)
+    laptop = group.join_own_host(ben)
+    ghost = SecretKey(b"g" * 32)
     group.invite(laptop)
     as_puppet, _ = forge_join(group, laptop, ghost, SecretKey(b"p" * 32), 5)
     as_ben, admission = forge_join(group, laptop, ghost, None, 9)
@@ -294,7 +304,8 @@ def test_a_node_with_two_owners_does_not_return_as_the_other_one(removal: str) -
 
 def test_a_node_does_not_fall_back_to_a_claim_that_it_has_not_signed() -> None:
     group, anna, ben, eve = start_with_eve()
-    laptop, friend = group.join_own_host(ben), group.join(inviter=eve)
+    laptop = group.join_own_host(ben)
+    friend = group.join(inviter=eve)
     group.invite(laptop)
     deliver(group, forge_admission(group, laptop, friend.core.identity.secret, signed=False))
     change(group, anna, RemoveNode(laptop.node, with_invited=True))
@@ -417,7 +428,8 @@ def test_a_modified_administrator_cannot_claim_that_a_member_has_no_node(has_nod
     change(group, desktop, RemoveNode(ben.node, retire=True))
     if not has_node:
         change(group, anna, RemoveNode(desktop.node))
-    token, past = SecretKey(b"t" * 32), eve.core.membership.heads()
+    token = SecretKey(b"t" * 32)
+    past = eve.core.membership.heads()
     ghost = SecretKey(b"g" * 32)
     claim = sign_claim(group.group, token, eve.node, NodeId(ghost.public), "ghost", None, "")
     claim = add_node_signature(group.group, claim, ghost)

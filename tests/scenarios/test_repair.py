@@ -10,7 +10,8 @@ from sim.environment import ReplicaBehavior
 @pytest.mark.standard
 def test_crashed_replica_is_replaced(new_scenario):
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     group.get_serving_hosts(web)[0].environment.crash(web)
     group.run_until(lambda: group.count_serving(web) == 3, 10.0, "three replicas serve again")
     scenario.settle(20.0)
@@ -19,7 +20,8 @@ def test_crashed_replica_is_replaced(new_scenario):
 def test_only_replica_is_replaced_after_node_failure(new_scenario):
     """In a small group, the outage lasts at most four seconds, even if the master fails too."""
     scenario = new_scenario(3, replicas=1)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     group.crash(group.get_serving_hosts(web)[0])
     group.run_until(lambda: group.count_serving(web) == 1, 4.0, "it answers again")
     scenario.settle(60.0)
@@ -27,7 +29,8 @@ def test_only_replica_is_replaced_after_node_failure(new_scenario):
 
 def test_a_hanging_replica_is_replaced(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     sick = group.get_serving_hosts(web)[0]
     sick.environment.hang(web)
     group.run_until(lambda: group.count_serving(web) == 3, 60.0, "three replicas serve again")
@@ -46,7 +49,8 @@ def test_a_hanging_replica_is_replaced(new_scenario):
 def test_service_moves_away_from_nodes_where_it_fails(new_scenario, behavior):
     """The program fails on two of five nodes. Another service on those nodes is unaffected."""
     scenario = new_scenario(5, replicas=5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     for node in group.hosts[1:3]:
         node.environment.behavior_by_service["picky"] = behavior
     picky = group.deploy("picky", replicas=3)
@@ -59,7 +63,8 @@ def test_service_moves_away_from_nodes_where_it_fails(new_scenario, behavior):
 
 def test_a_lost_object_is_copied_again(new_scenario):
     scenario = new_scenario(5, replicas=1)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     site = group[0].core.catalog.service(web).specification.object
     holders = [node for node in group.hosts if site in node.objects.sizes]
     assert len(holders) >= 3
@@ -77,7 +82,8 @@ def test_a_lost_object_is_copied_again(new_scenario):
 
 def test_a_corrupt_object_is_fetched_again(new_scenario):
     scenario = new_scenario(4, replicas=1)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     site = group[0].core.catalog.service(web).specification.object
     running = group.get_serving_hosts(web)[0]
     for node in group.hosts:
@@ -92,7 +98,8 @@ def test_a_corrupt_object_is_fetched_again(new_scenario):
 def test_suspend_and_resume(new_scenario):
     """A laptop that is the master sleeps for minutes, and all of its state is stale when it resumes."""
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     laptop = group.get_master(web)
     laptop.suspend()
     group.run_until(lambda: group.get_masters(web) not in ([], [laptop]), 15.0, "somebody else masters web")
@@ -131,7 +138,8 @@ def test_group_converges_after_short_suspend(new_scenario):
 
 def test_services_return_after_cold_start(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     blog = group.deploy("blog", replicas=2, at=group[1])
     scenario.settle(15.0)
     group.crash(*group.hosts)
@@ -149,7 +157,8 @@ def test_services_return_after_cold_start(new_scenario):
 
 def test_replicas_survive_agent_restarts(new_scenario):
     scenario = new_scenario(4)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     before = {name for one in group.hosts for name in one.environment.replicas}
     for node in group.get_serving_hosts(web):
         node.kill()
@@ -165,7 +174,8 @@ def test_replicas_survive_agent_restarts(new_scenario):
 def test_short_stalls_do_not_trigger_failure_detection(new_scenario):
     """An overloaded node whose event loop repeatedly stalls for up to two seconds is not marked offline."""
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     rng = group.world.random("stalls")
     for _ in range(12):
         rng.choice(group.hosts).stall(rng.uniform(0.2, 2.0))

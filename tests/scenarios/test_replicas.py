@@ -53,7 +53,8 @@ def idle_runner(group, service):
 @pytest.mark.standard
 def test_late_node_gets_one_spare_that_is_trimmed_later(new_scenario):
     scenario = new_scenario(6)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     idle_runner(group, web).stall(3.4)
     group.run_until(lambda: group.count_serving(web) == 4, 4.5, "a spare runs beside the one that is late")
     group.run(20.0)
@@ -65,7 +66,8 @@ def test_late_node_gets_one_spare_that_is_trimmed_later(new_scenario):
 
 def test_no_spares_when_many_are_late_together(new_scenario):
     scenario = new_scenario(6)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     for node in [one for one in group.hosts if one not in group.get_masters(web)][:3]:
         node.stall(3.1)
     group.run(3.1)
@@ -94,7 +96,8 @@ def test_all_services_of_one_silent_node_get_their_spares(new_scenario):
 
 def test_scaling_takes_effect_at_once(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     group.scale(web, 5)
     group.run_until(lambda: group.count_serving(web) == 5, 2.0)
     group.scale(web, 1)
@@ -135,7 +138,8 @@ def test_missing_replicas_are_reported_and_explained_per_node(new_scenario):
 def test_rolling_update_replaces_one_replica_at_a_time(new_scenario, nodes, replicas, least):
     """If a node is free, the new replica serves before an old one stops."""
     scenario = new_scenario(nodes, replicas)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     modify(group, web, group[0], 2)
 
     def done():
@@ -148,7 +152,8 @@ def test_rolling_update_replaces_one_replica_at_a_time(new_scenario, nodes, repl
 
 def test_last_update_wins_and_broken_update_keeps_old_version(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     for version in (2, 3):
         modify(group, web, group[0], version)
         group.run(1.2)
@@ -195,8 +200,10 @@ def test_likely_next_executor_prefetches_files(new_scenario):
 
 def test_subscriber_receives_locations_and_updates(new_scenario):
     scenario = new_scenario(6)
-    group, web = scenario.group, scenario.services["web"]
-    master, recorder = group.get_master(web), EffectRecorder(group)
+    group = scenario.group
+    web = scenario.services["web"]
+    master = group.get_master(web)
+    recorder = EffectRecorder(group)
     asker = next(one for one in group.hosts if one is not master)
     others = [one for one in group.hosts if one is not asker]
     for node in others:
@@ -227,9 +234,11 @@ def test_subscriber_receives_locations_and_updates(new_scenario):
 
 def test_failure_hint_triggers_a_check_but_no_replacement(new_scenario):
     scenario = new_scenario(5)
-    group, web = scenario.group, scenario.services["web"]
+    group = scenario.group
+    web = scenario.services["web"]
     group.run(10.0)
-    master, suspect = group.get_master(web), idle_runner(group, web)
+    master = group.get_master(web)
+    suspect = idle_runner(group, web)
     (replica,) = suspect.environment.get_replicas(web)
     recorder = EffectRecorder(group)
     inject_message(master, group[0].node, LocationFailed(web, replica.replica))

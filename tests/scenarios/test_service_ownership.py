@@ -178,7 +178,8 @@ def test_each_owner_can_transfer_and_the_changes_of_all_stay(
 
 @pytest.mark.parametrize("attack", ["spec", "replicas", "delegates", "adopted", "gone", "secret"])
 def test_creators_records_do_not_count_after_a_transfer(group: SimGroup, attack: str) -> None:
-    creator, me = group[1], get_member(group, group[1])
+    creator = group[1]
+    me = get_member(group, group[1])
     shop = create(group, creator, "shop").service
     group.call(creator, SetDelegates(shop, (me,)))
     group.call(creator, TransferService(shop, get_member(group, group[2])))
@@ -201,7 +202,8 @@ def test_creators_records_do_not_count_after_a_transfer(group: SimGroup, attack:
 
 def test_changes_that_could_have_no_effect_are_refused(group: SimGroup) -> None:
     shop = create(group, group[1], "shop").service
-    delegate, guest = get_member(group, group[2]), get_member(group, group[3])
+    delegate = get_member(group, group[2])
+    guest = get_member(group, group[3])
     group.call(group[1], SetDelegates(shop, (delegate,)))
     group.call(group[0], SetMemberRole(guest, Role.GUEST))
     group.run(1.0)
@@ -215,7 +217,8 @@ def test_changes_that_could_have_no_effect_are_refused(group: SimGroup) -> None:
 
 
 def test_change_that_a_forged_record_outranks_is_not_reported_as_done(group: SimGroup) -> None:
-    owner, delegate = group[1], group[2]
+    owner = group[1]
+    delegate = group[2]
     shop = create(group, owner, "shop").service
     group.call(owner, SetDelegates(shop, (get_member(group, delegate),)))
     key = RecordKey("replicas", shop)
@@ -235,7 +238,8 @@ def test_change_that_a_forged_record_outranks_is_not_reported_as_done(group: Sim
 def test_a_transferred_service_loses_host_root_on_its_creators_node(
     group: SimGroup, is_returned: bool
 ) -> None:
-    creator, kinds = group[1], group[1].core.context.own.environments
+    creator = group[1]
+    kinds = group[1].core.context.own.environments
     creator.post(EnvironmentsChanged(kinds, tuple((kind, "root-container") for kind in kinds)))
     shop = group.deploy("shop", 4, at=creator)
     group.run_until(lambda: bool(creator.environment.get_replicas(shop)), 30.0, "the creator's node runs it")

@@ -86,7 +86,8 @@ class SiteGroup(HostObserver):
 
     def expect_all_writes(self, within_s: float) -> None:
         """Assert that a new write is confirmed in time, by a node that has all earlier ones."""
-        began_s, writes = self.group.world.now_s, self.clients.writes
+        began_s = self.group.world.now_s
+        writes = self.clients.writes
         self.clients.write_interval_s = 0.2
         self.group.run_until(lambda: writes[-1][0] > began_s, within_s, "a write is confirmed")
         self.clients.write_interval_s = 2.0

@@ -139,11 +139,13 @@ class TransitionChecker(HostObserver):
 
     def after_step(self, host: SimHost, event: CoreEvent, effects: list[Effect]) -> None:
         for name, probe in PROBES.items():
-            before, after = self._states[host.name, name], probe(host.core)
+            before = self._states[host.name, name]
+            after = probe(host.core)
             if before == after:
                 continue
             for key in dict.fromkeys((*before, *after)):
-                one, other = before.get(key, NO_STATE), after.get(key, NO_STATE)
+                one = before.get(key, NO_STATE)
+                other = after.get(key, NO_STATE)
                 self.seen[name][other] = None
                 if one != other:
                     self.changes += 1

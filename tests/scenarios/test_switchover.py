@@ -199,7 +199,8 @@ def test_only_those_who_may_change_a_service_move_it() -> None:
     group = start_sim_group(3)
     service = group.deploy("wiki", 1, volume=VolumeSpec())
     group.run(15.0)
-    (source,), master = group.get_serving_hosts(service), group.get_master(service)
+    (source,) = group.get_serving_hosts(service)
+    master = group.get_master(service)
     stranger = next(one for one in group.hosts[1:] if one is not master)
     for request in (MoveService(service, stranger.node, 1), SetPreferredNode(service, stranger.node)):
         refusal = group.call(stranger, request)
@@ -243,7 +244,8 @@ def test_service_does_not_return_to_a_standby_that_is_not_ready() -> None:
 @pytest.mark.parametrize("fault", ["start", "crash", "power"])
 def test_returns_that_do_not_last_become_rare(election: ElectionKind, fault: str) -> None:
     wiki = MovingWiki("consistent", election)
-    target, attempts = wiki.target, wiki.target.environment.launches
+    target = wiki.target
+    attempts = wiki.target.environment.launches
     target.environment.behavior = {"start": EXITS_AT_ONCE, "crash": CRASHES}.get(fault, WELL_BEHAVED)
     wiki.prefer(target)
     for _ in range(120):

@@ -74,7 +74,8 @@ def test_nothing_that_happens_to_both_standbys_lowers_min_replicas(how: str) -> 
     wiki = SimulatedWiki("consistent")
     first, *standbys = wiki.clients.rank_hosts()
     for node in (host.name for host in standbys):
-        paused, small = acts.ContributionOverrides(paused=True), acts.ContributionOverrides(disk_bytes=1000)
+        paused = acts.ContributionOverrides(paused=True)
+        small = acts.ContributionOverrides(disk_bytes=1000)
         faults = {
             "power-off": acts.PowerOff(at_s=0, node=node),
             "shutdown": acts.Stop(at_s=0, node=node),

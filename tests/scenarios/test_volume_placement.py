@@ -60,7 +60,8 @@ class StatefulService:
         """Wait for the next confirmed write, assert that no earlier one is lost, and return the confirming
         node.
         """
-        began_s, writes = self.group.world.now_s, self.clients.writes
+        began_s = self.group.world.now_s
+        writes = self.clients.writes
         self.group.run_until(
             lambda: bool(writes) and writes[-1][0] > began_s, within_s, "a write is confirmed"
         )
@@ -103,7 +104,8 @@ def test_initial_consistency_mode_depends_on_the_number_of_nodes() -> None:
 @pytest.mark.parametrize("last", [0, 1, 2])
 def test_node_that_cannot_mount_becomes_primary_only_if_no_other_can(last: int) -> None:
     group = group_of(3)
-    untracked, kinds = group[last], group[last].core.context.own.environments
+    untracked = group[last]
+    kinds = group[last].core.context.own.environments
     untracked.post(EnvironmentsChanged(kinds, untracked=kinds))
     group.run(2.0)
     wiki = StatefulService(group)
@@ -247,11 +249,13 @@ def test_new_primary_has_secrets_after_owners_node_dies() -> None:
 
 def test_disallowed_node_gets_no_volume_replica_and_no_vote() -> None:
     group = group_of(3)
-    wiki, outsider = StatefulService(group), group[2]
+    wiki = StatefulService(group)
+    outsider = group[2]
     group.call(group[0], SetAllowedNodes(wiki.service, AllowedNodes(nodes=(group[1].node.hex(),))))
     group.run(3.0)
     assert outsider.node not in [volume_replica.node for volume_replica in wiki.status().replicas]
-    had, held = outsider.volumes.get_state(wiki.service).notes, wiki.status().confirmed.ballot
+    had = outsider.volumes.get_state(wiki.service).notes
+    held = wiki.status().confirmed.ballot
     ballot = replace(held, term=held.term + 9, node=outsider.node)
     configuration = VolumeConfiguration(ballot, 0, VoterSet((outsider.node,), "consistent"))
     for message in (
@@ -386,7 +390,8 @@ def test_inactive_services_volume_is_repaired_and_deleted_on_removal() -> None:
 def test_no_replica_starts_during_a_restore() -> None:
     group = group_of(3)
     wiki = StatefulService(group)
-    holder, ballot = wiki.primary(), wiki.status().confirmed.ballot
+    holder = wiki.primary()
+    ballot = wiki.status().confirmed.ballot
     assert isinstance(group.call(group[2], SuspendProgram(wiki.service, 60.0)), RequestRefusal)
     assert group.call(holder, SuspendProgram(wiki.service, 60.0)) is None
     group.run(12.0)

@@ -43,7 +43,8 @@ class ScriptedAuthority:
         self._answered: list[str] = []
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
-        base, (kind, _, number) = f"http://{request.host}", request.path[1:].partition("/")
+        base = f"http://{request.host}"
+        (kind, _, number) = request.path[1:].partition("/")
         signed = await request.json() if request.method == "POST" else {}
         header, payload = (
             json.loads(_decode(signed.get(part, "")) or "{}") for part in ("protected", "payload")
@@ -89,7 +90,8 @@ class ScriptedAuthority:
         if kind == "challenge":
             self._answered.append(number)
             self._authorized.append(account)
-        status, url = "valid" if number in self._answered else "pending", f"{base}/challenge/{number}"
+        status = "valid" if number in self._answered else "pending"
+        url = f"{base}/challenge/{number}"
         challenge = {"type": "http-01", "url": url, "token": "A" * 43, "status": status}
         authorization = {"identifier": self.orders[int(number)]["identifiers"][0], "challenges": [challenge]}
         body = challenge if kind == "challenge" else authorization | {"status": status}
@@ -104,7 +106,8 @@ class ScriptedAuthority:
         return web.json_response(order, headers={"Location": f"{base}/order/{number}"})
 
     def _sign(self, request: x509.CertificateSigningRequest) -> bytes:
-        name, now = x509.Name.from_rfc4514_string("CN=scripted"), datetime.now(UTC)
+        name = x509.Name.from_rfc4514_string("CN=scripted")
+        now = datetime.now(UTC)
         validity = (now, now + timedelta(days=45))
         builder = x509.CertificateBuilder(
             name, name, request.public_key(), x509.random_serial_number(), *validity

@@ -51,7 +51,8 @@ class AlertServers:
         if request.headers.get("Authorization", AUTHORIZATION) != AUTHORIZATION:
             return web.Response(status=401)
         if request.path == "/redirect":
-            status, target = int(request.query.get("status", 302)), request.query.get("to", "/hook")
+            status = int(request.query.get("status", 302))
+            target = request.query.get("to", "/hook")
             return web.Response(status=status, headers={"Location": target})
         if request.method == "POST":
             body = await request.json()
@@ -72,7 +73,8 @@ async def serve_alerts(tls: ssl.SSLContext | None = None) -> AsyncIterator[Alert
     def make_smtp() -> SMTP:
         return SMTP(servers, hostname="test", tls_context=tls, authenticator=authenticate)
 
-    servers, loop = AlertServers(), asyncio.get_running_loop()
+    servers = AlertServers()
+    loop = asyncio.get_running_loop()
     runner = web.ServerRunner(web.Server(servers.handle_request))
     await runner.setup()
     try:

@@ -42,14 +42,17 @@ class CountingMatcher:
 
     def __init__(self, pattern: str, flags: int) -> None:
         self.tree = PARSER.parse(pattern, flags)
-        self.text, self.steps, self.choice = "", 0, 0
+        self.text = ""
+        self.steps = 0
+        self.choice = 0
         self._leaves: dict[int, re.Pattern[str]] = {}
         self.alphabet = dict.fromkeys(ALPHABET)
         self._compile_leaves(self.tree, self.tree.state.flags)
 
     def _compile_leaves(self, items: Any, flags: int) -> None:
         for item in items:
-            kind, value = str(item[0]), item[1]
+            kind = str(item[0])
+            value = item[1]
             if kind in (*SINGLE, "AT"):
                 state = PARSER.State()
                 state.flags = flags
@@ -62,7 +65,10 @@ class CountingMatcher:
 
     def count_steps(self, text: str, mode: str) -> int:
         """Return the steps of `match`, `fullmatch`, `search` or `findall` on the text."""
-        self.text, self.steps, at, ends = text, 0, 0, [0]
+        self.text = text
+        self.steps = 0
+        at = 0
+        ends = [0]
 
         def finish(end: int) -> bool:
             ends[0] = end
@@ -80,7 +86,8 @@ class CountingMatcher:
             self.steps += 1
             if (found := leaf.match(self.text, at)) is None:
                 return False
-            index, at = index + 1, found.end()
+            index = index + 1
+            at = found.end()
         self.steps += 1
         if self.steps > STEPS_MAX:
             raise StepLimitError
@@ -89,7 +96,8 @@ class CountingMatcher:
         return self._match_group(items[index], at, lambda end: self._match(items, index + 1, end, then))
 
     def _match_group(self, item: Any, at: int, then: Next) -> bool:
-        kind, value = str(item[0]), item[1]
+        kind = str(item[0])
+        value = item[1]
         if kind in ("ASSERT", "ASSERT_NOT"):
             start = at if value[0] > 0 else at - value[1].getwidth()[0]
             return (start >= 0 and self._match(value[1], 0, start, lambda _: True)) == (
@@ -113,10 +121,12 @@ class CountingMatcher:
         return any(self._match(child, 0, at, then) for child in _children(item))
 
     def _repeat(self, item: Any, count: int, at: int, then: Next) -> bool:
-        (low, high), body = _scale_bounds(item), item[1][2]
+        (low, high) = _scale_bounds(item)
+        body = item[1][2]
         if len(body) == 1 and str(body[0][0]) in SINGLE:
             # A loop keeps long runs of one character from exhausting the stack.
-            end, leaf = at, self._leaves[id(body[0])]
+            end = at
+            leaf = self._leaves[id(body[0])]
             if str(item[0]) == "MIN_REPEAT":
                 while end - at < low or not then(end):
                     if end - at >= high or not leaf.match(self.text, end):
@@ -195,7 +205,8 @@ class CountingMatcher:
 
 
 def _children(item: Any) -> list[Any]:
-    kind, value = str(item[0]), item[1]
+    kind = str(item[0])
+    value = item[1]
     if kind in (*REPEATS, "SUBPATTERN", "ASSERT", "ASSERT_NOT"):
         return [value[-1]]
     if kind == "GROUPREF_EXISTS":

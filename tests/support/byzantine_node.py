@@ -80,13 +80,16 @@ class ByzantineNode:
     def __init__(
         self, core: Core, rng: Random, service: Service, favorite_kinds: Sequence[type] = ()
     ) -> None:
-        self._core, self._rng, self._service = core, rng, service
+        self._core = core
+        self._rng = rng
+        self._service = service
         self._me = core.identity.node
         self._others = core.context.online_peers()
         self.forged_counts: Counter[type] = Counter()
         # Some attacks only work when repeated without interference, so each node favors a few message types.
         self._favorite_kinds = favorite_kinds or rng.sample(core.codec.types, 4)
-        self._mutate_share, self._drop_share = rng.choice((0.0, 0.1, 0.5)), rng.choice((0.0, 0.0, 0.3))
+        self._mutate_share = rng.choice((0.0, 0.1, 0.5))
+        self._drop_share = rng.choice((0.0, 0.0, 0.3))
         self._unsent_kinds: list[type] = []
         self._last_received: dict[type, PeerMessage] = {}
         self._known: dict[Any, Callable[[], Any]] = {
@@ -134,12 +137,11 @@ class ByzantineNode:
 
     def forge_record(self, now: Instant) -> None:
         """Sign a record about the service as if this node owned it, or backdate a claim to its name."""
-        service, member = self._service, self._core.context.require_member()
+        service = self._service
+        member = self._core.context.require_member()
         rival, nonce = catalog_records.new_service_id(self._rng, member)
-        mine, anybody = (
-            replace(service.specification, owner=member),
-            catalog_records.AllowedNodesBody(AllowedNodes()),
-        )
+        mine = replace(service.specification, owner=member)
+        anybody = catalog_records.AllowedNodesBody(AllowedNodes())
         kind, subject, body = self._rng.choice(
             (
                 (catalog_records.KIND_RUNS_ON, service.id, anybody),
@@ -174,12 +176,14 @@ class ByzantineNode:
 
     def forge_claim(self, now: Instant, older: ServiceId | None = None) -> None:
         """Claim the service's name and domains in records dated 1970, with a new service or an older one."""
-        member, wanted = self._core.context.require_member(), self._service.specification
+        member = self._core.context.require_member()
+        wanted = self._service.specification
         rival, nonce = catalog_records.new_service_id(self._rng, member)
         if older is not None:
             stored = self._core.record_set.winner(TOPIC_CATALOG, RecordKey(catalog_records.KIND_SPEC, older))
             assert stored is not None
-            rival, nonce = older, catalog_records.decode_spec(stored.body).nonce
+            rival = older
+            nonce = catalog_records.decode_spec(stored.body).nonce
         spellings = tuple(self._rng.choice((one, one.upper(), f"{one}.")) for one in wanted.domains)
         body = catalog_records.SpecificationBody(
             nonce, Stamp(0), replace(wanted, owner=member, domains=spellings)
@@ -194,7 +198,8 @@ class ByzantineNode:
 
     def _forge_bindings(self, rival: ServiceId) -> list[tuple[RecordKey, bytes]]:
         """Return records that confirm and witness the rival's claims, and erase or corrupt the holder's."""
-        wanted, member = self._service.specification, self._core.context.require_member()
+        wanted = self._service.specification
+        member = self._core.context.require_member()
         names = map(name_claims.hash_name, (wanted.name, *wanted.domains))
         body = name_claims.NameBindingsBody(tuple(name_claims.NameBinding(one, rival, 1, 0) for one in names))
         erased = self._rng.choice((encode_body(name_claims.NameBindingsBody(())), b"\xc1"))
@@ -218,7 +223,8 @@ class ByzantineNode:
 
     def _message(self, kind: type, true: PeerMessage | None = None) -> PeerMessage:
         """Return a decodable message: entirely fabricated, or a real one with one fabricated field."""
-        codec, fields = self._core.codec, fields_of(kind)
+        codec = self._core.codec
+        fields = fields_of(kind)
         refusal = None
         for _ in range(200):
             if true is not None and fields:
@@ -247,9 +253,12 @@ class ByzantineNode:
         return forged
 
     def _value(self, kind: Any) -> Any:
-        rng, origin, inner = self._rng, get_origin(kind), get_args(kind)
+        rng = self._rng
+        origin = get_origin(kind)
+        inner = get_args(kind)
         if origin is Annotated:
-            value, least = self._value(inner[0]), inner[1].min_length
+            value = self._value(inner[0])
+            least = inner[1].min_length
             if inner[0] is int and inner[1].ge is not None:
                 return max(value, inner[1].ge)
             return (
@@ -308,10 +317,12 @@ def main() -> int:
     """Run as `byzantine_node.py DIRECTORY`, in place of `python -m colla.node DIRECTORY`."""
     from colla.node.__main__ import main as run
 
-    path, honest_step = Path(sys.argv[1]) / INJECTED_FILE_NAME, Core.step
+    path = Path(sys.argv[1]) / INJECTED_FILE_NAME
+    honest_step = Core.step
 
     def step(core: Core, event: CoreEvent, now: Instant) -> list[Effect]:
-        effects, others = honest_step(core, event, now), core.context.online_peers()
+        effects = honest_step(core, event, now)
+        others = core.context.online_peers()
         if path.exists() and all(core.context.has_liveness_proof(node, now) for node in others):
             for frame in msgspec.msgpack.decode(path.read_bytes()):
                 effects += [build_send(core, to, core.codec.decode(frame), now) for to in others]

@@ -60,7 +60,8 @@ class CapturedProgram:
     """A stateful service on one node that can be started repeatedly."""
 
     def __init__(self, driver: ProcessDriver, directory: Path) -> None:
-        self.driver, self.directory = driver, directory
+        self.driver = driver
+        self.directory = directory
         self.volume_root = directory / "volume"
         self.node = InMemoryCaptureReceiver()
         self._runtime = RuntimeDirectory(directory / "run")

@@ -60,7 +60,8 @@ class ContainerNode(RealNode):
     def __init__(self, base: Path, name: str, user: int, docker_mode: str = "") -> None:
         """With one of `docker_daemon.MODES`, the node has such a daemon and no Podman."""
         super().__init__(base, name)
-        self.user, self.user_directory = user, base / f"{name}-user"
+        self.user = user
+        self.user_directory = base / f"{name}-user"
         self.first_id = user * 70_000 - 1 if user else ROOT_HOST_ID
         self.docker: DockerDaemon | None = None
         variables = oci.podman_settings(self.user_directory, "overlay")
@@ -83,7 +84,8 @@ class ContainerNode(RealNode):
             if docker_mode:
                 self.docker = DockerDaemon(self.user_directory, docker_mode, user, list(self.prefix))
                 self.prefix += self.docker.client_prefix
-                self.first_id, groups = self.docker.get_first_id(self.first_id), self.docker.groups_option
+                self.first_id = self.docker.get_first_id(self.first_id)
+                groups = self.docker.groups_option
             self.prefix += ["setpriv", f"--reuid={user}", f"--regid={user}", groups]
         self.prefix += ["env", *(f"{name}={text}" for name, text in variables.items())]
 
@@ -184,7 +186,8 @@ class ContainerCluster:
     """The nodes, and the environment variables that direct their commands to the test registry."""
 
     def __init__(self, nodes: list[ContainerNode], variables: dict[str, str]) -> None:
-        self.nodes, self.variables = nodes, variables
+        self.nodes = nodes
+        self.variables = variables
 
     async def colla(self, at: ContainerNode, *words: str, code: int = 0, with_stderr: bool = False) -> str:
         """Run a `colla` command on node `at`, assert its exit code, and return its output."""

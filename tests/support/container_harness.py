@@ -115,7 +115,8 @@ class ContainerHarness:
                 subprocess.run, shell(script), cwd=directory or self.directory, check=True
             )
             return
-        engine, name = self.driver._engine, f"tamper-{secrets.token_hex(4)}"
+        engine = self.driver._engine
+        name = f"tamper-{secrets.token_hex(4)}"
         artifact = Path(self.make_spec(["sh"]).artifact)
         await self.driver._load(image := read_image(artifact), artifact)
         source = directory or engine.call("GET", "/info")["DockerRootDir"]

@@ -91,7 +91,8 @@ async def publish_guestbook(attic: RealNode, directory: Path, edition: str, name
     """Deploy `GUESTBOOK_PROGRAM` from a new directory, with `more` fields of its specification."""
     await asyncio.to_thread(directory.mkdir)
     (directory / "guestbook.py").write_text(f"EDITION = {edition!r}\n{GUESTBOOK_PROGRAM}")
-    command, env = ("python3", "guestbook.py"), {"GREETING": "hello"}
+    command = ("python3", "guestbook.py")
+    env = {"GREETING": "hello"}
     await deploy(attic, directory, name, 1, environment="process", command=command, env=env, **more)
 
 

@@ -42,7 +42,8 @@ needs_provider = pytest.mark.skipif(
 def start_provider(internet: SmallInternet) -> None:
     """Start the host `provider`, and delegate `DOMAIN` to it. Every name is an alias of `gateways`."""
     internet.add_server("provider")
-    address, directory = internet.addresses["provider"], internet.directory
+    address = internet.addresses["provider"]
+    directory = internet.directory
     records = ("$TTL 1", "@ SOA ns root 1 1 1 1 1", "@ NS ns", f"ns A {address}", "* CNAME gateways", "")
     (directory / "provider.zone").write_text("\n".join(records))
     (directory / "knot.conf").write_text(KNOT_CONFIG.format(directory=directory, key=TSIG_KEY, domain=DOMAIN))

@@ -49,7 +49,10 @@ class DockerDaemon:
     """
 
     def __init__(self, home: Path, mode: str, user: int, prefix: list[str]) -> None:
-        self.mode, self._home, self._user, self._prefix = mode, home, user, prefix
+        self.mode = mode
+        self._home = home
+        self._user = user
+        self._prefix = prefix
         self._directory = home.with_name(f"{home.name}-docker") if mode != "rootless" else home / "docker"
         self._socket = (home if mode == "rootless" else self._directory) / "docker.sock"
         self._cgroup = f"colla-test-{home.parent.name}-{user}"

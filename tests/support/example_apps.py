@@ -33,7 +33,8 @@ def copy_example(name: str, target: Path) -> Path:
 
 def vendor_packages(directory: Path, *names: str) -> None:
     """Copy installed packages and their dependencies into `packages/`, like `pip install --target`."""
-    wanted, seen = list(names), {}
+    wanted = list(names)
+    seen = {}
     while wanted:
         name = wanted.pop()
         if name in seen:

@@ -26,7 +26,9 @@ KEEP_ALIVE, PIPELINING, RECONNECTING = range(3)
 
 def flood(port: int, host: str, seconds: float, connections: int) -> Counter[str]:
     """Return how many responses of each status arrived. `connect` counts the connections that were begun."""
-    selector, serial, counts = selectors.DefaultSelector(), itertools.count(), Counter[str]()
+    selector = selectors.DefaultSelector()
+    serial = itertools.count()
+    counts = Counter[str]()
 
     def connect(number: int) -> None:
         client = socket.socket()

@@ -159,7 +159,8 @@ class SmallInternet:
 
     def forward_port(self, home: str, port: int, local_port: int) -> None:
         """Forward a TCP port on a home's router, as its owner would by hand."""
-        router, target = self.network.prefixes[f"{home}-router"], self.network.addresses[home]
+        router = self.network.prefixes[f"{home}-router"]
+        target = self.network.addresses[home]
         for rule in (
             f"-I FORWARD -d {target} -p tcp --dport {local_port} -j ACCEPT",
             f"-t nat -I PREROUTING -i wan0 -p tcp --dport {port} -j DNAT --to {target}:{local_port}",
@@ -280,7 +281,8 @@ class SmallInternet:
         await eventually(lists_them, f"DNS lists {', '.join(hosts)}")
 
     def _start_authority(self) -> None:
-        address, directory = self.addresses["infra"], self.directory
+        address = self.addresses["infra"]
+        directory = self.directory
         request = ("req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
         names = ("-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{address}")
         files = ("-keyout", "ca.key", "-out", "ca.pem")

@@ -70,5 +70,6 @@ class MemoryStream:
 
 def stream_pair() -> tuple[MemoryStream, MemoryStream]:
     """Return both ends of a new stream."""
-    there, back = Pipe(), Pipe()
+    there = Pipe()
+    back = Pipe()
     return MemoryStream(back, there), MemoryStream(there, back)

@@ -25,7 +25,8 @@ class MachineGroup(WikiCluster):
 
     def __init__(self, base: Path, stack: AsyncExitStack, machine: VirtualMachine, bundle: Path) -> None:
         super().__init__(base, stack, track_unsynced=False)
-        self.machine, self.bundle = machine, bundle
+        self.machine = machine
+        self.bundle = bundle
 
     def connect(self, name: str) -> list[str]:
         return [*self.machine.prefix, "env", f"COLLA_BUNDLE={self.bundle}"]

@@ -52,7 +52,8 @@ async def timed_requests(
 
     The request that is in flight when the block ends is awaited, because it may be the slowest.
     """
-    took_s, done = list[float](), asyncio.Event()
+    took_s = list[float]()
+    done = asyncio.Event()
 
     async def repeat() -> None:
         while not done.is_set():
@@ -95,7 +96,8 @@ async def destroy_primary_during_uploads(
 
     async def upload_forever(kind: str, at: RealNode) -> None:
         while True:
-            name, size_bytes = f"{kind}-{next(_numbers)}", rng.choice([30_000, 400_000, 1_500_000, 3_000_000])
+            name = f"{kind}-{next(_numbers)}"
+            size_bytes = rng.choice([30_000, 400_000, 1_500_000, 3_000_000])
             body = generate_chunks(size_bytes) if rng.random() < 0.3 else os.urandom(size_bytes)
             if (await cluster.ask(at, "PUT", f"/{kind}/{name}", data=body)).status != 200:
                 return

@@ -50,7 +50,8 @@ class MediaHandler(BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         _, how, name = self.path.split("/")
-        digest, path = hashlib.sha256(), self.files / name
+        digest = hashlib.sha256()
+        path = self.files / name
         first = path.with_suffix(".part") if how == "renamed" else path
         with (
             tempfile.TemporaryFile()

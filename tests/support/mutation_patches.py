@@ -149,7 +149,8 @@ def asks_no_witness(patch: MonkeyPatch) -> None:
 
 def takes_no_inventory(patch: MonkeyPatch) -> None:
     def at_once(supervisor: ReplicaSupervisor, mastership: Mastership, now: Any) -> bool:
-        mastership.phase, mastership.survey = MastershipPhase.ACTING, None
+        mastership.phase = MastershipPhase.ACTING
+        mastership.survey = None
         return True
 
     patch.setattr(ReplicaSupervisor, "_inventory_done", at_once)

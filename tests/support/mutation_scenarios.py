@@ -211,7 +211,8 @@ class LateOffers(NetworkRule):
 
     def __init__(self, source: str, verdict: PacketVerdict) -> None:
         self.late = 0
-        self._source, self._verdict = source, verdict
+        self._source = source
+        self._verdict = verdict
 
     def filter_packet(self, packet: SimPacket) -> PacketVerdict:
         if packet.source != self._source or not isinstance(packet.message, Offer):
@@ -350,7 +351,8 @@ def member_forges_record(seed: int) -> None:
     """Send a removal record for another member's service in that member's name, with an invalid signature."""
     scenario = MutationScenario(seed, 4)
     group = scenario.group
-    author, attacker = group[0], group[3]
+    author = group[0]
+    attacker = group[3]
     truth = author.core.record_set.all_records(TOPIC_CATALOG)[-1]
     log = truth.log
     forged = RecordPayload(

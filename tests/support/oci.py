@@ -86,12 +86,14 @@ def layer(files: dict[str, bytes]) -> bytes:
     with tarfile.open(fileobj=data, mode="w") as archive:
         for directory in ("bin", "tmp", "www"):
             about = tarfile.TarInfo(directory)
-            about.type, about.mode = tarfile.DIRTYPE, 0o755
+            about.type = tarfile.DIRTYPE
+            about.mode = 0o755
             archive.addfile(about)
         _add(archive, "bin/busybox", BUSYBOX.read_bytes(), 0o755)
         for applet in APPLETS:
             link = tarfile.TarInfo(f"bin/{applet}")
-            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
+            link.type = tarfile.SYMTYPE
+            link.linkname = "busybox"
             archive.addfile(link)
         for name, content in files.items():
             _add(archive, name, content, 0o644)
@@ -150,7 +152,8 @@ def write_archive(path: Path, files: dict[str, bytes], mode: str = "w") -> Path:
 
 def _add(archive: tarfile.TarFile, name: str, data: bytes, mode: int) -> None:
     about = tarfile.TarInfo(name)
-    about.size, about.mode = len(data), mode
+    about.size = len(data)
+    about.mode = mode
     archive.addfile(about, io.BytesIO(data))
 
 

@@ -32,7 +32,8 @@ async def deploy_postgresql(cluster: WikiCluster, *, as_second_service: bool = F
     (directory := cluster.base / "postgresql").mkdir()
     shutil.copy(postgresql_program.__file__, directory / "wiki.py")
     deploy_program = partial(deploy, cluster.nodes[0], directory, environment="process")
-    name, command = "database" if as_second_service else "wiki", ("python3", "wiki.py")
+    name = "database" if as_second_service else "wiki"
+    command = ("python3", "wiki.py")
     await deploy_program(
         name,
         1,

@@ -111,7 +111,8 @@ def prepare_database(programs: Path) -> Path:
 
 def main() -> None:
     assert POSTGRESQL is not None, "PostgreSQL is not installed"
-    port, sockets = os.environ["PORT"], tempfile.gettempdir()
+    port = os.environ["PORT"]
+    sockets = tempfile.gettempdir()
     if "COLLA_USES_DATABASE" not in os.environ:
         directory = prepare_database(POSTGRESQL.parent)
         if sys.argv[1:] == ["database"]:

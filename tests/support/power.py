@@ -35,7 +35,9 @@ def lose_unsynced(directory: Path, chance: Random | None = None) -> int:
     """
     lost = 0
     for path in sorted(directory.rglob("*.db*.unsynced")):
-        data, at, notes = path.read_bytes(), 0, []
+        data = path.read_bytes()
+        at = 0
+        notes = []
         path.unlink()
         while at + UNDO_HEADER.size <= len(data):
             size, offset, count = UNDO_HEADER.unpack_from(data, at)

@@ -48,7 +48,9 @@ class ProgramClient:
     """
 
     def __init__(self, cluster: WikiCluster, kind: type[ThirdPartyProgram]) -> None:
-        self.cluster, self.gateway, self.program = cluster, cluster.nodes[0], kind(self._send)
+        self.cluster = cluster
+        self.gateway = cluster.nodes[0]
+        self.program = kind(self._send)
         self.services = [project.name for project in kind.projects]
         self.acknowledged: dict[str, tuple[float, float]] = {}
         self.results = [" with ".join(reversed(self.services))]
@@ -76,7 +78,8 @@ class ProgramClient:
             CollaError: The note was not acknowledged.
         """
         async with self.writing:
-            note, sent_s = f"note{next(self._numbers)}", time.monotonic()
+            note = f"note{next(self._numbers)}"
+            sent_s = time.monotonic()
             response = await self.program.write(note)
         if not 200 <= response.status < 300:
             raise CollaError("not_acknowledged", f"{response.status} {response.text[:600]}")
@@ -159,7 +162,8 @@ async def wait_until_all_survive(cluster: WikiCluster, services: Sequence[str]) 
 
 async def kill_each_node(cluster: WikiCluster, clients: Sequence[ProgramClient]) -> None:
     """Kill the busiest node that has not been killed yet, check the programs, start it again, and repeat."""
-    spared, services = list(cluster.nodes), [name for client in clients for name in client.services]
+    spared = list(cluster.nodes)
+    services = [name for client in clients for name in client.services]
     while spared:
         places = await wait_until_all_survive(cluster, services)
         spared.remove(victim := max(spared, key=lambda node: list(places.values()).count(node.name)))

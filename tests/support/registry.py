@@ -170,7 +170,8 @@ def _parts(name: str) -> tuple[list[bytes | Path], dict[str, Any]]:
             archive.add(program, f"usr/local/bin/{name}")
         for path, text in files.items():
             about = tarfile.TarInfo(path)
-            about.size, about.mode = len(text), 0o755
+            about.size = len(text)
+            about.mode = 0o755
             archive.addfile(about, io.BytesIO(text.encode()))
     return [debian_layers.layer("base"), debian_layers.layer(name), top.getvalue()], settings
 
@@ -220,7 +221,8 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        status, blob = 200, b"{}"
+        status = 200
+        blob = b"{}"
         match self.path.split("/")[2:]:
             case ["library", name, "manifests", _] if name in (*IMAGES, "busybox"):
                 blob = manifest(name)
@@ -231,7 +233,8 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             case ["library", _, "blobs", digest]:
                 blob = _BLOBS[digest]
             case [_, _, *_]:
-                status, blob = 404, b'{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}'
+                status = 404
+                blob = b'{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}'
         self.send_response(status)
         kind = "index" if isinstance(blob, bytes) and b'"manifests"' in blob[:200] else "manifest"
         self.send_header("Content-Type", f"{MEDIA}{kind}.v1+json" if status == 200 else "application/json")

@@ -78,7 +78,8 @@ def derive_bundle(
     """
     content = base.read_bytes()
     archive_bytes, bundle_bytes = (found[1] for found in re.finditer(rb"tail -c (\d+ *) <", content[:8192]))
-    script, archive = content[: -int(archive_bytes)], content[-int(archive_bytes) :]
+    script = content[: -int(archive_bytes)]
+    archive = content[-int(archive_bytes) :]
     sources = {".version": version}
     edited = {name for name, _, _ in edits}
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:

@@ -30,7 +30,9 @@ def create_fast_repository(path: Path) -> None:
     Source: https://restic.readthedocs.io/en/stable/100_references.html#keys-encryption-and-mac
     """
     run_restic(path, "init").check_returncode()
-    master, nonce, salt = run_restic(path, "cat", "masterkey").stdout, os.urandom(16), os.urandom(64)
+    master = run_restic(path, "cat", "masterkey").stdout
+    nonce = os.urandom(16)
+    salt = os.urandom(64)
     key = hashlib.scrypt(KEY.encode(), salt=salt, n=2, r=1, p=1)
     encrypted = Cipher(algorithms.AES(key[:32]), modes.CTR(nonce)).encryptor().update(master)
     pad = Cipher(algorithms.AES(key[32:48]), modes.CTR(nonce)).encryptor().update(bytes(16))
@@ -49,7 +51,8 @@ def list_packs(repository: Path) -> list[Path]:
 def install_dated_restic(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Put a restic on the PATH that dates backups with the content of the returned file, if that exists."""
     directory.mkdir()
-    date_file, program = directory / "date", directory / "restic"
+    date_file = directory / "date"
+    program = directory / "restic"
     program.write_text(
         f'#!/bin/sh\n[ "$1" = backup ] && [ -e {date_file} ] && set -- "$@" --time "$(cat {date_file})"\n'
         f'exec {shutil.which("restic")} "$@"\n'

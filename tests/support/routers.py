@@ -31,7 +31,9 @@ class FakeRouter:
     """
 
     def __init__(self, inside: str, outside: str, words: Collection[str]) -> None:
-        self.inside, self.outside, self.words = inside, outside, words
+        self.inside = inside
+        self.outside = outside
+        self.words = words
         self.ports: dict[tuple[str, int], tuple[str, int]] = {}
         self.forward: Callable[[str, str, int, str, int], None] = lambda *_: None
         self.heard = 0

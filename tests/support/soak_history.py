@@ -31,7 +31,8 @@ import msgspec
 
 T = TypeVar("T")
 SITES = ("anna", "ben", "carla")
-HEALTHY_S, FAILOVER_S = 60.0, 30.0
+HEALTHY_S = 60.0
+FAILOVER_S = 30.0
 DUE_SHARE_MIN = 0.1
 """A run in which service was due for a smaller part of the time says too little about availability."""
 HARMLESS_EVENTS = ("backup",)
@@ -151,14 +152,17 @@ class SoakChecker:
         self.violations += [*self._check_availability(), *self._check_processes(), *self._check_disks()]
 
     def _check_data(self, requests: list[SoakRequest]) -> Iterator[SoakViolation]:
-        service, sent, acknowledged = requests[0].service, 0, 0
+        service = requests[0].service
+        sent = 0
+        acknowledged = 0
         reads = [one for one in requests if one.kind != "write" and not one.error]
         last = max((one for one in reads if one.kind != "backup"), key=lambda one: one.sent_s, default=None)
         acknowledged_s = [one.ended_s for one in requests if one.kind == "write" and not one.error]
         self.summary.append(f"{service}: {len(acknowledged_s)} acknowledged writes, {len(reads)} reads")
         if last is None or not acknowledged_s or last.sent_s < max(acknowledged_s):
             yield SoakViolation("unverified", f"No read of {service} followed its last acknowledged write.")
-        kept, reported = int(last.shown, 16) if last else 0, defaultdict(int)
+        kept = int(last.shown, 16) if last else 0
+        reported = defaultdict(int)
         steps = [(one.sent_s, False, one) for one in requests]
         steps += [(one.ended_s, True, one) for one in requests]
         for _, has_ended, one in sorted(steps, key=lambda step: step[:2]):
@@ -168,7 +172,8 @@ class SoakChecker:
                 continue
             if one.error:
                 continue
-            shown, where = int(one.shown, 16), f"{service}: the {one.kind} at {one.site}, {one.sent_s:.1f} s,"
+            shown = int(one.shown, 16)
+            where = f"{service}: the {one.kind} at {one.site}, {one.sent_s:.1f} s,"
             if has_ended:
                 wrong = {"phantom": shown & ~sent}
                 acknowledged |= shown if one.kind == "strict read" else 0
@@ -194,13 +199,15 @@ class SoakChecker:
 
     def _check_availability(self) -> Iterator[SoakViolation]:
         due = self._find_due_seconds()
-        due_s, longest_s = len(set().union(*due.values())), 0.0
+        due_s = len(set().union(*due.values()))
+        longest_s = 0.0
         changes = [one for one in self.events if one.kind not in HARMLESS_EVENTS]
         causes = [(at_s, at_s) for one in changes for at_s in (one.began_s, one.ended_s)]
         causes += [(one.began_s, one.ended_s) for one in changes if one.kind == "upgrade"]
         answered = (one for one in self.requests if one.kind != "backup")
         for key, requests in group_by(answered, lambda one: (one.service, one.site, one.kind)).items():
-            client, seconds = "{}: at {}, the client that sends each {}".format(*key), due[key[1]]
+            client = "{}: at {}, the client that sends each {}".format(*key)
+            seconds = due[key[1]]
             answers_s = [0.0, *sorted(one.ended_s for one in requests if not one.error)]
             # A writer stops before the readers do.
             for from_s, until_s in itertools.pairwise([*answers_s, max(one.ended_s for one in requests)]):

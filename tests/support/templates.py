@@ -124,7 +124,8 @@ def stub_image(templates: dict[str, Table]) -> dict[str, bytes]:
     with tarfile.open(fileobj=layer, mode="w") as archive:
         for path, data in contents.items():
             member = tarfile.TarInfo(path[1:])
-            member.size, member.mode = len(data), 0o755
+            member.size = len(data)
+            member.mode = 0o755
             archive.addfile(member, io.BytesIO(data))
     config = {
         "Entrypoint": ["/.stub/start"],
@@ -140,7 +141,8 @@ class ComposeModel:
     """A reference model of a Compose file with its secrets. `§` stands for the app's own address."""
 
     def __init__(self, services: Table, secrets: dict[str, str]) -> None:
-        self.secrets, self.shared = secrets, dict[str, str]()
+        self.secrets = secrets
+        self.shared = dict[str, str]()
         lines = [
             (name, declared)
             for one in services.values()
@@ -200,7 +202,8 @@ class ComposeModel:
         """Return `HOST:PORT` -> expected service, for each neighbor in its variables, command or
         dependencies.
         """
-        service, found = self.services[name], {}
+        service = self.services[name]
+        found = {}
         text = " ".join(
             [*service["environment"].values(), *words(service.get("command")), *service.get("depends_on", ())]
         )
@@ -283,7 +286,9 @@ def compare_container(
     model: ComposeModel, name: str, about: Table, declared: Specification
 ) -> Iterator[tuple[str, Any, Any]]:
     """Yield (key, expected, actual) for each setting of one container."""
-    service, config, host = model.services[name], about["Config"], about["HostConfig"]
+    service = model.services[name]
+    config = about["Config"]
+    host = about["HostConfig"]
     process = json.loads(Path(about["OCIConfigPath"]).read_bytes())
     own = re.compile(r"STUB|COLLA_.*|PATH|HOME|HOSTNAME|TERM|container")
     env = dict(one.split("=", 1) for one in config["Env"])
@@ -311,7 +316,8 @@ def compare_container(
         options = next(one["options"] for one in process["mounts"] if one["destination"] == "/dev/shm")
         size_bytes = int(size[:-1]) << {"m": 20, "g": 30}[size[-1]]
         yield "shm_size", [f"size={size_bytes}"], [one for one in options if one.startswith("size=")]
-    added, has = {f"CAP_{one}" for one in service.get("cap_add", ())}, set(about["BoundingCaps"] or ())
+    added = {f"CAP_{one}" for one in service.get("cap_add", ())}
+    has = set(about["BoundingCaps"] or ())
     yield "cap_add", added, has if "cap_drop" in service else has & added
     for line in service.get("sysctls", ()):
         yield "sysctls", line.split("=")[1], process["linux"]["sysctl"].get(line.split("=")[0])
@@ -341,7 +347,8 @@ def compare_runner_settings(
     model: ComposeModel, name: str, about: Table, declared: Specification
 ) -> Iterator[tuple[str, Any, Any]]:
     """Compare ports, restart policy and health check times, which the pod runner handles, not the engine."""
-    service, (program,) = model.services[name], (one for one in declared.containers if one.name == name)
+    service = model.services[name]
+    (program,) = (one for one in declared.containers if one.name == name)
     published = {(one.number, one.protocol == "udp") for one in declared.ports if one.container == name}
     yield "ports", set(), model.ports(name) - published
     yield (
@@ -355,10 +362,8 @@ def compare_runner_settings(
         True,
         declared.stop_grace_s >= parse_duration_s(service.get("stop_grace_period", "10s")),
     )
-    wanted, check = (
-        check_of(service),
-        {"interval": "30s", "timeout": "30s", "retries": 3} | service.get("healthcheck", {}),
-    )
+    wanted = check_of(service)
+    check = {"interval": "30s", "timeout": "30s", "retries": 3} | service.get("healthcheck", {})
     yield "healthcheck", bool(wanted), bool(program.healthcheck and program.healthcheck.command)
     if wanted and name not in model.jobs:
         ran = checked(about).read_bytes().decode().split("\0")[:-1][-len(wanted) :]
@@ -389,7 +394,8 @@ def compare_across_containers(
     for name, about in engines.items():
         there = {one["Destination"]: one["Source"] for one in about["Mounts"]}
         for target, mount in model.mounts(name).items():
-            source, place = mount["source"] or name + target, there.get(target, os.devnull)
+            source = mount["source"] or name + target
+            place = there.get(target, os.devnull)
             if source in contents:
                 yield (
                     f"{name}.content {target}",
@@ -429,7 +435,8 @@ async def differences(
         known,
     ):
         project = read_compose(path, known)
-    model, pulled = ComposeModel(services, project.secrets), {}
+    model = ComposeModel(services, project.secrets)
+    pulled = {}
 
     def pull(name: str, directory: Path, say: object, platform: str) -> None:
         pulled[oci.write_directory(directory, image)] = (name, platform)

@@ -162,7 +162,8 @@ class Verdaccio(ThirdPartyProgram):
         self.headers = {"Authorization": f"Bearer {json.loads(created)['token']}"}
 
     async def write(self, note: str) -> GatewayResponse:
-        version, content = f"1.0.0-{note}", self._pack(note)
+        version = f"1.0.0-{note}"
+        content = self._pack(note)
         name = f"club-{version}.tgz"
         dist = {"tarball": f"http://localhost/club/-/{name}", "shasum": hashlib.sha1(content).hexdigest()}
         package = {

@@ -30,8 +30,10 @@ CACHE = Path(
     os.environ.get("COLLA_VM_CACHE")
     or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "colla-tests", "machine")
 )
-USER, HOST_NAME = "ben", "cellar"
-ADDRESS, OUTSIDE_ADDRESS = "10.77.0.2", "10.77.0.1"
+USER = "ben"
+HOST_NAME = "cellar"
+ADDRESS = "10.77.0.2"
+OUTSIDE_ADDRESS = "10.77.0.1"
 BOOT_TIMEOUT_S = 600.0
 PACKAGES = (
     "systemd-sysv udev kmod dbus dbus-user-session libpam-systemd polkitd openssh-server iproute2 procps "
@@ -100,7 +102,8 @@ def get_image_directory() -> Path:
 def build_image() -> Path:
     """Return the directory with `disk.img`, `kernel` and the ssh `key`, building them if necessary."""
     CACHE.mkdir(parents=True, exist_ok=True)
-    image, fresh = get_image_directory(), CACHE / "fresh"
+    image = get_image_directory()
+    fresh = CACHE / "fresh"
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not image.exists():

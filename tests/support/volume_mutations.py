@@ -128,10 +128,8 @@ def old_primary_wakes_after_successor_is_wiped(seed: int) -> None:
 
 def silence_standby(wiki: SimulatedWiki, seconds: float) -> None:
     """Lose the standby's lease acknowledgments for `seconds`, so that responses stop waiting for it."""
-    network, rule = (
-        wiki.group.network,
-        MessageLossRule((LeaseAck,), sources=(wiki.clients.rank_hosts()[1].name,)),
-    )
+    network = wiki.group.network
+    rule = MessageLossRule((LeaseAck,), sources=(wiki.clients.rank_hosts()[1].name,))
     network.add_rule(rule)
     wiki.stage.after(seconds, network.remove_rule, rule)
 
@@ -185,7 +183,8 @@ def freeze_hangs(seed: int) -> None:
 
 
 def both_standbys_drain(seed: int) -> None:
-    wiki, draining = SimulatedWiki("consistent"), acts.ContributionOverrides(draining=True)
+    wiki = SimulatedWiki("consistent")
+    draining = acts.ContributionOverrides(draining=True)
     drains = [
         acts.ChangeContribution(at_s=GRACE_S, node=host.name, contribution=draining)
         for host in wiki.clients.rank_hosts()[1:]

@@ -77,14 +77,18 @@ class VolumeHost:
     """
 
     def __init__(self, directory: Path, hosts: dict[NodeId, VolumeHost]) -> None:
-        self.directory, self.hosts = directory, hosts
+        self.directory = directory
+        self.hosts = hosts
         self.node = NodeId(directory.name.encode().ljust(32))
         hosts[self.node] = self
         self.events: list[CoreEvent] = []
         self.notices: list[str] = []
         self.requests: list[object] = []
         self.acked: dict[NodeId, VolumePosition] = {}
-        self.quorum_size, self.sent_bytes, self.bytes_max, self.contributed_bytes = 2, 0, 1 << 34, 1 << 34
+        self.quorum_size = 2
+        self.sent_bytes = 0
+        self.bytes_max = 1 << 34
+        self.contributed_bytes = 1 << 34
         self.on_write: Callable[[VolumeHost, bytes], Awaitable[object]] | None = None
         self.background_tasks = BackgroundTasks()
         self.start()
@@ -193,9 +197,12 @@ class FakeSidecar:
     """A capture sidecar that the test controls."""
 
     def __init__(self, host: VolumeHost) -> None:
-        self.host, self.replica, self.fresh = host, ReplicaId(next(_numbers).to_bytes(16)), False
+        self.host = host
+        self.replica = ReplicaId(next(_numbers).to_bytes(16))
+        self.fresh = False
         self.tree: Tree = {}
-        self.line, self._listener = FakeSidecarSocket(), socket.socket(socket.AF_UNIX)
+        self.line = FakeSidecarSocket()
+        self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind("")
         self._listener.listen()
         self._listener.setblocking(False)

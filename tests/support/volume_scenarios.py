@@ -56,7 +56,9 @@ class SimulatedWiki:
         )
         play = ScenarioRun(scenario, SEED)
         play.form_group()
-        self.group, self.stage, self.clients = play.group, play.context, play.context.clients["wiki"]
+        self.group = play.group
+        self.stage = play.context
+        self.clients = play.context.clients["wiki"]
         self.service = self.clients.service
 
     @property
@@ -101,7 +103,8 @@ class SimulatedWiki:
 
         The result exceeds the true pause by up to twice `interval_s`, the time between two writes.
         """
-        began_s, writes = self.stage.now_s, self._write_for(seconds, interval_s)
+        began_s = self.stage.now_s
+        writes = self._write_for(seconds, interval_s)
         moments = [began_s, *(at_s for _, at_s, _ in writes), self.stage.now_s]
         return max(later - earlier for earlier, later in pairwise(moments))
 

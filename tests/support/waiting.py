@@ -30,14 +30,17 @@ class LoadAwareDeadline:
 
     def __init__(self, limit_s: float = LIMIT_S) -> None:
         self._left_s = limit_s
-        self._at_s, self._stalled_s = time.monotonic(), stalled_s()
+        self._at_s = time.monotonic()
+        self._stalled_s = stalled_s()
 
     def left_s(self) -> float:
         """Return the remaining seconds. Call this at least every `POLL_S_MAX` seconds."""
-        at_s, stalled = time.monotonic(), stalled_s()
+        at_s = time.monotonic()
+        stalled = stalled_s()
         passed_s = min(at_s - self._at_s, POLL_S_MAX)
         self._left_s -= max(passed_s - (stalled - self._stalled_s), passed_s * BUSY_SHARE)
-        self._at_s, self._stalled_s = at_s, stalled
+        self._at_s = at_s
+        self._stalled_s = stalled
         return self._left_s
 
 
@@ -62,7 +65,8 @@ async def eventually(
     Raises:
         AssertionError: The timeout expired. The message includes `what` and the last result.
     """
-    deadline, pause_s = LoadAwareDeadline(limit_s), 0.001
+    deadline = LoadAwareDeadline(limit_s)
+    pause_s = 0.001
     last: object = None
     while deadline.left_s() > 0:
         try:

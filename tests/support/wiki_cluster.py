@@ -58,7 +58,8 @@ class WikiCluster:
     """
 
     def __init__(self, base: Path, stack: AsyncExitStack, track_unsynced: bool, prefix: str = LAN) -> None:
-        self.base, self.stack = base, stack
+        self.base = base
+        self.stack = stack
         self._track_unsynced = (
             power.track_writes_prefix(base) if track_unsynced and not power.UNAVAILABLE_REASON else []
         )
@@ -84,7 +85,8 @@ class WikiCluster:
 
     async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION, member: str = "anna") -> RealNode:
         """Add another node of the founding member, or the node of a new one, without starting it."""
-        node, join_token = await self.connect_computer(), ""
+        node = await self.connect_computer()
+        join_token = ""
         if self.nodes:
             invited = await self.running_nodes[0].ask(
                 lambda client: client.create_invite(InviteRequest(own_node=member == "anna"))
@@ -192,7 +194,8 @@ class WikiCluster:
 
     async def download_checksum(self, at: RealNode, path: str, name: str = "wiki") -> str:
         """Download a binary file through a gateway that `ask` has used, and return its SHA-256."""
-        url, headers = f"http://{self._gateways[at.process]}{path}", {"Host": f"{name}.localhost"}
+        url = f"http://{self._gateways[at.process]}{path}"
+        headers = {"Host": f"{name}.localhost"}
         async with self._browsers[at.name].get(url, headers=headers, raise_for_status=True) as response:
             return hashlib.sha256(await response.read()).hexdigest()
 

@@ -29,7 +29,8 @@ from colla.api.local_node import LocalNodeInfo
 from colla.platforms.local_sockets import connect_loopback
 
 ROOT = Path(__file__).parents[2]
-WINE, WINE_SERVER = Path("/usr/lib/wine/wine64"), Path("/usr/lib/wine/wineserver64")
+WINE = Path("/usr/lib/wine/wine64")
+WINE_SERVER = Path("/usr/lib/wine/wineserver64")
 UNAVAILABLE_REASON = (
     ""
     if WINE.exists() and shutil.which("makensis") and shutil.which("micromamba")
@@ -238,7 +239,8 @@ def build_forwarding_library(library: str, name: str, target: str) -> bytes:
 
     Source: the PE format, "The .edata Section".
     """
-    base, texts = 0x1000, [text.encode() + b"\0" for text in (library, name, target)]
+    base = 0x1000
+    texts = [text.encode() + b"\0" for text in (library, name, target)]
     first = base + 52  # The texts follow the directory and three tables with one entry each.
     at = [first, first + len(texts[0]), first + len(texts[0]) + len(texts[1])]
     exports = struct.pack("<12x7I 2IH2x", at[0], 1, 1, 1, base + 40, base + 44, base + 48, at[2], at[1], 0)

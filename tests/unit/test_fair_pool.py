@@ -60,7 +60,8 @@ async def test_every_level_gets_its_share_whatever_the_others_demand() -> None:
 @in_virtual_time
 async def test_share_replaces_only_its_idle_slots_and_a_trickle_is_idle() -> None:
     pool = RecordingPool(2)
-    moving, trickling = pool.take("a"), pool.take("a")
+    moving = pool.take("a")
+    trickling = pool.take("a")
     assert pool.take("a") is None
     await asyncio.sleep(IDLE_S)
     moving.record_progress(PROGRESS_BYTES)

@@ -47,7 +47,8 @@ def package(tmp_path: Path) -> Path:
 
 
 def test_later_commits_and_uncommitted_changes_have_newer_versions(package: Path, tmp_path: Path) -> None:
-    root, versions = package.parent.parent, []
+    root = package.parent.parent
+    versions = []
     run_git(root, "init")
     for text in ("first", "second", "third"):
         (package / "a.py").write_text(text)
@@ -83,7 +84,8 @@ def install(installation: Installation, *versions: str) -> None:
 
 
 def test_programs_of_links_and_of_nodes_are_in_use(tmp_path: Path) -> None:
-    installation, group = Installation(tmp_path / "colla-program"), tmp_path / "group"
+    installation = Installation(tmp_path / "colla-program")
+    group = tmp_path / "group"
     group.mkdir()
     install(installation, "0.1.0-3fa85f64", "1", "2", "3", "4")
     for version in ("2", "3", "3"):

@@ -36,7 +36,8 @@ def test_a_binary_for_a_newer_glibc_fails_the_build(tmp_path: Path) -> None:
 def test_nothing_is_published_without_address_key_and_matching_tag(monkeypatch: pytest.MonkeyPatch) -> None:
     from release import find_problem
 
-    tag, key = f"v{colla.__version__}", Path(__file__)
+    tag = f"v{colla.__version__}"
+    key = Path(__file__)
     monkeypatch.setattr(distribution, "DOWNLOAD_URL", "")
     monkeypatch.setattr(distribution, "PUBLIC_KEY", "")
     assert "are not set" in find_problem(None, tag)

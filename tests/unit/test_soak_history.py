@@ -28,10 +28,12 @@ def create_read(at_s: float, notes: Iterable[int], kind: str = "read", site: str
 
 def create_history(is_down: Callable[[str, int], bool] = lambda *_: False) -> list[SoakRecord]:
     """Return a history in which each site writes, and then reads, in each second unless it is down."""
-    history, notes = [], []
+    history = []
+    notes = []
     for second in range(END_S):
         for index, site in enumerate(SITES):
-            note, error = 3 * second + index, "503" * is_down(site, second)
+            note = 3 * second + index
+            error = "503" * is_down(site, second)
             history.append(SoakRequest("wiki", site, "write", second, second + 0.1, error, note))
             history.append(SoakSample(site, second, 100 << 20, {"node": (60 << 20, 50)}))
             notes += [] if error else [note]

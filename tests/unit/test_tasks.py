@@ -19,7 +19,8 @@ from colla.tasks import TaskFailureLog, spawn, spawn_awaited, spawn_linked, spaw
 async def failures(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TaskFailureLog]:
     monkeypatch.setattr(threading, "excepthook", threading.excepthook)  # This restores it afterward.
     monkeypatch.setattr(tasks, "RESTART_PAUSE_FIRST_S", 0.001)
-    loop, log = asyncio.get_running_loop(), TaskFailureLog()
+    loop = asyncio.get_running_loop()
+    log = TaskFailureLog()
     before = loop.get_exception_handler()
     log.install()
     yield log

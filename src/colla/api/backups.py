@@ -10,7 +10,8 @@ from msgspec import Meta
 from colla.model.findings import Finding
 
 BACKUP_CREDENTIALS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
-BACKUP_INTERVAL_S_MIN, BACKUP_INTERVAL_S_MAX = 60.0, 365 * 86400.0
+BACKUP_INTERVAL_S_MIN = 60.0
+BACKUP_INTERVAL_S_MAX = 365 * 86400.0
 HOSTED_RETENTION_DAYS = 30
 """How long a node keeps the files that another member has deleted from a repository on it."""
 

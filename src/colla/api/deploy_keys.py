@@ -194,7 +194,8 @@ def check_gateway_url(url: str) -> str:
     """
     try:
         parts = urlsplit(url if "://" in url else f"https://{url}")
-        host, is_plain = parts.hostname or "", parts.port != 0 and "@" not in parts.netloc
+        host = parts.hostname or ""
+        is_plain = parts.port != 0 and "@" not in parts.netloc
         is_safe = parts.scheme == "https" or (
             parts.scheme == "http" and (host == "localhost" or ipaddress.ip_address(host).is_loopback)
         )

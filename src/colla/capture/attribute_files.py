@@ -39,7 +39,8 @@ CURRENT_MARKER: Final = PREFIX + b"marker"
 USER_PREFIX: Final = b"user."
 HOST_LABELS: Final = (b"security.selinux", b"security.SMACK64", b"security.ima", b"security.evm")
 """Attributes that the host's kernel gives to every file. They belong to the node, not to the program."""
-MTIME_NS_MIN, MTIME_NS_MAX = -(2**63), 2**63 - 1
+MTIME_NS_MIN = -(2**63)
+MTIME_NS_MAX = 2**63 - 1
 _ENCODING: Final = ("utf-8", "surrogateescape")
 _NAME: Final = re.compile(re.escape(PREFIX) + rb"[0-9a-f]{3}")
 

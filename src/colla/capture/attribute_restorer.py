@@ -51,7 +51,8 @@ def separate_hard_link(tree: FileTree, path: bytes) -> None:
         with tree.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as copy:
             os.ftruncate(copy, found.st_size)
             for blocks in find_data_blocks(source, found.st_size):
-                at, end = os.lseek(copy, blocks.start * BLOCK_BYTES, os.SEEK_SET), blocks.stop * BLOCK_BYTES
+                at = os.lseek(copy, blocks.start * BLOCK_BYTES, os.SEEK_SET)
+                end = blocks.stop * BLOCK_BYTES
                 while at < end and (count := os.sendfile(copy, source, at, end - at)):
                     at += count
 
@@ -61,7 +62,9 @@ class AttributeRestorer:
 
     def __init__(self, tree: FileTree, ledger: CaptureLedger, prepare: Callable[[FileEntry], None]) -> None:
         """`prepare` is called before an entry's ctime changes, and must make it writable for its owner."""
-        self._tree, self._ledger, self._prepare = tree, ledger, prepare
+        self._tree = tree
+        self._ledger = ledger
+        self._prepare = prepare
         self._records = {path: one for path, one in read_records(tree).items() if not is_metadata(path)}
         self._is_current = CURRENT_MARKER in ledger.entries
         """If not, the volume is new or its program has deleted the marker, and the disk may be newer."""
@@ -89,7 +92,8 @@ class AttributeRestorer:
         self._ledger.has_restored_attributes = self._is_current
 
     def _link(self, first: bytes, path: bytes) -> None:
-        source, known = self._ledger.entries.get(first), self._ledger.entries[path]
+        source = self._ledger.entries.get(first)
+        known = self._ledger.entries[path]
         if source is None or (dataclasses.replace(source.entry, path=path), source.hashes) != (
             known.entry,
             known.hashes,

@@ -59,7 +59,9 @@ class AttributeTracker:
 
     def __init__(self, tree: FileTree, scope: VolumeScope, ledger: CaptureLedger) -> None:
         """Load the records that describe the paths in `ledger`. The engine reports later changes."""
-        self._tree, self._scope, self._ledger = tree, scope, ledger
+        self._tree = tree
+        self._scope = scope
+        self._ledger = ledger
         self._files: dict[bytes, dict[bytes, PathAttributes]] = {}
         self._changed_files = set(filter(is_attribute_file, ledger.children.get(METADATA_DIR, ())))
         self._noted: dict[bytes, None] = {}
@@ -80,7 +82,9 @@ class AttributeTracker:
         self._load()
 
     def _load(self) -> None:
-        ledger, scope, linked = self._ledger, self._scope, []
+        ledger = self._ledger
+        scope = self._scope
+        linked = []
         for path, record in read_records(self._tree).items():
             if not scope.covers(path):  # Another version of the service may persist it.
                 self._put(path, record)
@@ -127,8 +131,10 @@ class AttributeTracker:
         """Record the metadata of a replicated path. Return whether its extended attributes have changed."""
         if is_metadata(path):
             return False
-        old, notes = self._get(path), set(self._list_notes(path, found))
-        is_file, is_directory = stat.S_ISREG(found.st_mode), stat.S_ISDIR(found.st_mode)
+        old = self._get(path)
+        notes = set(self._list_notes(path, found))
+        is_file = stat.S_ISREG(found.st_mode)
+        is_directory = stat.S_ISDIR(found.st_mode)
         xattrs = self._tree.read_xattrs(path) if is_file or is_directory else {}
         for name in [name for name in xattrs if not name.startswith(USER_PREFIX)]:
             del xattrs[name]
@@ -174,7 +180,8 @@ class AttributeTracker:
             self._groups[old].remove(path)
             self._changed_groups.add(old)
         if linked is not None:
-            self._inodes[path], self._link_counts[linked.st_ino] = linked.st_ino, linked.st_nlink
+            self._inodes[path] = linked.st_ino
+            self._link_counts[linked.st_ino] = linked.st_nlink
             self._groups.setdefault(linked.st_ino, set()).add(path)
             self._changed_groups.add(linked.st_ino)
 
@@ -216,7 +223,8 @@ class AttributeTracker:
             if self._ledger.get_kind(METADATA_DIR) != DIRECTORY:
                 self._ledger.put(LedgerEntry(directory := FileEntry(METADATA_DIR, DIRECTORY, 0o700)))
                 yield directory
-        names, self._changed_files = sorted(self._changed_files), set()
+        names = sorted(self._changed_files)
+        self._changed_files = set()
         for name in names:
             known = self._ledger.entries.get(name)
             if name != CURRENT_MARKER and not self._files.get(name):

@@ -57,7 +57,11 @@ class BackgroundFiles:
         send: Callable[[CaptureMessage], None],
         host: BackgroundHost,
     ) -> None:
-        self._tree, self._scope, self._ledger, self._send, self._host = tree, scope, ledger, send, host
+        self._tree = tree
+        self._scope = scope
+        self._ledger = ledger
+        self._send = send
+        self._host = host
         self._changing: dict[bytes, tuple[int, float]] = {}
         """Each path's suspicion level, and the monotonic time from which it may count as closed."""
         self._closed: dict[bytes, int] = {}
@@ -127,7 +131,8 @@ class BackgroundFiles:
             self._host.capture_background_path(path, suspicion)
 
     def _find_closed(self) -> None:
-        began_s, open_inodes = time.monotonic(), self._host.list_open_inodes()
+        began_s = time.monotonic()
+        open_inodes = self._host.list_open_inodes()
         for path in [path for path, (_, from_s) in self._changing.items() if from_s <= began_s]:
             if self._get_inode(path) not in open_inodes:
                 self._closed[path] = self._changing.pop(path)[0]
@@ -151,7 +156,8 @@ class BackgroundFiles:
             with ignore_missing(), contextlib.suppress(PermissionError):
                 for data in self._read_changed_blocks(path):
                     if data:
-                        sent_bytes, self.awaits_ack = sent_bytes + len(data), True
+                        sent_bytes = sent_bytes + len(data)
+                        self.awaits_ack = True
                         self._send(PrecopyData(data))
                     yield True
         if sent_bytes:
@@ -162,18 +168,18 @@ class BackgroundFiles:
 
     def _read_changed_blocks(self, path: bytes) -> Iterator[bytes]:
         """Yield the blocks of a file that the node lacks, a few at a time, until it is written again."""
-        known, found = self._ledger.entries.get(path), self._tree.stat(path)
+        known = self._ledger.entries.get(path)
+        found = self._tree.stat(path)
         if found is None or not stat.S_ISREG(found.st_mode) or (known and known.stamp == make_stamp(found)):
             return
         with self._tree.open(path) as file:
-            hashes, block = bytes(known.hashes) if known else b"", 0
+            hashes = bytes(known.hashes) if known else b""
+            block = 0
             while path in self._copying and (data := os.read(file, MESSAGE_BYTES)):
                 changed = []
                 for at in range(0, len(data), BLOCK_BYTES):
-                    old, new = (
-                        hashes[block * HASH_BYTES : (block + 1) * HASH_BYTES],
-                        data[at : at + BLOCK_BYTES],
-                    )
+                    old = hashes[block * HASH_BYTES : (block + 1) * HASH_BYTES]
+                    new = data[at : at + BLOCK_BYTES]
                     if not old or old != hash_block(new):
                         changed.append(new)
                     block += 1
@@ -190,7 +196,8 @@ class BackgroundFiles:
                 self.without_room = b"" if path == self.without_room else self.without_room
             else:
                 self._copying.pop(path, None)
-                self._changing[path], self.without_room = (WRITTEN, time.monotonic() + NO_ROOM_RETRY_S), path
+                self._changing[path] = (WRITTEN, time.monotonic() + NO_ROOM_RETRY_S)
+                self.without_room = path
         self._return_open_files()
         for path, old in before.items():
             new = self._ledger.entries.get(path)

@@ -23,7 +23,8 @@ def compare_blocks(
 
     `on_progress` is called for each block that is read.
     """
-    size, done = new.entry.size, 0
+    size = new.entry.size
+    done = 0
     new.hashes = hash_zeros(size)
     old_blocks = count_blocks(min(size, old.entry.size)) if old else 0
     stored = old.hashes if old else b""

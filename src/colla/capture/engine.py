@@ -104,8 +104,12 @@ class CaptureEngine(abc.ABC):
         """Create an engine. `call_supervisor` sends a command to the capture supervisor and returns its
         reply.
         """
-        self._tree, self._scope, self._ledger, self.bytes_max = tree, scope, ledger, bytes_max
-        self._send, self._call_supervisor = send, call_supervisor
+        self._tree = tree
+        self._scope = scope
+        self._ledger = ledger
+        self.bytes_max = bytes_max
+        self._send = send
+        self._call_supervisor = call_supervisor
         self.on_progress: Callable[[], None] = lambda: None
         """Is called throughout comparisons, which can take hours without finding a change."""
         self._attributes = AttributeTracker(tree, scope, ledger)
@@ -172,7 +176,8 @@ class CaptureEngine(abc.ABC):
     @property
     def status(self) -> CaptureStatus:
         """A summary for users of how the volume's changes are captured, and what is wrong, if anything."""
-        trouble, code = self.error, ""
+        trouble = self.error
+        code = ""
         if trouble:
             code = "over_limit" if self._over_quota else "freeze_failed"
         elif self.background.without_room:
@@ -226,7 +231,8 @@ class CaptureEngine(abc.ABC):
             return False
         if self._batch_open:
             self._send(ConsistencyPoint(round(pause_s * 1e6)))
-        self._batch_open, self._failed_batches = False, 0
+        self._batch_open = False
+        self._failed_batches = 0
         self._ledger.replaced.clear()
         self._hole_bytes.clear()
         self._verifier.finish(self._is_captured)
@@ -251,11 +257,13 @@ class CaptureEngine(abc.ABC):
 
     def capture_background_path(self, path: bytes, suspicion: int) -> bool:
         """Send the changes of one background path. Return False if it does not fit into the volume."""
-        over_quota, self._over_quota = self._over_quota, set()
+        over_quota = self._over_quota
+        self._over_quota = set()
         for other, more in self._sync_path(path, suspicion):
             if not self.background.defer(other, more, is_event=False):
                 self._mark_dirty(other, more)
-        fits, self._over_quota = path not in self._over_quota, over_quota | (self._over_quota - {path})
+        fits = path not in self._over_quota
+        self._over_quota = over_quota | (self._over_quota - {path})
         return fits
 
     def drop_background_file(self, path: bytes) -> None:
@@ -268,7 +276,8 @@ class CaptureEngine(abc.ABC):
         if self.background.defer(path, suspicion, is_event=True):
             return
         if len(self.dirty) >= DIRTY_PATHS_MAX:
-            path, suspicion = b"", SUSPECT
+            path = b""
+            suspicion = SUSPECT
         self.dirty[path] = max(suspicion, self.dirty.get(path, 0))
 
     def _note_change(self, path: bytes, suspicion: int) -> None:
@@ -289,9 +298,11 @@ class CaptureEngine(abc.ABC):
 
     def _scan_dirty(self) -> None:
         """Process all dirty paths, directories before their contents."""
-        due, self.dirty = dict.fromkeys(self._over_quota, WRITTEN) | self.dirty, {}
+        due = dict.fromkeys(self._over_quota, WRITTEN) | self.dirty
+        self.dirty = {}
         self._over_quota = set()
-        order, seen = sorted(due), set()
+        order = sorted(due)
+        seen = set()
         while order:
             self._report_progress()
             seen.add(path := heapq.heappop(order))
@@ -353,7 +364,8 @@ class CaptureEngine(abc.ABC):
 
     def _compare(self, path: bytes, suspicion: int) -> list[tuple[bytes, int]]:
         found = self._tree.stat(path) if self._scope.includes(path) else None
-        entry, known = self._tree.make_entry(path, found), self._ledger.entries.get(path)
+        entry = self._tree.make_entry(path, found)
+        known = self._ledger.entries.get(path)
         if entry is not None and not is_valid_path(path):
             raise PermissionError
         if entry is not None and entry.kind == FILE and self._can_skip_sqlite_file(entry):
@@ -404,7 +416,8 @@ class CaptureEngine(abc.ABC):
         self._emit_change(PathDeletion(path))
 
     def _check_quota(self, entry: FileEntry) -> bool:
-        ledger, known = self._ledger, self._ledger.entries.get(entry.path)
+        ledger = self._ledger
+        known = self._ledger.entries.get(entry.path)
         more_listed_bytes = measure_listed_bytes(entry) - (measure_listed_bytes(known.entry) if known else 0)
         if (
             (known is None and len(ledger.entries) >= ENTRIES_MAX)
@@ -419,7 +432,8 @@ class CaptureEngine(abc.ABC):
         """Return whether `entry`, which is `more_bytes` longer than before, grows the volume too much."""
         if (excess_bytes := self._ledger.size_bytes + more_bytes - self.bytes_max) <= 0:
             return False
-        holes, paths = self._hole_bytes, self._ledger.long_files | {entry.path}
+        holes = self._hole_bytes
+        paths = self._ledger.long_files | {entry.path}
         holes[entry.path] = self._tree.measure_holes(entry)
         if more_bytes <= 0 and not holes[entry.path]:  # A sparse file can grow without getting longer.
             return False
@@ -433,7 +447,8 @@ class CaptureEngine(abc.ABC):
         """Read a file in full, and send the blocks whose hashes differ from those that the node has."""
         with self._tree.open(path) as file:
             found = os.fstat(file)
-            entry, old = self._tree.make_entry(path, found), self._ledger.entries.get(path)
+            entry = self._tree.make_entry(path, found)
+            old = self._ledger.entries.get(path)
             assert entry is not None
             if not self._check_quota(entry):
                 return

@@ -57,10 +57,14 @@ class FileImporter:
     def __init__(
         self, tree: FileTree, scope: VolumeScope, ledger: CaptureLedger, background: BackgroundFiles
     ) -> None:
-        self._tree, self._scope, self._ledger, self._background = tree, scope, ledger, background
+        self._tree = tree
+        self._scope = scope
+        self._ledger = ledger
+        self._background = background
         self._entry: FileEntry | None = None
         """The file that is being written under `TEMPORARY_NAME`."""
-        self._file, self._written_bytes = -1, 0
+        self._file = -1
+        self._written_bytes = 0
         self._uncaptured: dict[bytes, FileEntry] = {}
 
     def handle(self, request: ImportRequest) -> ImportResult:
@@ -84,7 +88,8 @@ class FileImporter:
         if self._entry is not None:
             self._entry = None
             if self._file >= 0:
-                file, self._file = self._file, -1
+                file = self._file
+                self._file = -1
                 os.close(file)
             self._remove_temporary()
 
@@ -153,7 +158,8 @@ class FileImporter:
         )
 
     def _begin(self, entry: FileEntry) -> None:
-        self._entry, self._written_bytes = entry, 0
+        self._entry = entry
+        self._written_bytes = 0
         if entry.kind == DIRECTORY:
             return
         self._remove_temporary()  # A crash may have left a second name of an imported file.
@@ -200,14 +206,16 @@ class FileImporter:
         if entry.kind == FILE:
             os.fchmod(self._file, entry.mode & 0o777 | 0o400)
             os.utime(self._file, ns=(entry.mtime_ns, entry.mtime_ns))
-            file, self._file = self._file, -1
+            file = self._file
+            self._file = -1
             os.close(file)
 
     def _settle(self, number: int) -> ImportResult:
         self.close()
         while self._uncaptured:
             path, entry = self._uncaptured.popitem()
-            known, found = self._ledger.entries.get(path), self._tree.stat(path)
+            known = self._ledger.entries.get(path)
+            found = self._tree.stat(path)
             # A file that the program has changed or removed since is no longer the import's concern.
             if not (known and _is_same(entry, known.entry)) and found and self._matches(entry, found):
                 self._uncaptured[path] = entry

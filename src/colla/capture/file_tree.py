@@ -131,7 +131,8 @@ class FileTree:
     """A local directory tree that is accessed without following symlinks. All methods raise `OSError`."""
 
     def __init__(self, root: str, preserve_owners: bool = False) -> None:
-        self.root, self.preserve_owners = root, preserve_owners
+        self.root = root
+        self.preserve_owners = preserve_owners
         self._root = os.open(root, os.O_PATH | os.O_DIRECTORY)
 
     def close(self) -> None:
@@ -217,7 +218,8 @@ class FileTree:
         if parent is None:
             with self.open_parent(path) as (directory, _):
                 return self.read_xattrs(path, directory)
-        place, found = b"/proc/self/fd/%d/%b" % (parent, path.rpartition(b"/")[2]), {}
+        place = b"/proc/self/fd/%d/%b" % (parent, path.rpartition(b"/")[2])
+        found = {}
         try:
             names = os.listxattr(place, follow_symlinks=False)
         except OSError as error:
@@ -253,7 +255,9 @@ class FileTree:
         walk descends into a directory only if `enter` returns True for it, and only after yielding it, so the
         caller may change or delete it first.
         """
-        pending, above, directory = [path], None, -1
+        pending = [path]
+        above = None
+        directory = -1
         with contextlib.ExitStack() as opened:
             while pending:
                 parent, _, name = (path := pending.pop()).rpartition(b"/")
@@ -261,7 +265,8 @@ class FileTree:
                     if parent != above:  # Siblings share one descriptor, which makes a walk much faster.
                         above = None
                         opened.close()
-                        directory, above = opened.enter_context(self.open_parent(path))[0], parent
+                        directory = opened.enter_context(self.open_parent(path))[0]
+                        above = parent
                     stat_result = os.stat(name or b".", dir_fd=directory, follow_symlinks=False)
                 except OSError as error:
                     if error.errno not in MISSING_ERRNOS:
@@ -456,12 +461,14 @@ class CaptureLedger:
             inode = ledger_entry.stamp[0]
             self.paths_by_inode[inode] = (*self.paths_by_inode.get(inode, ()), path)
             if not ledger_entry.verified:
-                self.unverified[path], self.has_recent_stamps = ledger_entry, True
+                self.unverified[path] = ledger_entry
+                self.has_recent_stamps = True
 
     def mark_verified(self, known: LedgerEntry) -> None:
         """Record that the stamp of one of the `unverified` entries can be trusted from now on."""
         del self.unverified[known.entry.path]
-        known.verified, known.racy = True, False
+        known.verified = True
+        known.racy = False
         self.unsaved_bytes += known.entry.size + PAGE_BYTES
 
     def find_verified(self, stamp: FileStamp) -> LedgerEntry | None:

@@ -36,7 +36,9 @@ class Freezer(Generic[Cgroup]):
         set_frozen: Callable[[Cgroup, bool], bool],
         list_pids: Callable[[], list[int]],
     ) -> None:
-        self._list_cgroups, self._set_frozen, self._list_pids = list_cgroups, set_frozen, list_pids
+        self._list_cgroups = list_cgroups
+        self._set_frozen = set_frozen
+        self._list_pids = list_pids
         self._frozen: dict[Cgroup, None] = {}
         self._stopped: dict[int, None] = {}
 

@@ -45,7 +45,9 @@ PRECOPY_GROWTH_BYTES_MIN: Final = 4 << 20
 class FreezingEngine(CaptureEngine):
     """Finds changed files with inotify and /proc, and compares them with the node's copy by block hashes."""
 
-    mode, reason, rest_s = "freeze", "its node cannot mount the tracking file system", 1.0
+    mode = "freeze"
+    reason = "its node cannot mount the tracking file system"
+    rest_s = 1.0
 
     def __init__(
         self,

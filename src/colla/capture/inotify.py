@@ -26,9 +26,13 @@ from .file_tree import METADATA, OPEN, SUSPECT, WRITTEN
 MAPPED: Final = WRITTEN + 1
 ANY_INODE: Final = -1
 """Stands for the mappings of a process that /proc does not show, because it is not dumpable."""
-IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE = 0x2, 0x4, 0x8
+IN_MODIFY = 0x2
+IN_ATTRIB = 0x4
+IN_CLOSE_WRITE = 0x8
 IN_NAMES: Final = 0x40 | 0x80 | 0x100 | 0x200
-IN_Q_OVERFLOW, IN_IGNORED, IN_EXCL_UNLINK = 0x4000, 0x8000, 0x4000000
+IN_Q_OVERFLOW = 0x4000
+IN_IGNORED = 0x8000
+IN_EXCL_UNLINK = 0x4000000
 EVENT: Final = struct.Struct("iIII")
 READ_BYTES: Final = 64 << 10
 READS_MAX: Final = 128

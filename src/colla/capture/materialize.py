@@ -93,7 +93,9 @@ class VolumeMaterializer:
     ) -> None:
         """`boot` is the ID of the current boot. `is_tracked` says that `tracking_fs` serves the files."""
         self._keeps_readable = is_tracked and not tree.preserve_owners
-        self._tree, self._scope, self._boot = tree, scope, boot
+        self._tree = tree
+        self._scope = scope
+        self._boot = boot
         self._is_warm = False
         """Whether the files come from the warm cache, so that the node knows their hashes."""
         self._has_unread_files = False
@@ -121,7 +123,8 @@ class VolumeMaterializer:
         pipes, devices and invalid paths. A file with a hard link outside the volume is replaced with a
         copy. `on_progress` gets the current file after every `SCAN_PROGRESS_BLOCKS` files or blocks.
         """
-        cache, blocks = StatCache.load(self._tree, self._boot), itertools.count(1)
+        cache = StatCache.load(self._tree, self._boot)
+        blocks = itertools.count(1)
         self._is_warm = self._changed = self._tree.stat(WARM_MARKER) is not None
         self._changed |= self._tree.stat(OVERFULL_MARKER) is not None
         self._has_unread_files = self._is_warm or cache.is_loaded
@@ -142,7 +145,8 @@ class VolumeMaterializer:
                 elif UNKNOWN_HASH in cached:  # Tracked writes leave the hashes of partly written blocks open.
                     known.hashes = self._tree.hash_blocks(entry.path, partial(on_block, entry), cached)
                 else:
-                    known.hashes, known.verified = bytearray(cached), True
+                    known.hashes = bytearray(cached)
+                    known.verified = True
             self.ledger.put(known)
             on_block(entry)
 
@@ -322,18 +326,22 @@ class VolumeMaterializer:
 
     def _merge_deployed(self, deployed: FileTree) -> list[bytes]:
         manifest = self._read_deploy_manifest()
-        installed, conflicts, copied = dict(manifest or {}), [], set()
+        installed = dict(manifest or {})
+        conflicts = []
+        copied = set()
         wanted = {APP_PREFIX + path: _fingerprint(deployed, path) for path, _ in deployed.walk()}
         self._remove_obsolete(wanted, installed)
         for path, new in wanted.items():
-            included, previous = self._scope.includes(path), installed.get(path)
+            included = self._scope.includes(path)
+            previous = installed.get(path)
             if (
                 path in self._scope.mount_paths
                 or (included and new == previous)
                 or _fingerprint(self._tree, parent_path(path)) != "/"
             ):
                 continue
-            existing, database = _fingerprint(self._tree, path), strip_sqlite_suffix(path)
+            existing = _fingerprint(self._tree, path)
+            database = strip_sqlite_suffix(path)
             if existing == new:
                 if included and manifest is None:  # The state was imported and has no deploy manifest.
                     installed[path] = new
@@ -473,7 +481,8 @@ class VolumeMaterializer:
 def update_hashes(known: LedgerEntry, pages: PageWrite) -> None:
     """Replace the hashes of the blocks that `pages` changes. A partly written block is read at the end."""
     start = pages.first_page * PAGE_BYTES
-    first, end = start // BLOCK_BYTES, count_blocks(start + len(pages.data))
+    first = start // BLOCK_BYTES
+    end = count_blocks(start + len(pages.data))
     is_block = not start % BLOCK_BYTES and len(pages.data) == min(BLOCK_BYTES, known.entry.size - start)
     known.hashes += bytes(max(0, end * HASH_BYTES - len(known.hashes)))
     known.hashes[first * HASH_BYTES : end * HASH_BYTES] = (
@@ -484,7 +493,8 @@ def update_hashes(known: LedgerEntry, pages: PageWrite) -> None:
 def _write(file: int, data: bytes, offset: int) -> None:
     while data:
         count = os.pwrite(file, data, offset)
-        data, offset = data[count:], offset + count
+        data = data[count:]
+        offset = offset + count
 
 
 def _fingerprint(tree: FileTree, path: bytes) -> str:

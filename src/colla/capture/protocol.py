@@ -87,10 +87,12 @@ IMPORT_MARKER_PREFIX: Final = METADATA_DIR + b"/importing-"
 """A state of a volume that has a file with this prefix holds only a part of an initial import."""
 LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""
-WARM_MARKER, STAT_CACHE = LOCAL_PREFIX + b"warm", LOCAL_PREFIX + b"stat-cache"
+WARM_MARKER = LOCAL_PREFIX + b"warm"
+STAT_CACHE = LOCAL_PREFIX + b"stat-cache"
 OVERFULL_MARKER: Final = LOCAL_PREFIX + b"overfull"
 """Says that the program was killed for its disk use. Its excluded files would get the next one killed too."""
-APP, HOME = "app", "home"
+APP = "app"
+HOME = "home"
 SIZE_LIMIT_FILE: Final = "size-limit"
 """A file beside the volume's root, out of the workload's reach, with the current `SizeLimit` in decimal."""
 CAPTURE_MEMORY_FILE: Final = "capture-memory"
@@ -408,7 +410,8 @@ _HEADERS: Final = {
 def encode(message: CaptureMessage) -> bytes:
     """Serialize a message as one frame, including its length prefix."""
     kind = type(message)
-    numbers, tails = [_KINDS.index(kind)], []
+    numbers = [_KINDS.index(kind)]
+    tails = []
     for name, format_code in zip(kind.__match_args__, _FIELDS[kind], strict=True):
         value = getattr(message, name)
         if format_code in "yt":
@@ -437,7 +440,8 @@ def decode(body: bytes) -> CaptureMessage:
         if format_code in "yt":
             if values[index] > (TEXT_BYTES_MAX if format_code == "t" else DATA_BYTES_MAX):
                 raise MalformedMessageError("capture message is too long")
-            tail, at = body[at : at + values[index]], at + values[index]
+            tail = body[at : at + values[index]]
+            at = at + values[index]
             values[index] = _printable(tail) if format_code == "t" else tail
     message = kind(*values)
     if at != len(body) or not _is_well_formed(message):
@@ -627,7 +631,8 @@ def vouch_for_unread_files(current: VolumeInventory, target: VolumeInventory) ->
     by someone else. It gets no hashes, so it is written again.
     """
     for path, hashes in target.hashes.items():
-        found, wanted = current.entries.get(path), target.entries[path]
+        found = current.entries.get(path)
+        wanted = target.entries[path]
         if (
             found
             and path not in current.hashes
@@ -652,7 +657,8 @@ def diff_inventories(
     for path in sorted(current.entries.keys() - target.entries.keys(), reverse=True):
         yield PathDeletion(path)
     for path, entry in sorted(target.entries.items()):
-        old, new = current.hashes.get(path, b""), target.hashes.get(path, b"")
+        old = current.hashes.get(path, b"")
+        new = target.hashes.get(path, b"")
         places = (
             slice(block * HASH_BYTES, (block + 1) * HASH_BYTES) for block in range(count_blocks(entry.size))
         )

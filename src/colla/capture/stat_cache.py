@@ -44,7 +44,8 @@ COARSE_WINDOW_NS, COARSE_STEP_NS = 2_000_000_000, 10_000_000
 VOLUME_BYTES_MIN: Final = 32 << 20
 """The stamps of a smaller volume are neither verified nor stored, because it is quickly read."""
 UNSAVED_BYTES_MAX: Final = 8 << 20
-VERIFY_INTERVAL_S, SAVE_INTERVAL_S = 1.0, 10.0
+VERIFY_INTERVAL_S = 1.0
+SAVE_INTERVAL_S = 10.0
 SAVE_SPACING: Final = 20
 """The time between two saves, as a multiple of the duration of the last one."""
 
@@ -91,19 +92,23 @@ class StatCache:
             boot: The ID of the current boot, "" if that is unknown, or `ANY_BOOT` for a caller that syncs a
                 file's new stamp before it writes to the file.
         """
-        cache, start = cls(), len(MAGIC) + BOOT_BYTES
+        cache = cls()
+        start = len(MAGIC) + BOOT_BYTES
         with contextlib.suppress(OSError, struct.error), tree.open(STAT_CACHE, os.O_RDWR) as file:
             data = memoryview(os.read(file, min(os.fstat(file).st_size, CACHE_BYTES_MAX)))
-            records, checksum = data[start:-32], data[-32:]
+            records = data[start:-32]
+            checksum = data[-32:]
             is_current = data[:start] in (_make_header(ANY_BOOT), _make_header(boot or ANY_BOOT))
             if not is_current or hashlib.sha256(records).digest() != checksum:
                 return cls()
             if data[:start] != _make_header(boot):
                 os.pwrite(file, _make_header(boot), 0)
                 os.fsync(file)
-            at, clock_ns = 0, read_file_system_clock(tree)
+            at = 0
+            clock_ns = read_file_system_clock(tree)
             while at < len(records):
-                stamp, middle = RECORD.unpack_from(records, at), at + RECORD.size
+                stamp = RECORD.unpack_from(records, at)
+                middle = at + RECORD.size
                 end = middle + count_blocks(stamp[1]) * HASH_BYTES
                 # If the clock was set back, a later write could get the same ctime again.
                 if is_past(stamp, clock_ns) and end <= len(records):
@@ -125,7 +130,8 @@ def write_stat_cache(
 
     Call `sync_file_system` first. The file itself is not synced, because its checksum reveals a torn write.
     """
-    checksum, temporary = hashlib.sha256(), STAT_CACHE + b".new"
+    checksum = hashlib.sha256()
+    temporary = STAT_CACHE + b".new"
     with tree.open_parent(temporary) as (root, _):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(temporary, dir_fd=root)
@@ -168,8 +174,10 @@ class StampVerifier:
         list_open_inodes: Callable[[], Collection[int]],
         mmap_updates_ctime: Callable[[], bool],
     ) -> None:
-        self._tree, self._ledger = tree, ledger
-        self._list_open_inodes, self._mmap_updates_ctime = list_open_inodes, mmap_updates_ctime
+        self._tree = tree
+        self._ledger = ledger
+        self._list_open_inodes = list_open_inodes
+        self._mmap_updates_ctime = mmap_updates_ctime
         self._instant: tuple[int, Collection[int]] | None = None
         self._began_s = float("-inf")
 
@@ -187,7 +195,8 @@ class StampVerifier:
         is_due = is_last or time.monotonic() - self._began_s >= VERIFY_INTERVAL_S
         if not (is_due and self._ledger.unverified and _is_large(self._ledger)):
             return
-        self._began_s, self._ledger.has_recent_stamps = time.monotonic(), False
+        self._began_s = time.monotonic()
+        self._ledger.has_recent_stamps = False
         try:
             if not self._mmap_updates_ctime():
                 return
@@ -200,7 +209,8 @@ class StampVerifier:
         """Call this at a consistency point. `is_captured` tells whether that point covers an entry."""
         if self._instant is None:
             return
-        (clock_ns, open_inodes), self._instant = self._instant, None
+        (clock_ns, open_inodes) = self._instant
+        self._instant = None
         for known in list(self._ledger.unverified.values()):
             assert known.stamp is not None
             if known.stamp[0] in open_inodes or not is_captured(known):
@@ -219,7 +229,8 @@ class StatCacheWriter:
     """Saves a ledger's verified stamps in a thread, so that no flush barrier waits for the sync."""
 
     def __init__(self, tree: FileTree, boot: str) -> None:
-        self._tree, self._boot = tree, boot
+        self._tree = tree
+        self._boot = boot
         self._thread: threading.Thread | None = None
         self._due_s = 0.0
         self.error = ""

@@ -38,7 +38,8 @@ FREEZE_WAIT_S: Final = 1.0
 FREEZE_S_MAX: Final = 10.0
 """This is too short for the default health check to have a frozen replica replaced."""
 LAST_BATCH_S_MAX: Final = 120.0
-CRASHES_MAX, CRASH_WINDOW_S = 5, 30.0
+CRASHES_MAX = 5
+CRASH_WINDOW_S = 30.0
 LINE_BYTES_MAX: Final = 4096
 SIDECAR_BOOTSTRAP: Final = (
     "import sys; sys.path.append(sys.argv.pop(1)); from colla.capture.sidecar import main; main()"
@@ -154,14 +155,13 @@ class CaptureSupervisor:
             waits_for_seeding: Whether the sidecar captures nothing until `begin_capture`. A volume that was
                 replicated with a part of its initial content would never get the rest.
         """
-        self._config, self._listener, self._workload, self._command_prefix = (
-            config,
-            listener,
-            workload,
-            command_prefix,
-        )
+        self._config = config
+        self._listener = listener
+        self._workload = workload
+        self._command_prefix = command_prefix
         self._materialized = self._finished = False
-        self._startup_done, self._may_capture = threading.Event(), threading.Event()
+        self._startup_done = threading.Event()
+        self._may_capture = threading.Event()
         if not waits_for_seeding:
             self.begin_capture()
         # Unlike a pipe, a socket cannot be opened through /proc by a program that fakes its own exit.

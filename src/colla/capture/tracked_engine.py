@@ -106,7 +106,9 @@ REFUSAL_SHOWN_S: Final = 3600.0
 class TrackedEngine(CaptureEngine):
     """Sends the pages and names that the tracking file system reports."""
 
-    mode, reason, rest_s = "tracking", "the volume's file system records the changed pages", 0.1
+    mode = "tracking"
+    reason = "the volume's file system records the changed pages"
+    rest_s = 0.1
 
     def __init__(
         self,
@@ -211,7 +213,8 @@ class TrackedEngine(CaptureEngine):
 
     def _capture_while_held(self, *, must_freeze: bool) -> bool:
         """Send the changes up to one instant, and return whether that was all of them."""
-        began_s, is_frozen = time.monotonic(), True
+        began_s = time.monotonic()
+        is_frozen = True
         try:
             if must_freeze:
                 self.allow_writes()
@@ -225,7 +228,8 @@ class TrackedEngine(CaptureEngine):
                 self.pause_s = time.monotonic() - began_s
         pause = self._pause = FreezeWindow(held_s + HOLD_S / 2)
         self._scan_dirty()
-        self._pause, was_held = None, time.monotonic() < held_s + HOLD_S
+        self._pause = None
+        was_held = time.monotonic() < held_s + HOLD_S
         self._tracker.release()
         for step in pause.deferred:
             step()
@@ -260,7 +264,8 @@ class TrackedEngine(CaptureEngine):
                 self.bytes_max,
             )
         for inode, fields in changes.deltas.items():
-            paths, delta = ledger.paths_by_inode.get(inode, ()), FileDelta(*fields)
+            paths = ledger.paths_by_inode.get(inode, ())
+            delta = FileDelta(*fields)
             for known in (*(ledger.entries[path] for path in paths), ledger.earlier.get(inode)):
                 if known is not None and known.delta is not None:
                     known.delta = known.delta.merge(delta)
@@ -322,7 +327,8 @@ class TrackedEngine(CaptureEngine):
             # uses it again also sends its delta again.
             hashes = base.hashes[:] if is_copy or base.verified else base.hashes
         else:
-            hashes, end = hash_zeros(entry.size), count_blocks(low_size) * HASH_BYTES
+            hashes = hash_zeros(entry.size)
+            end = count_blocks(low_size) * HASH_BYTES
             hashes[:end] = base.hashes[: low_size // BLOCK_BYTES * HASH_BYTES].ljust(end, b"\0")
         new = LedgerEntry(entry, hashes, make_stamp(found), is_racy(found), delta=UNCHANGED)
         with self._tree.open(entry.path) as file:
@@ -339,7 +345,8 @@ class TrackedEngine(CaptureEngine):
                 self._emit_change(entry)
             for run in delta.list_runs():
                 for block in range(run.start // BLOCK_PAGES, -(-run.stop // BLOCK_PAGES)):
-                    first, end = max(run.start, block * BLOCK_PAGES), min(run.stop, (block + 1) * BLOCK_PAGES)
+                    first = max(run.start, block * BLOCK_PAGES)
+                    end = min(run.stop, (block + 1) * BLOCK_PAGES)
                     if (count := min(entry.size, end * PAGE_BYTES) - first * PAGE_BYTES) > 0:
                         data = os.pread(file, count, first * PAGE_BYTES).ljust(count, b"\0")
                         update_hashes(new, pages := PageWrite(entry.path, first, data))

@@ -33,14 +33,21 @@ from .tracking_fs import TrackingFileSystem
 from .tracking_quota import VolumeQuota
 from .tracking_server import TrackingServer
 
-NAMESPACE, FUSERMOUNT, CURRENT = "namespace", "fusermount", "current"
+NAMESPACE = "namespace"
+FUSERMOUNT = "fusermount"
+CURRENT = "current"
 MOUNT_BOOTSTRAP: Final = (
     "import sys; sys.path.append(sys.argv.pop(1)); from colla.capture.tracking_mount import main; main()"
 )
 FUSERMOUNT_PROGRAM: Final = "fusermount3"
-CLONE_NEWNS, CLONE_NEWUSER, CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
-PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP = 28, 4
-MS_NOSUID, MS_NODEV, MS_NOATIME = 2, 4, 1024
+CLONE_NEWNS = 0x20000
+CLONE_NEWUSER = 0x10000000
+CLONE_NEWNET = 0x40000000
+PR_SET_SECUREBITS = 28
+SECBIT_NO_SETUID_FIXUP = 4
+MS_NOSUID = 2
+MS_NODEV = 4
+MS_NOATIME = 1024
 FILE_CAPABILITIES: Final = 0b11011
 """CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER and CAP_FSETID."""
 SERVER_BYTES_MAX: Final = 1 << 30
@@ -97,7 +104,8 @@ def _check(result: int, call: str) -> None:
 
 
 def _enter_new_namespaces() -> None:
-    uid, gid = os.getuid(), os.getgid()
+    uid = os.getuid()
+    gid = os.getgid()
     _check(_libc.unshare(CLONE_NEWUSER | CLONE_NEWNS), "unshare")
     for name, text in ("setgroups", "deny"), ("uid_map", f"{uid} {uid} 1"), ("gid_map", f"{gid} {gid} 1"):
         with open(f"/proc/self/{name}", "w") as file:
@@ -149,7 +157,8 @@ def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
             os.close(pending.pop())
 
     control = socket.socket(fileno=config["control"])
-    scope, tree = VolumeScope(config["folders"], config["ignore"]), _confine(config)
+    scope = VolumeScope(config["folders"], config["ignore"])
+    tree = _confine(config)
     files = TrackingFileSystem(tree, VolumeQuota(tree, scope, config["spare_bytes"]))
     TrackingServer(files, device, control).run(unmount_on_host)
     sys.exit(0)

@@ -76,7 +76,9 @@ class VolumeQuota:
 
     def __init__(self, tree: FileTree, scope: VolumeScope, spare_bytes: int) -> None:
         """`spare_bytes` is how far the disk use may exceed the size limit before the program is killed."""
-        self._tree, self.scope, self._spare_bytes = tree, scope, spare_bytes
+        self._tree = tree
+        self.scope = scope
+        self._spare_bytes = spare_bytes
         self._used = self._used_at_epoch = NOTHING
         self._limits = VolumeUsage(*[NO_LIMIT] * len(NOTHING))
         self.bytes_max = 0
@@ -105,7 +107,8 @@ class VolumeQuota:
         if not (is_estimate and self._is_corrected):
             reported = VolumeUsage(*replicated, *self._used_at_epoch[len(replicated) :])
             self._used = self._used.plus(reported).plus(self._used_at_epoch, -1)
-            self._used_at_epoch, self._is_corrected = reported, True
+            self._used_at_epoch = reported
+            self._is_corrected = True
 
     def check(self, more: VolumeUsage) -> None:
         """Raise `VolumeQuotaError` if an amount that grows would exceed its limit."""
@@ -126,7 +129,8 @@ class VolumeQuota:
 
     def measure_disk(self, deleted_files: Iterable[int]) -> None:
         """Count the disk use of all files. `deleted_files` has the descriptors of those without a name."""
-        self._is_disk_measured, entries = True, 0
+        self._is_disk_measured = True
+        entries = 0
         sectors = sum(os.fstat(file).st_blocks for file in deleted_files)
         for _, found in self._tree.walk():
             entries += 1

@@ -58,7 +58,9 @@ SEND_TIMEOUT_S: Final = 10.0
 IN_HEADER: Final = struct.Struct("<4xIQQII8x")
 """The operation, the request's number, the node, and the caller's user and group ID."""
 OUT_HEADER: Final = struct.Struct("<IiQ")
-FORGET, INTERRUPT, BATCH_FORGET = 2, 36, 42
+FORGET = 2
+INTERRUPT = 36
+BATCH_FORGET = 42
 READING: Final = {
     1: "lookup", 3: "getattr", 5: "readlink", 14: "open", 15: "read", 17: "statfs", 18: "release",
     22: "getxattr", 23: "listxattr", 26: "init", 27: "opendir", 28: "readdir", 29: "releasedir", 46: "lseek",
@@ -79,7 +81,9 @@ class TrackingServer:
 
     def __init__(self, files: TrackingFileSystem, device: int, control: socket.socket) -> None:
         """`device` is the descriptor of /dev/fuse that belongs to the mount."""
-        self._files, self._device, self._control = files, device, control
+        self._files = files
+        self._device = device
+        self._control = control
         self._handlers: dict[int, Callable[[FileNode, memoryview], bytes | None]] = {
             code: getattr(files, name) for code, name in (READING | CHANGING).items()
         }
@@ -144,7 +148,8 @@ class TrackingServer:
         return True
 
     def _handle(self, request: memoryview) -> None:
-        files, body = self._files, request[IN_HEADER.size :]
+        files = self._files
+        body = request[IN_HEADER.size :]
         code, number, node_id, uid, gid = IN_HEADER.unpack_from(request)
         if code in (FORGET, BATCH_FORGET, INTERRUPT):  # These get no reply.
             if code == FORGET:
@@ -152,7 +157,9 @@ class TrackingServer:
             for forgotten in TWO_NUMBERS.iter_unpack(body[8:]) if code == BATCH_FORGET else ():
                 files.forget(*forgotten)
             return
-        files.caller, failure, reply = (uid, gid), errno.ENOSYS, b""
+        files.caller = (uid, gid)
+        failure = errno.ENOSYS
+        reply = b""
         if (handler := self._handlers.get(code)) is not None:
             try:
                 failure, reply = 0, handler(files.nodes[node_id or ROOT_ID], body) or b""
@@ -186,7 +193,9 @@ class TrackingServer:
         if self._sidecar is not None:
             self._poller.unregister(self._sidecar)
             self._sidecar.close()
-        self._sidecar, self._last_command, self._due_notices = None, LIST, set()
+        self._sidecar = None
+        self._last_command = LIST
+        self._due_notices = set()
 
     def _serve_sidecar(self, sidecar: socket.socket) -> None:
         try:
@@ -197,7 +206,8 @@ class TrackingServer:
         if command == LIST:
             # Both fdatasync and a freeze would wait for a parked request.
             self._last_command = LIST
-            only_writing, mappable = self._files.open_counts[os.O_WRONLY], self._files.open_counts[os.O_RDWR]
+            only_writing = self._files.open_counts[os.O_WRONLY]
+            mappable = self._files.open_counts[os.O_RDWR]
             self._send(([*only_writing, *mappable], list(mappable), self._files.quota.bytes_max))
         elif command in (ESTIMATE, CORRECT):
             self._files.quota.set_size_limit(bytes_max)

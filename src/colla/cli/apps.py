@@ -247,7 +247,8 @@ async def upgrade_apps(
     values = parse_option(parse_pairs, env or [], "--env")
     if values and len(services or ()) != 1:
         raise CollaError("bad_option", "--env applies to a single app.", "Name one service.")
-    finder, out = AppUpgradeFinder(_open_app_catalog(context), source), context.out
+    finder = AppUpgradeFinder(_open_app_catalog(context), source)
+    out = context.out
     selected = await _select_services(context, services or [])
     found: list[AppUpgrade] = []
     failures: dict[str, CollaError] = {}

@@ -70,7 +70,8 @@ def enable_autostart(out: CommandOutput, directory: Path) -> list[Path]:
         out.note("The node starts when you log in. Turn this off with `colla node autostart --remove`.")
         return [agent]
     is_new = service_units.find_unit(directory) is None
-    unit, refusal = service_units.write_unit(directory), ""
+    unit = service_units.write_unit(directory)
+    refusal = ""
     try:
         # This comes first, because it starts the user's systemd instance if no login has done so.
         service_units.enable_linger()

@@ -129,7 +129,8 @@ class WrappedHelpCommand(TyperCommand):
     def _separate_command(self, args: list[str]) -> list[str]:
         """Put `--` before the word after SERVICE, so that later options are its own, as in `docker run`."""
         with_value = [name for one in self.params if not getattr(one, "is_flag", True) for name in one.opts]
-        words, has_service = iter(enumerate(args)), False
+        words = iter(enumerate(args))
+        has_service = False
         for at, word in words:
             if word == "--":
                 break
@@ -331,7 +332,10 @@ class RolloutMonitor:
     def __init__(
         self, client: Client, report: ServiceInfo, directory: Path | None = None, release: int = 0
     ) -> None:
-        self._client, self._report, self._directory, self._release = client, report, directory, release
+        self._client = client
+        self._report = report
+        self._directory = directory
+        self._release = release
         self._started_s = self._checked_s = self._last_viable_s = time.monotonic()
         self.was_ready = False
         self._starting_s = 0.0
@@ -358,10 +362,8 @@ class RolloutMonitor:
         if any(line.code == "starting" for line in why.nodes):
             self._starting_s += now - self._checked_s
         self._checked_s = now
-        version, refusing = (
-            self._report.version,
-            [line.node for line in why.nodes if line.status == "refused"],
-        )
+        version = self._report.version
+        refusing = [line.node for line in why.nodes if line.status == "refused"]
         since_s = (
             now
             - self._started_s
@@ -487,7 +489,8 @@ async def wait_for_replicas(
         nonlocal changed_s, seen
         replicas = tuple(sorted(item.replica for item in report.locations))
         if replicas != seen:
-            seen, changed_s = replicas, time.monotonic()
+            seen = replicas
+            changed_s = time.monotonic()
             on_progress(sum(replica not in old_replicas for replica in replicas))
         if old_replicas.intersection(replicas):
             return False

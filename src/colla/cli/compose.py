@@ -102,7 +102,8 @@ def _prompt_for_variable(context: CommandContext, variable: AppVariable) -> str:
 
 
 def _print_project_summary(context: CommandContext, project: ComposeProject) -> None:
-    specification, out = project.plan.specification, context.out
+    specification = project.plan.specification
+    out = context.out
     for note in project.notes:
         out.note(note)
     if empty := [item.name for item in project.variables if item.no_default]:

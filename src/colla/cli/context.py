@@ -25,7 +25,13 @@ from colla.platforms.files import open_descriptor
 from colla.platforms.processes import HANGUP_SIGNAL, handle_signal
 from colla.progress_deadline import ProgressDeadline
 
-OK, FAILED, BAD_USAGE, NOT_RUNNING, NOT_FOUND, TIMED_OUT, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
+OK = 0
+FAILED = 1
+BAD_USAGE = 2
+NOT_RUNNING = 3
+NOT_FOUND = 4
+TIMED_OUT = 5
+INTERRUPTED = 130
 EXIT_CODES = {
     "not_running": NOT_RUNNING,
     "no_group": NOT_FOUND,

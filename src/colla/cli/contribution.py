@@ -51,7 +51,8 @@ DEFAULT_DISK_BYTES_MAX = 10_000_000_000
 BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container", "kubernetes")
 ENVIRONMENTS_WAIT_S = 20.0
 FORWARDING_HINT = " (turn it on with --forwarding)"
-ANY, NONE = "any", "none"
+ANY = "any"
+NONE = "none"
 LOCAL_PROXIES = ("127.0.0.1", "::1")
 ROOT_CONTAINERS_WARNING = (
     "With Docker's default settings, root in a container is root of this computer. A member whose service "
@@ -746,7 +747,8 @@ def report_contribution_changes(out: CommandOutput, before: Contribution, after:
     ]
     for line in () if out.json else changes or ["No setting in effect has changed."]:
         out.print_text(line)
-    old_lists, new_lists = _list_entries(before), _list_entries(after)
+    old_lists = _list_entries(before)
+    new_lists = _list_entries(after)
     for field, entries in old_lists.items():
         removed = [one for one in entries if one not in new_lists[field]]
         # An empty list of allowed entries allows all.

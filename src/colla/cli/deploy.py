@@ -352,7 +352,8 @@ async def _deploy_source(
             context.out.note(note)
         for warning in source.warnings:
             context.out.warn(warning)
-        path, grants = source.path, (*options.grants, *source.grants)
+        path = source.path
+        grants = (*options.grants, *source.grants)
         options = msgspec.structs.replace(options, pulled_image=source.image, grants=grants)
         if key is not None:
             await deploy_with_key(context, key, gateway, path, options, wait_s, watch_s)
@@ -422,7 +423,8 @@ async def _deploy_project(
     from colla.project.deploy_pipeline import MemberDestination, deploy_project
     from colla.project.deploy_plan import DeployPlan
 
-    started_s, out = time.monotonic(), context.out
+    started_s = time.monotonic()
+    out = context.out
     plan = project if isinstance(project, DeployPlan) else project.plan
     with out.show_progress(f"{plan.specification.name}: {plan.description}; preparing files") as progress:
         before = await _find_service(client, plan.specification.name)
@@ -736,7 +738,8 @@ async def _watch_startup(
     from colla.project.egress_diagnosis import format_blocked_warning
     from colla.project.home_page import diagnose_home_page, request_home_page
 
-    monitor.was_ready, specification = True, report.specification
+    monitor.was_ready = True
+    specification = report.specification
     page = await request_home_page(report.url) if report.url else None
     while True:
         await asyncio.sleep(FAILURE_CHECK_INTERVAL_S)
@@ -806,7 +809,8 @@ async def _report_failed_update(
         # The group would wait for a node that has the capacity, and the service would be down until then.
         phase = await client.cancel_release_phase(name)
     report = await client.get_service(name)
-    lines, has_volume = [error.message], report.specification.volume is not None
+    lines = [error.message]
+    has_volume = report.specification.volume is not None
     if not phase.restored_version and (phase.state == "passed" or phase.has_fallback):
         command = (
             f"`colla rollback {name} --with-volume`"
@@ -857,6 +861,7 @@ async def _wait_until_restored(
         waited_s = monitor.extend_timeout(wait_s)
         outcome = f"is serving on {nodes}." if nodes else f"is not serving after {waited_s:.0f} s."
     except CollaError as cause:
-        nodes, outcome = "", f"is not known to be serving: {cause.message}"
+        nodes = ""
+        outcome = f"is not known to be serving: {cause.message}"
     advice = "" if nodes else f"\nThe group keeps trying. Run `colla why {name}` for details."
     return f"Version {report.version} {outcome}{advice}"

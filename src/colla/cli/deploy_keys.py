@@ -149,7 +149,8 @@ async def deploy_with_key(
     from colla.project.deploy_pipeline import deploy_project
     from colla.project.key_deploy import DeployGatewayClient, KeyDestination
 
-    credential, out = parse_credential(key), context.out
+    credential = parse_credential(key)
+    out = context.out
     if not (gateway or credential.gateway):
         text = "The deploy key names no gateway, because its group had no domain."
         raise CollaError("bad_usage", text, "Pass the HTTPS address of a gateway with --gateway URL.")
@@ -205,12 +206,14 @@ async def _wait_for_rollout(
     Raises:
         CollaError: `release_failed`, `does_not_start` or `timeout`.
     """
-    name, started_s = wanted.name, time.monotonic()
+    name = wanted.name
+    started_s = time.monotonic()
     unready_s = healthy_s = polled_s = started_s
     wait_s_max = wait_s + extension_s_max
     hint = f"A member can run `colla logs {name}` for details, and its owner `colla rollback {name}`."
     while True:
-        state, now_s = await client.fetch_state(rollout=True), time.monotonic()
+        state = await client.fetch_state(rollout=True)
+        now_s = time.monotonic()
         if state.starting:
             wait_s = min(wait_s + now_s - polled_s, wait_s_max)
         polled_s = now_s

@@ -53,7 +53,8 @@ async def show_disk_usage(context: CommandContext) -> None:
         colla df
         colla df --json
     """
-    meter, rows = DiskUsageMeter(), []
+    meter = DiskUsageMeter()
+    rows = []
     try:
         images = engine_images.list_reachable_images(engine_images.get_image_prefix())
     except CollaError as error:
@@ -93,7 +94,8 @@ class DiskUsageMeter:
 
     def measure(self, *roots: Path) -> int:
         """Return the bytes of these files and directory trees. A missing one takes none."""
-        total, pending = 0, list(roots)
+        total = 0
+        pending = list(roots)
         while pending:
             path = pending.pop()
             if path.match("replicas/*/mount"):  # It shows the files of a volume a second time.

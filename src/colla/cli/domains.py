@@ -288,7 +288,8 @@ async def bind_host(
             response = await client.publish_port(name, PortPublishRequest(port, service, target))
             text = f"Port {port} of {response.domain.name} is assigned to {service}."
         else:
-            response, text = await client.bind_host(host, service), f"{host} now leads to {service}."
+            response = await client.bind_host(host, service)
+            text = f"{host} now leads to {service}."
         _report_change(context, response, text)
         if wait:
             await _show_remaining_steps(context, client, response.domain.name)

@@ -51,7 +51,8 @@ async def set_variables(
         colla env set wiki TZ=Europe/Madrid --container db
         colla env set shop --unset LOG_LEVEL
     """
-    values, names = parse_option(parse_pairs, pairs or [], "KEY=VALUE"), tuple(unset or ())
+    values = parse_option(parse_pairs, pairs or [], "KEY=VALUE")
+    names = tuple(unset or ())
     if not (values or names) or any(name in values for name in names):
         raise typer.BadParameter("name each variable once, as KEY=VALUE or with --unset")
     action = f"Set {format_list(list(values))} for"
@@ -92,7 +93,8 @@ async def list_variables(context: CommandContext, service: ServiceArgument) -> N
         colla env ls shop
     """
     async with context.open_client() as client:
-        variables, secrets = await client.list_variables(service), {}
+        variables = await client.list_variables(service)
+        secrets = {}
         if any(POD_SECRET_PREFIX in one.value for one in variables):
             try:
                 secrets = await client.get_secret_values(service)

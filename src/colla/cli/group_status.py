@@ -46,7 +46,8 @@ async def status(context: CommandContext) -> None:
             "Run `colla node logs` for details.",
         )
     if down:
-        hint, verb = f"Run `colla why {down[0]}` for details.", "is" if len(down) == 1 else "are"
+        hint = f"Run `colla why {down[0]}` for details."
+        verb = "is" if len(down) == 1 else "are"
         raise CollaError("service_down", f"{format_list(down)} {verb} down.", hint)
 
 
@@ -79,7 +80,8 @@ async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> 
 
 
 def _show_status(context: CommandContext, report: GroupStatusResponse, health: HealthResponse) -> None:
-    out, nodes = context.out, [one for one in report.nodes if one.status != "left"]
+    out = context.out
+    nodes = [one for one in report.nodes if one.status != "left"]
     online = sum(one.status == "online" for one in nodes)
     by_status: dict[str, list[str]] = {}
     for one in report.nodes:

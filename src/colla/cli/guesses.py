@@ -28,7 +28,8 @@ GUESSES_MAX = 4
 
 def guess_commands(group: list[str], words: list[str]) -> list[str]:
     """Return the commands that a user may mean by `words`, which name none in the command group `group`."""
-    word, prefix = words[0], " ".join(group)
+    word = words[0]
+    prefix = " ".join(group)
     verbs = [word, *(one for line in SYNONYMS if word in line.split() for one in line.split())]
     # In `colla delete node attic`, the noun follows the verb.
     nouns = [prefix] if group else [*(one.removesuffix("s") for one in words[1:2]), ""]

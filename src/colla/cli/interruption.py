@@ -151,13 +151,15 @@ def describe_change(change: ChangeRequest, canceled: bool | None) -> str:
     """
     request = f"{change.method} {change.path}"
     body = getattr(change.body, "specification", change.body)
-    name, texts = getattr(body, "name", "") or change.query.get("name", ""), OTHER_CHANGE
+    name = getattr(body, "name", "") or change.query.get("name", "")
+    texts = OTHER_CHANGE
     # The files of a service have no name, and change nothing until a deployment refers to them.
     if HARMLESS.fullmatch(request) or (request == "POST objects" and not name and not canceled):
         return ""
     for pattern, candidate in CHANGES.items():
         if match := re.fullmatch(pattern, request):
-            name, texts = unquote(match.groupdict().get("name", "")) or name, candidate
+            name = unquote(match.groupdict().get("name", "")) or name
+            texts = candidate
             break
     undo = texts.undo
     if getattr(change.body, "restore_volume", False):

@@ -110,7 +110,9 @@ def _print_invite(
     bundles: InstallersResponse | None,
     invite_file: Path | None,
 ) -> None:
-    uses, member, role = request.uses, request.member, request.role
+    uses = request.uses
+    member = request.member
+    role = request.role
     invitees = "one person" if uses == 1 else f"{uses} people"
     if request.own_node or member:
         invitees = f"{format_count(uses, 'more node')} of {member or 'yours'}"
@@ -137,7 +139,8 @@ def _print_invite(
 
 
 def _print_join_command(context: CommandContext, response: InviteResponse) -> None:
-    out, install = context.out, response.install
+    out = context.out
+    install = response.install
     as_file = "`colla invite --file` writes a file to send instead."
     if install is None or not install.command:
         out.print_verbatim(INSTALL_LINE)

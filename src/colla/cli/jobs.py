@@ -261,7 +261,8 @@ async def run_once(
     request = OneOffRequest(
         _read_command(words), node_name, timeout_s, container, stdin, os.urandom(16).hex(), *_get_size()
     )
-    code, sender = None, None
+    code = None
+    sender = None
     async with context.open_client() as client, contextlib.AsyncExitStack() as cleanup:
         async for output in client.run_once(service, request):
             if sender is None and stdin != "none" and not output.error:
@@ -297,7 +298,9 @@ def _get_size() -> tuple[int, int]:
 
 async def _send_input(client: Client, service: str, request: OneOffRequest) -> None:
     """Pass standard input and the terminal's size to the command, until the input ends."""
-    loop, pieces, may_read = asyncio.get_running_loop(), asyncio.Queue[bytes](), threading.Semaphore(2)
+    loop = asyncio.get_running_loop()
+    pieces = asyncio.Queue[bytes]()
+    may_read = threading.Semaphore(2)
 
     def read() -> None:
         data = None

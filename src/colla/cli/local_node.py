@@ -76,7 +76,8 @@ async def down(
         colla down
         colla down --keep-replicas
     """
-    directory, until_s = context.find_group_directory(), time.monotonic() + STOP_TIMEOUT_S
+    directory = context.find_group_directory()
+    until_s = time.monotonic() + STOP_TIMEOUT_S
     name = f"for {directory.name}"
     if (upgrading := find_upgrading_node(directory)) is not None:
         upgrading.send_signal(signal.SIGTERM)
@@ -166,12 +167,14 @@ async def follow_last_writes(
     while True:
         async with asyncio.timeout(STOP_TIMEOUT_S):
             node = await client.get_node()
-        now_s, sending = time.monotonic(), [one.service for one in node.volumes if one.state == "sending"]
+        now_s = time.monotonic()
+        sending = [one.service for one in node.volumes if one.state == "sending"]
         if is_done(node) or (now_s >= until_s and not sending):
             return node
         if sending:
             is_first = before_bytes == inf
-            until_s, before_bytes = now_s + timeout_s, min(before_bytes, node.replicated_bytes)
+            until_s = now_s + timeout_s
+            before_bytes = min(before_bytes, node.replicated_bytes)
             sent = format_size(node.replicated_bytes - before_bytes)
             progress.update(text := f"sending the last writes of {', '.join(sending)}: {sent} so far")
             if is_first and not context.out.shows_progress:

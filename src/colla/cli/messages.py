@@ -46,7 +46,8 @@ async def send(
     """
     *members, text = words
     if not members and not to_all and not reply:
-        members, text = [text], "-"
+        members = [text]
+        text = "-"
     if text == "-":
         if sys.stdin.isatty():
             context.out.note("Type the message, then press Ctrl-D on an empty line.")
@@ -55,7 +56,8 @@ async def send(
         reply_to = ""
         if reply:
             original = await _find_message(client, reply)
-            reply_to, members = original.id, members or [original.sender]
+            reply_to = original.id
+            members = members or [original.sender]
         response = await client.send_message(text.rstrip("\n"), members, to_all=to_all, reply_to=reply_to)
         online = {report.member for report in await client.list_presence() if report.online}
     if context.out.json:
@@ -85,12 +87,14 @@ async def _iter_messages(
     client: Client, *, sent: bool = False, unread: bool = False
 ) -> AsyncIterator[MessageInfo]:
     """Yield messages page by page, stopping after `INBOX_MAX`."""
-    after, seen = 0, 0
+    after = 0
+    seen = 0
     while seen < INBOX_MAX:
         page = await client.list_messages(after=after, sent=sent, unread=unread)
         for message in page.messages:
             yield message
-        after, seen = page.cursor, seen + len(page.messages)
+        after = page.cursor
+        seen = seen + len(page.messages)
         if page.at_end:
             return
 

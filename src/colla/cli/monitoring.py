@@ -29,7 +29,8 @@ from colla.cli.output import format_count, format_duration, format_list, format_
 from colla.model.errors import CollaError
 
 BARS = "▁▂▃▄▅▆▇█"
-GRAPH_WIDTH, SMALL_GRAPH_WIDTH = 48, 12
+GRAPH_WIDTH = 48
+SMALL_GRAPH_WIDTH = 12
 DEFAULT_LISTEN = "0.0.0.0:9642"
 USAGE_COLUMNS = ("CPU", "MEMORY", "DISK", "REQUESTS", "ERRORS")
 DAYS_PER_LINE = 45
@@ -146,7 +147,8 @@ def _select_node(report: StatsResponse, node: str) -> StatsResponse:
 
 
 def _show_overview(context: CommandContext, report: StatsResponse, period: str) -> None:
-    out, graph = context.out, f"CPU, LAST {period.upper()}"
+    out = context.out
+    graph = f"CPU, LAST {period.upper()}"
 
     def make_row(kind: str, usage: UsageSeries, cells: Sequence[str]) -> tuple[str, ...]:
         if not out.is_terminal:
@@ -246,7 +248,8 @@ def draw_day(day: UptimeDay) -> str:
 
 def describe_incident(incident: IncidentInfo) -> str:
     """Return a line such as `2027-01-31 down 01:23:10 to 01:24:05 (55 s): it failed on attic: ...`."""
-    start, end = time.localtime(incident.start_s), time.localtime(incident.end_s)
+    start = time.localtime(incident.start_s)
+    end = time.localtime(incident.end_s)
     since = time.strftime("%H:%M:%S", start)
     until = time.strftime("%H:%M:%S" if end[:3] == start[:3] else "%Y-%m-%d %H:%M:%S", end)
     period = {

@@ -98,7 +98,8 @@ class _OutputStream:
 
     def write_labeled(self, label: tuple[str, str], text: str, style: str = "") -> None:
         """Write a styled label followed by prose whose further lines are aligned with its first."""
-        start, indent = escape_controls(label[0]), len(label[0])
+        start = escape_controls(label[0])
+        indent = len(label[0])
         first, *more = self.wrap(start + text, indent)
         self.write_line((first[:indent], label[1]), (first[indent:], style))
         for part in more:
@@ -278,7 +279,8 @@ class CommandOutput:
 
         wrapped = [wrap_words(cell, width, 0, cell_len) for cell, width in zip(cells, widths, strict=False)]
         for parts in zip_longest(*wrapped, fillvalue=""):
-            pieces, padding = [], 0
+            pieces = []
+            padding = 0
             for part, cell, width in zip(parts, cells, widths, strict=False):
                 if part:
                     pieces += [(" " * padding, ""), (part, style or STYLES.get(cell, ""))]
@@ -431,7 +433,10 @@ class StatusLine:
 
 # Formatting and parsing of values.
 
-KIB, MIB, GIB, TIB = 1 << 10, 1 << 20, 1 << 30, 1 << 40
+KIB = 1 << 10
+MIB = 1 << 20
+GIB = 1 << 30
+TIB = 1 << 40
 SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(i?b)?", re.IGNORECASE)
 DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(s|m|min|h|d|w)?", re.IGNORECASE)

@@ -46,7 +46,8 @@ async def export_recovery_file(context: CommandContext, file: FileArgument) -> N
         colla group recovery export /media/stick/club.recovery
     """
     async with context.open_client() as client:
-        node, others = await client.get_node(), len(await client.list_nodes()) - 1
+        node = await client.get_node()
+        others = len(await client.list_nodes()) - 1
         descriptor = _create_private_file(file)
         is_submitted = False
         try:

@@ -138,7 +138,8 @@ async def _check_departure(context: CommandContext) -> None:
 async def _depart(context: CommandContext, now: bool, force: bool) -> None:
     """Make the node of the selected group leave, and wait until its process has ended."""
     directory = context.find_group_directory()
-    process, timeout_s = read_node_identity(directory), STOP_TIMEOUT_S
+    process = read_node_identity(directory)
+    timeout_s = STOP_TIMEOUT_S
     with relay_shutdown_progress(context), context.out.show_progress(f"leaving {directory.name}") as progress:
         try:
             async with context.open_client() as client:

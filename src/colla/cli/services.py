@@ -105,8 +105,10 @@ async def inspect_service(
     if context.out.json:
         context.out.print_json(report)
         return
-    plain, size = context.out.hides_details(verbose), format_size(report.object_bytes)
-    release, volume = report.specification.release_command, report.specification.volume
+    plain = context.out.hides_details(verbose)
+    size = format_size(report.object_bytes)
+    release = report.specification.release_command
+    volume = report.specification.volume
     stored = (
         f"{format_list(volume.paths)} (at most {format_size(volume.max_size_bytes)})" if volume else "none"
     )
@@ -409,7 +411,8 @@ async def configure_service(
 
 async def _prefer_node(context: CommandContext, client: Client, name: str, node: str) -> None:
     report = await client.get_service((await client.set_preferred_node(name, node)).name)
-    name, node = report.name, report.preferred_node
+    name = report.name
+    node = report.preferred_node
     context.out.print_result(
         report, f"{name} prefers {node}." if node else f"{name} has no preferred node now."
     )

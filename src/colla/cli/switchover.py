@@ -153,7 +153,8 @@ async def _drill_service(
 ) -> list[DrillStep]:
     from colla.project.home_page import request_home_page
 
-    report, steps = await _wait_until_running(client, name), []
+    report = await _wait_until_running(client, name)
+    steps = []
     usual_status = (await request_home_page(report.url)).status if report.url else None
     home = [one.node_name for one in report.locations[:1]]
     try:

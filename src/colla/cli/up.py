@@ -190,7 +190,8 @@ async def create(
     """
     from colla.node.storage.group_directory import create_group
 
-    resources, may_ask = inspect_host(context.home), context.out.can_ask and not options.is_specified
+    resources = inspect_host(context.home)
+    may_ask = context.out.can_ask and not options.is_specified
     member = member or _choose_member_name(context, may_ask=may_ask)
     defaults = build_default_contribution(resources)
     contribution = choose_contribution(context.out, options, defaults, resources, may_ask=may_ask)

@@ -172,7 +172,8 @@ async def _fetch_release(context: CommandContext) -> PublishReleaseResponse | No
     """Download the project's latest release and publish it, unless this node has already published it."""
     status = await _fetch_status(context)
     async with context.open_client() as client:
-        node, known = await client.get_node(), await client.list_releases()
+        node = await client.get_node()
+        known = await client.list_releases()
         if not any(one.me and one.role == "administrator" for one in await client.list_members()):
             hint = "Ask one. `colla member ls` shows the roles."
             raise CollaError("not_allowed", "Only an administrator can publish a release.", hint)
@@ -225,7 +226,8 @@ async def _publish(context: CommandContext, files: list[Path]) -> PublishRelease
 async def _wait_until_upgraded(
     context: CommandContext, first: UpgradeStatus, timeout_s: float
 ) -> UpgradeStatus:
-    directory, wanted = context.find_group_directory(), first.offered_version
+    directory = context.find_group_directory()
+    wanted = first.offered_version
     with context.out.show_progress(first.text) as progress:
 
         async def fetch_status() -> UpgradeStatus | None:

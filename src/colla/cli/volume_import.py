@@ -46,7 +46,8 @@ async def import_directory(
     Examples:
         colla volume import photos ~/Pictures --to /data/library
     """
-    out, last = context.out, DirectoryImportProgress("")
+    out = context.out
+    last = DirectoryImportProgress("")
     async with context.open_client() as client:
         try:
             with out.show_progress_bar(f"{name}: comparing {directory}") as bar:

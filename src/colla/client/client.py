@@ -235,7 +235,8 @@ class Client:
         Raises:
             CollaError: `not_running` if no node is running for this group directory.
         """
-        token, socket = self.directory / TOKEN_FILE_NAME, self.directory / SOCKET_NAME
+        token = self.directory / TOKEN_FILE_NAME
+        socket = self.directory / SOCKET_NAME
         if not token.exists() or not socket.exists():
             raise _not_running_error()
         self._token = token.read_text().strip()
@@ -1631,7 +1632,8 @@ class Subscription:
     async def _ack(self, cursor: int) -> None:
         if cursor > self._acked_cursor:
             await self._client.ack_events(self._name, cursor)
-            self._acked_cursor, self._unacked_count = cursor, 0
+            self._acked_cursor = cursor
+            self._unacked_count = 0
 
 
 async def _read_body(reader: asyncio.StreamReader, head: HttpResponseHead) -> AsyncIterator[bytes]:

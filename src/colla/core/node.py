@@ -214,7 +214,9 @@ class Core:
 
     def _build_replicated_state(self, rng: Random, durable: DurableState, version: str) -> None:
         """Build the subsystems for the group's shared state: records, membership, catalog and presence."""
-        identity, config, outbox = self.identity, self.config, self.outbox
+        identity = self.identity
+        config = self.config
+        outbox = self.outbox
         self.record_set = record_set = register_topics(
             RecordSet(identity, config.records, rng, outbox, durable), config
         )
@@ -270,7 +272,10 @@ class Core:
 
     def _build_agents(self, holdings: LocalObjects) -> None:
         """Build the subsystems that do work for the group and for this node's member."""
-        context, config, outbox, writes = self.context, self.config, self.outbox, self.writes
+        context = self.context
+        config = self.config
+        outbox = self.outbox
+        writes = self.writes
         self.releases, self.upgrade_lock = ReleaseRegistry(context, writes), UpgradeLock(context)
         released = self.releases.list_objects
         references = ObjectReferences(self.record_set, self.membership, self.catalog, self.names, released)
@@ -551,7 +556,8 @@ class Core:
             if peer != self.identity.node:
                 # Any message from a peer shows that the peer is alive.
                 self.presence.on_frame(peer, proof, now)
-                agent, role = REQUIRED_SENDER_AGENT.get(type(message)), self.membership.role_of(peer)
+                agent = REQUIRED_SENDER_AGENT.get(type(message))
+                role = self.membership.role_of(peer)
                 if agent is not None and role is not None and not role.allows_agent(agent):
                     return
         self._dispatch(type(message), peer, message, now)
@@ -618,7 +624,8 @@ class Core:
     def _on_record_set_writable(self, now: Instant) -> None:
         """Run the requests that were waiting for permission to write."""
         if self.record_set.is_writable(TOPIC_CATALOG):
-            released, self._waiting = self._waiting, {}
+            released = self._waiting
+            self._waiting = {}
             for request_id, request in released.items():
                 self._request(request_id, request, now)
 

@@ -226,7 +226,8 @@ class EnvironmentClient:
         )
 
     async def _disconnect(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         # When its session closes, aiohttp 3.14 does not wake pending requests or stream readers.
         for call_timeout in list(self._call_timeouts.values()):
             call_timeout.reschedule(0.0)
@@ -238,7 +239,8 @@ class EnvironmentClient:
     def _popen(self) -> subprocess.Popen[bytes]:
         command = (*self._program, "--runtime", str(self._directory.path))
         with self._directory.log.open("wb") as log:
-            pipe, nothing = subprocess.PIPE, subprocess.DEVNULL
+            pipe = subprocess.PIPE
+            nothing = subprocess.DEVNULL
             try:
                 return start_detached(command, stdin=nothing, stdout=pipe, stderr=log, cwd="/")
             except OSError as error:
@@ -651,14 +653,17 @@ class EnvironmentClient:
         Raises:
             EnvironmentCallError: The server could not be restarted, or keeps exiting.
         """
-        after, failures = 0, 0
+        after = 0
+        failures = 0
         instance = self.info.instance
         while not self._detached:
             # The server compares the instance itself, because a newer server may receive this request.
             query = {"after": str(after), "instance": instance}
             try:
                 async for event in self._stream_lines("events", _EVENT, query=query):
-                    instance, after, failures = event.instance, event.number, 0
+                    instance = event.instance
+                    after = event.number
+                    failures = 0
                     yield event
             except _ServerUnreachableError:
                 pass
@@ -759,14 +764,16 @@ async def _read_handshake_line(process: subprocess.Popen[bytes]) -> bytes:
     transport, _ = await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(reader), process.stdout
     )
-    deadline, keepalives = ProgressDeadline(process.pid, HANDSHAKE_TIMEOUT_S), 0
+    deadline = ProgressDeadline(process.pid, HANDSHAKE_TIMEOUT_S)
+    keepalives = 0
     try:
         while not deadline.has_expired() and keepalives < KEEPALIVES_MAX:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SAMPLE_INTERVAL_S):
                     if (line := await reader.readline()) != b"\n":
                         return line
-                deadline, keepalives = ProgressDeadline(process.pid, HANDSHAKE_TIMEOUT_S), keepalives + 1
+                deadline = ProgressDeadline(process.pid, HANDSHAKE_TIMEOUT_S)
+                keepalives = keepalives + 1
         raise TimeoutError
     finally:
         transport.close()

@@ -25,16 +25,20 @@ async def copy_to_log(
     Only those two are written for a terminal, which echoes what is typed.
     """
     is_logged = not (isinstance(request, TerminalRequest) and request.tty)
-    label, started_s, rest = " ".join(request.log_label[:64].split()), time.monotonic(), ""
+    label = " ".join(request.log_label[:64].split())
+    started_s = time.monotonic()
+    rest = ""
 
     async def write(lines: list[str]) -> None:
-        batch, size = list[str](), 0
+        batch = list[str]()
+        size = 0
         for line in lines:
             for at in range(0, max(len(line), 1), LINE_CHARS_MAX):
                 batch.append(f"{label} | {line[at : at + LINE_CHARS_MAX]}")
                 if (size := size + len(batch[-1])) > BATCH_CHARS_MAX:
                     await append(batch)
-                    batch, size = [], 0
+                    batch = []
+                    size = 0
         if batch:
             await append(batch)
 
@@ -54,7 +58,8 @@ async def copy_to_log(
         async for output in outputs:
             *lines, rest = (rest + output.text if is_logged else "").split("\n")
             if len(rest) > LINE_CHARS_MAX:
-                lines, rest = [*lines, rest], ""
+                lines = [*lines, rest]
+                rest = ""
             await write(lines)
             if has_ended := output.exit_code is not None:
                 await write_result(output.exit_code)

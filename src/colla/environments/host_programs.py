@@ -39,7 +39,8 @@ def find_missing_program(
     Returns:
         The name, or "" if none is known to be missing. A path that may be in a volume is skipped.
     """
-    names, tools = list(programs), artifact / "node_modules/.bin"
+    names = list(programs)
+    tools = artifact / "node_modules/.bin"
     for name in programs:
         script = Path(os.path.realpath((artifact if "/" in name else tools) / name))
         if script.is_relative_to(artifact) and script.is_file():

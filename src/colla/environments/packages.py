@@ -264,13 +264,11 @@ class VirtualenvCache:
 
     def _run_uv(self, uv: str, bundle: WheelBundle, directory: Path) -> None:
         """Run uv twice: to create an empty environment, and to install the wheels into it."""
-        env, wheelhouse, lock, tmp, before = (
-            directory / "env",
-            bundle.wheelhouse,
-            bundle.lock,
-            directory / "tmp",
-            list[str](),
-        )
+        env = directory / "env"
+        wheelhouse = bundle.wheelhouse
+        lock = bundle.lock
+        tmp = directory / "tmp"
+        before = list[str]()
         variables = {
             "HOME": str(directory / "home"),
             "TMPDIR": str(tmp),
@@ -280,7 +278,8 @@ class VirtualenvCache:
         if self._bubblewrap is not None:
             artifact = wheelhouse.parent
             before = self._bubblewrap.installer_command(artifact, directory, env, Path(uv))
-            env, uv = Path(sandbox.PACKAGES), sandbox.INSTALLER
+            env = Path(sandbox.PACKAGES)
+            uv = sandbox.INSTALLER
             wheelhouse, lock, tmp = (
                 Path(sandbox.APP) / path.relative_to(artifact) for path in (wheelhouse, lock, wheelhouse)
             )
@@ -370,7 +369,8 @@ def _run(command: list[str], variables: dict[str, str], directory: Path) -> None
 
 def _wait_within_limits(process: subprocess.Popen[str], directory: Path) -> str:
     """Return the output of `process`, unless it takes too long or writes too much to `directory`."""
-    deadline_s, output = time.monotonic() + BUILD_S_MAX, None
+    deadline_s = time.monotonic() + BUILD_S_MAX
+    output = None
     while output is None:
         if time.monotonic() > deadline_s:
             raise _make_install_error(f"installing took longer than {BUILD_S_MAX:.0f} s")

@@ -318,7 +318,8 @@ def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
     As soon as the total exceeds `bytes_max`, or a path is too long to scan, this stops and returns a number
     greater than `bytes_max`.
     """
-    total, pending = 0, [str(directory) for directory in directories]
+    total = 0
+    pending = [str(directory) for directory in directories]
     while pending:
         try:
             with os.scandir(pending.pop()) as entries:

@@ -436,10 +436,8 @@ class Landlock:
                 f"Landlock ABI version {landlock.ABI_MIN} (Linux 6.12) is required, but the kernel has {had}"
             )
         found = cls(calls)
-        closed, opened = (
-            make_private_directory(directory / "closed"),
-            make_private_directory(directory / "probe"),
-        )
+        closed = make_private_directory(directory / "closed")
+        opened = make_private_directory(directory / "probe")
         tried = json.dumps(found.build_policy(opened, [opened], None, False) | {"ways": []})
         paths = [str(get_import_root()), tried, str(closed), str(opened)]
         try:
@@ -495,11 +493,15 @@ class Landlock:
 # -- the seccomp filter --
 
 
-LOAD, JUMP_EQUAL, JUMP_AT_LEAST, RETURN = 0x20, 0x15, 0x35, 0x06
+LOAD = 0x20
+JUMP_EQUAL = 0x15
+JUMP_AT_LEAST = 0x35
+RETURN = 0x06
 ALLOW: Final = 0x7FFF0000
 ERRNO: Final = 0x00050000
 KILL: Final = 0x80000000
-OFFSET_NUMBER, OFFSET_ARCH = 0, 4
+OFFSET_NUMBER = 0
+OFFSET_ARCH = 4
 X32_BIT: Final = 0x40000000
 
 
@@ -568,10 +570,16 @@ CLONE3: Final = 435
 """A filter cannot see the flags of clone3, which are behind a pointer. On ENOSYS, glibc uses clone."""
 CLONE: Final = {"x86_64": 56, "aarch64": 220}
 CLONE_NEWUSER: Final = 0x10000000
-OFFSET_FIRST_ARGUMENT, ARGUMENT_BYTES = 16, 8
+OFFSET_FIRST_ARGUMENT = 16
+ARGUMENT_BYTES = 8
 JUMP_ANY_SET: Final = 0x45
 AND: Final = 0x54
-AF_INET, AF_INET6, SOCK_STREAM, SOCK_DGRAM, SOCK_TYPE_MASK, IPPROTO_TCP = 2, 10, 1, 2, 0xF, 6
+AF_INET = 2
+AF_INET6 = 10
+SOCK_STREAM = 1
+SOCK_DGRAM = 2
+SOCK_TYPE_MASK = 0xF
+IPPROTO_TCP = 6
 MSG_FASTOPEN: Final = 0x20000000
 """This flag connects without connect(2), which not every Landlock version checks."""
 

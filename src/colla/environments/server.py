@@ -751,7 +751,8 @@ WAIT_S_MAX: Final = 600.0
 TRUE: Final = ("1", "true")
 """The query parameter values that mean true."""
 GRACE_S_MAX: Final = 600.0
-EXEC_S_MAX, LOGGED_EXEC_S_MAX = 3600.0, 86400.0
+EXEC_S_MAX = 3600.0
+LOGGED_EXEC_S_MAX = 86400.0
 SHUTDOWN_PARALLEL_MAX: Final = 16
 STATUS_OF_CODE: Final = {
     "replica_unknown": 404,
@@ -1100,7 +1101,8 @@ class EnvironmentServer:
             # Check for the exit before reading, so that no line written before the exit is missed.
             last = replica.phase == "exited" or not follow
             for line in await asyncio.to_thread(self._driver.logs, replica.paths, after):
-                after, quiet_since = line.number, time.monotonic()
+                after = line.number
+                quiet_since = time.monotonic()
                 yield line
             if last:
                 return

@@ -48,7 +48,8 @@ async def run_terminal(
         writer = spawn_linked(_write_inputs(control, inputs))
         try:
             yield ReplicaExecOutput()
-            decoder, trailer = codecs.getincrementaldecoder("utf-8")("replace"), b""
+            decoder = codecs.getincrementaldecoder("utf-8")("replace")
+            trailer = b""
             while len(trailer) <= TRAILER_BYTES_MAX and (data := await _receive(control, PIECE_BYTES)):
                 data, zero, rest = (trailer + data).partition(b"\0")
                 trailer = zero + rest
@@ -65,7 +66,8 @@ async def run_terminal(
 
 async def _connect(control: socket.socket, path: Path, request: dict[str, object]) -> None:
     """Connect `control` to the shim, and wait until that has accepted the request."""
-    loop, line = asyncio.get_running_loop(), msgspec.json.encode(request)
+    loop = asyncio.get_running_loop()
+    line = msgspec.json.encode(request)
     control.setblocking(False)
     with suppress(OSError):  # The error below covers a shim that is gone.
         await loop.sock_connect(control, str(path))

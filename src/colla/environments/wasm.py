@@ -118,7 +118,8 @@ class WasmDriver:
             yield progress
 
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> ProcessReplica:
-        specification, limit_values = spec.specification, spec.specification.limits.bounds
+        specification = spec.specification
+        limit_values = spec.specification.limits.bounds
         directory = check_artifact(spec.artifact)
         module = find_module(directory, specification.command)
         compiled = await self._cache.get_or_compile(module)

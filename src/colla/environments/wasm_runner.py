@@ -423,12 +423,16 @@ def parse_cgi_output(output: bytes) -> CgiResponse:
     lines = output[: end.start()].decode("latin-1").split("\n")
     if len(lines) > HEADERS_MAX:
         raise InvalidCgiOutputError("the program wrote too many headers")
-    status, headers, typed, location = 0, [], False, False
+    status = 0
+    headers = []
+    typed = False
+    location = False
     for line in lines:
         field = _FIELD.fullmatch(line.removesuffix("\r"))
         if field is None:
             raise InvalidCgiOutputError(f"the program wrote a malformed header: {line[:80]!r}")
-        name, value = field[1], field[2].strip(" \t")
+        name = field[1]
+        value = field[2].strip(" \t")
         lowered = name.lower()
         if lowered == "status":
             status_match = _STATUS.fullmatch(value)

@@ -40,13 +40,15 @@ class _PaxPayloadReader:
     """Stands in for an archive's file for one read, because seeking back would decompress it again."""
 
     def __init__(self, tar: Any, size_bytes: int) -> None:
-        self._tar, self._size_bytes = tar, size_bytes
+        self._tar = tar
+        self._size_bytes = size_bytes
         self._file: IO[bytes] = tar.fileobj
 
     def read(self, count: int) -> bytes:
         self._tar.fileobj = self._file
         data = self._file.read(count)
-        records, at = data[: self._size_bytes], 0
+        records = data[: self._size_bytes]
+        at = 0
         while start := _RECORD_START.match(records, at):
             at += int(start[1])
             if at <= start.end() or records[at - 1 : at] != b"\n":

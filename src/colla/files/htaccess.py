@@ -73,7 +73,9 @@ def is_denied(denied: frozenset[str], path: str) -> bool:
 
 
 def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]]]:
-    denied, ignored, links = list[str](), dict[str, list[str]](), list[str]()
+    denied = list[str]()
+    ignored = dict[str, list[str]]()
+    links = list[str]()
     pending: list[tuple[str, list[_NameMatcher]]] = [("", [])]
     while pending:
         prefix, matchers = pending.pop()
@@ -110,7 +112,8 @@ def _parse(text: str) -> tuple[list[str], list[str]]:
     found: dict[str, list[str]] = {"deny": [], "order": [], "allow": []}
     ignored: dict[str, None] = {}
     for line in map(str.strip, text.replace("\\\n", "").split("\n")):
-        words, scope = line.lower().replace('"', "").replace("'", "").replace(",", " ").split(), scopes[-1]
+        words = line.lower().replace('"', "").replace("'", "").replace(",", " ").split()
+        scope = scopes[-1]
         if not words or line.startswith("#"):
             continue
         if line.startswith("</"):
@@ -138,7 +141,8 @@ def _classify(words: list[str]) -> str:
 
 def _enter_section(line: str, outer: str) -> str | None:
     name, argument, *_ = [*line[1:].removesuffix(">").split(maxsplit=1), "", ""]
-    name, argument = name.lower(), argument.strip()
+    name = name.lower()
+    argument = argument.strip()
     if name in ("files", "filesmatch"):
         is_regex = name == "filesmatch" or argument.startswith("~")
         pattern = (argument.removeprefix("~") if name == "files" else argument).strip().strip("\"'")

@@ -61,7 +61,8 @@ class AccessLog:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._buffer = bytearray()
-        self._second, self._timestamp = 0, b""
+        self._second = 0
+        self._timestamp = b""
         self._writing: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
         self._warned_s = float("-inf")
@@ -122,7 +123,8 @@ class AccessLog:
             while self._buffer:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._closing.wait(), FLUSH_DELAY_S)
-                lines, self._buffer = self._buffer, bytearray()
+                lines = self._buffer
+                self._buffer = bytearray()
                 try:
                     await asyncio.to_thread(self._append, lines)
                 except OSError as error:

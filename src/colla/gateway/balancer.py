@@ -114,7 +114,8 @@ class ReplicaBalancer:
         limit = max(
             min(one.rtt_s for one in good) * NEAR_RATIO, min(one.rtt_s for one in good) + NEAR_SLACK_S
         )
-        busy, random = self._active_requests, self._rng.random
+        busy = self._active_requests
+        random = self._rng.random
         good.sort(
             key=lambda one: (
                 0.0 if one.rtt_s <= limit else one.rtt_s,

@@ -143,7 +143,8 @@ class BrowserStateCleaner:
         # Several gateways may serve one domain, and they must agree. On loopback, the nonce keeps a service
         # from forging the marker of its successor.
         marker = digest(b"colla origin 1" + service + (b"" if public else binding.nonce.encode()))[:12].hex()
-        cookie, cookies = MARKER_COOKIE_PREFIX + port, ";".join(request.headers.getall("Cookie", ()))
+        cookie = MARKER_COOKIE_PREFIX + port
+        cookies = ";".join(request.headers.getall("Cookie", ()))
         presented = re.findall(f"(?:^|;) *{cookie}=([^;]*)", cookies)
         renewal = (
             "Set-Cookie",
@@ -166,7 +167,8 @@ class BrowserStateCleaner:
 
     def _needs_clearing_page(self, request: web.BaseRequest, name: str, address: str) -> bool:
         """Return whether a navigation needs more than a `Clear-Site-Data` header, and is not the reload."""
-        headers, now = request.headers, asyncio.get_running_loop().time()
+        headers = request.headers
+        now = asyncio.get_running_loop().time()
         browser = hash((name, address, headers.get("User-Agent")))
         if self._reload_deadlines.pop(browser, now) > now:
             return False

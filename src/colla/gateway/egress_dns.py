@@ -103,8 +103,10 @@ def _block(response: dns.message.Message, reason: str) -> None:
 
 async def _resolve(response: dns.message.Message, own_hosts: Sequence[str], threads: Executor | None) -> None:
     """Fill in the answer to the question in `response`. Raises `OSError` or `DNSException` on failure."""
-    question, loop = response.question[0], asyncio.get_running_loop()
-    name, kind = question.name, question.rdtype
+    question = response.question[0]
+    loop = asyncio.get_running_loop()
+    name = question.name
+    kind = question.rdtype
     if question.rdclass != dns.rdataclass.IN or not await _may_exist(name, own_hosts):
         response.set_rcode(dns.rcode.NXDOMAIN)
     elif not name.is_subdomain(ARPA) and not may_be_public_name(name.to_text()):

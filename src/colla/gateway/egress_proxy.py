@@ -36,7 +36,10 @@ HEAD_S_MAX: Final = 10.0
 CONNECT_S_MAX: Final = 10.0
 ADDRESSES_MAX: Final = 4
 """The most addresses of one host name that are tried, one after another."""
-NOT_PUBLIC, NOT_REQUESTED, NOT_ALLOWED, PORT_CLOSED = "private", "not_requested", "no_egress", "port_25"
+NOT_PUBLIC = "private"
+NOT_REQUESTED = "not_requested"
+NOT_ALLOWED = "no_egress"
+PORT_CLOSED = "port_25"
 BLOCK_REASONS: Final = {
     NOT_PUBLIC: "it is not a public Internet address outside this node's networks",
     NOT_REQUESTED: "the service was deployed without Internet access",
@@ -59,7 +62,9 @@ class EgressRejectedError(Exception):
 
     def __init__(self, status: str, reason: str, *headers: tuple[str, str]) -> None:
         super().__init__(reason)
-        self.status, self.reason, self.headers = status, reason, headers
+        self.status = status
+        self.reason = reason
+        self.headers = headers
 
 
 def describe_block(destination: str, reason: str) -> str:

@@ -282,7 +282,10 @@ class ResponseReader:
         """Return the response's body if its length is known and exactly that has arrived, or else None."""
         if self._chunks is not None or len(self._buffer) != self._remaining or not self._remaining:
             return None
-        body, self._buffer, self._remaining, self.complete = self._buffer, b"", 0, True
+        body = self._buffer
+        self._buffer = b""
+        self._remaining = 0
+        self.complete = True
         return body
 
     async def read_body(self) -> bytes:
@@ -297,7 +300,8 @@ class ResponseReader:
         assert self.head is not None
         if self.complete:
             return b""
-        data, self._buffer = self._buffer, b""
+        data = self._buffer
+        self._buffer = b""
         if not data:
             data = await self.stream.read(READ_BYTES)
         if self.head.framing is BodyFraming.UNTIL_CLOSE:
@@ -321,7 +325,8 @@ class ResponseReader:
 
         This is used after a 101 (Switching Protocols) response, where they are the first WebSocket data.
         """
-        data, self._buffer = self._buffer, b""
+        data = self._buffer
+        self._buffer = b""
         return data
 
 

@@ -192,12 +192,14 @@ def _sanitize_head(raw: bytes) -> _SanitizedHead:
     if b"\t" in head or b" \r" in head or head.endswith(b" ") or _IRREGULAR_SPACING.search(head):
         head = encode_head(*split_head(head.decode("latin-1"))).removesuffix(HEAD_END)
     last = head.partition(b"\r\n")[0].endswith(b"HTTP/1.0")
-    lengths, encodings = removed.get(b"content-length"), removed.get(b"transfer-encoding")
+    lengths = removed.get(b"content-length")
+    encodings = removed.get(b"transfer-encoding")
     length: int | None = 0
     if encodings:
         if lengths or encodings != [b"chunked"] or last:
             raise _not_http_error()
-        length, head = None, head + b"\r\nTransfer-Encoding: chunked"
+        length = None
+        head = head + b"\r\nTransfer-Encoding: chunked"
     elif lengths:
         if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
             raise _not_http_error()
@@ -233,13 +235,15 @@ class _SanitizedRequest:
         sanitize = _sanitize_head_cached if len(raw) <= CACHED_REQUEST_BYTES_MAX else _sanitize_head
         self.head, self.summary, self.last = sanitize(raw)
         self.method, _, length, self.upgrade = self.summary
-        self.left_bytes, self.has_body = length or 0, length != 0
+        self.left_bytes = length or 0
+        self.has_body = length != 0
         if self.has_body or self.upgrade:
             self.sent = _IdentityLineScanner()
         self.chunks: ChunkedDecoder | None = None
         if length is None:
             # A proxy inside the replica may remove the chunk framing, so the content is searched separately.
-            self.chunks, self._content = ChunkedDecoder(), _IdentityLineScanner()
+            self.chunks = ChunkedDecoder()
+            self._content = _IdentityLineScanner()
 
     @property
     def is_complete(self) -> bool:
@@ -312,7 +316,9 @@ class IdentityProxyStream:
         delivery_reports: bool = False,
     ) -> None:
         self.delivery_reports = delivery_reports
-        self._upstream, self._request_filter, self._connect = upstream, request_filter, connect
+        self._upstream = upstream
+        self._request_filter = request_filter
+        self._connect = connect
         self._prepare = prepare
         self._request: _SanitizedRequest | None = None
         self._phase = _ResponsePhase.IDLE
@@ -396,7 +402,9 @@ class IdentityProxyStream:
             head += b"\r\nConnection: Upgrade\r\nUpgrade: websocket"
         elif request.last or self._upstream_exhausted:
             head += b"\r\nConnection: close"
-        self._request, self._partial_request, self._is_event_stream = request, b"", False
+        self._request = request
+        self._partial_request = b""
+        self._is_event_stream = False
         self._set_phase(_ResponsePhase.UNTIL_CLOSE if request.last else _ResponsePhase.HEAD)
         await self._upstream.write(head + HEAD_END + piece)
         return rest
@@ -448,7 +456,8 @@ class IdentityProxyStream:
                     # Some programs serve nobody else until we close. Others have already closed their side.
                     with contextlib.suppress(ConnectionError):
                         await upstream.finish()
-        data, self._ready = self._ready[:max_bytes], self._ready[max_bytes:]
+        data = self._ready[:max_bytes]
+        self._ready = self._ready[max_bytes:]
         return data
 
     async def _wait_while_idle(self) -> None:
@@ -540,7 +549,8 @@ class IdentityProxyStream:
         if framing[1] is None:
             self._chunks = ChunkedDecoder()
             return _ResponsePhase.BODY
-        self._left_bytes, self._chunks = int(framing[1]), None
+        self._left_bytes = int(framing[1])
+        self._chunks = None
         return _ResponsePhase.BODY if self._left_bytes else _ResponsePhase.IDLE
 
     def _track_body(self, data: bytes) -> bytes:

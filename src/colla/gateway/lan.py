@@ -139,7 +139,8 @@ class LanGateway(SignInGateway):
         """
         listened = (LAN_ADDRESS, "0.0.0.0", "::")
         lan_ips = [ip for ip in lan_ips if self.config.address in (*listened, ip) and ip not in vpn_ips]
-        self.ips, self.vpn_ips = (*lan_ips, *vpn_ips), tuple(vpn_ips)
+        self.ips = (*lan_ips, *vpn_ips)
+        self.vpn_ips = tuple(vpn_ips)
         self._names = (
             dict(list(self._tokens.list_accessible_services().items())[:SERVICE_PORTS_MAX])
             if self.ips

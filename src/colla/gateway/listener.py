@@ -131,11 +131,13 @@ class ListenerServer(RedactingServer):
             lingering_time=LINGER_S,
             max_field_size=16 * 1024,
         )
-        self.handlers, self.proxies = handlers, proxies
+        self.handlers = handlers
+        self.proxies = proxies
         self.admission = public.admission if public else None
         self.access_log = public.access_log if public else None
         self.loop = asyncio.get_running_loop()
-        self.parser, self.routes = SimpleRequestParser(), RouteCache()
+        self.parser = SimpleRequestParser()
+        self.routes = RouteCache()
         self.pool = FairPool(fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR))
         self.is_closing = False
         self.in_flight: dict[GatewayConnection, float] = {}
@@ -261,7 +263,9 @@ class GatewayConnection(asyncio.Protocol):
         self.client: ClientUsage | None = None
         self.status = self.output_bytes = 0
         self._held_downloads: asyncio.Semaphore | None = None
-        self._server, self._handler, self._loop = server, handler, server.loop
+        self._server = server
+        self._handler = handler
+        self._loop = server.loop
         self._transport: asyncio.Transport
         self._sender: Hashable = object()
         self._fast: FastRequest | None = None
@@ -310,7 +314,9 @@ class GatewayConnection(asyncio.Protocol):
         if self._is_counted:
             self._server.count_connection(self.pooled.client, -1)
         self._server.in_flight.pop(self, None)
-        unfinished, self._fast, self._unclaimed = self._fast or self._unclaimed, None, None
+        unfinished = self._fast or self._unclaimed
+        self._fast = None
+        self._unclaimed = None
         if unfinished is not None:
             self._end_fast(unfinished, CLIENT_CLOSED_STATUS, 0)
         if self._worker is not None:
@@ -345,7 +351,8 @@ class GatewayConnection(asyncio.Protocol):
         elif admission is None or self._body_left_bytes or admission.take_turn():
             self._dispatch(data)
         else:
-            self._held, self._is_queued = data, True
+            self._held = data
+            self._is_queued = True
             admission.queue_turn(self._take_queued_turn)
 
     def _take_queued_turn(self) -> None:
@@ -357,7 +364,8 @@ class GatewayConnection(asyncio.Protocol):
         if self._is_reading_paused:
             self._is_reading_paused = False
             self._transport.resume_reading()
-        data, self._held = self._held, b""
+        data = self._held
+        self._held = b""
         return data
 
     def _dispatch(self, data: bytes) -> None:
@@ -368,13 +376,16 @@ class GatewayConnection(asyncio.Protocol):
         is_busy = self.is_general_only or self._is_delegated or self._body_left_bytes
         simple = None if is_busy else self._server.parser.parse(data, self._sender)
         if simple is None or len(data) > simple.head_bytes + simple.body_bytes:
-            self.is_general_only, self._cache_key, self._body_left_bytes = True, None, 0
+            self.is_general_only = True
+            self._cache_key = None
+            self._body_left_bytes = 0
             self._handler.data_received(data)
             return
         self._body_left_bytes = simple.head_bytes + simple.body_bytes - len(data)
         key = None if self._body_left_bytes or simple.body_bytes > INLINE_BYTES_MAX else simple.key
         if key is None or not self._start_fast(simple, data):
-            self._is_delegated, self._cache_key = True, key
+            self._is_delegated = True
+            self._cache_key = key
             self._handler.data_received(data)
 
     def _set_deadline(self, delay_s: float) -> None:
@@ -417,8 +428,12 @@ class GatewayConnection(asyncio.Protocol):
                 client.due_s = due_s  # The general path charges the request again.
             return False
         fast = self._fast = FastRequest()
-        fast.data, fast.simple, fast.route, fast.client = data, simple, route, client
-        fast.upstream_request, fast.attempt = request, attempt
+        fast.data = data
+        fast.simple = simple
+        fast.route = route
+        fast.client = client
+        fast.upstream_request = request
+        fast.attempt = attempt
         if client is not None:
             client.active += 1
         self._set_deadline(IDLE_CLIENT_S)
@@ -449,7 +464,8 @@ class GatewayConnection(asyncio.Protocol):
         body = attempt.body
         if not (head := fast.route.encode_response_head(attempt, len(body))):
             return False
-        server, now = self._server, self._loop.time()
+        server = self._server
+        now = self._loop.time()
         self._fast = None
         del server.in_flight[self]
         self._transport.write(head + body)
@@ -468,7 +484,8 @@ class GatewayConnection(asyncio.Protocol):
         if fast.client is not None:
             fast.client.active -= 1
         if (access_log := self._server.access_log) is not None:
-            route, simple = fast.route, fast.simple
+            route = fast.route
+            simple = fast.simple
             access_log.record(
                 route.visitor.address,
                 simple.request_line,
@@ -481,11 +498,14 @@ class GatewayConnection(asyncio.Protocol):
 
     def hand_off(self) -> None:
         """Give the request on the fast path to aiohttp, whose handler finds its attempt in `handed_off`."""
-        fast, self._fast = self._fast, None
+        fast = self._fast
+        self._fast = None
         assert fast is not None
         del self._server.in_flight[self]
-        self._unclaimed, self._worker = fast, None
-        self._is_delegated, self._cache_key = True, None
+        self._unclaimed = fast
+        self._worker = None
+        self._is_delegated = True
+        self._cache_key = None
         self._handler.data_received(fast.data)
         if self._held:
             self._dispatch(self._release_held())
@@ -497,7 +517,8 @@ class GatewayConnection(asyncio.Protocol):
         self._deadline_s = None
         self.status = self.output_bytes = 0
         self.assign_share(request, PUBLIC)
-        self.handed_off, self._unclaimed = self._unclaimed, None
+        self.handed_off = self._unclaimed
+        self._unclaimed = None
         if self.handed_off is not None:
             self.client = self.handed_off.client
             request.content.read_nowait()  # The fast path has already sent this body.

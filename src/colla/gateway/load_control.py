@@ -31,9 +31,11 @@ from msgspec import Meta
 
 log = logging.getLogger(__name__)
 
-TURNS_MIN, TURNS_MAX = 4, 64
+TURNS_MIN = 4
+TURNS_MAX = 64
 ITERATION_S: Final = 0.02
-LAG_MAX_S, LAG_INTERVAL_S = 0.5, 1.0
+LAG_MAX_S = 0.5
+LAG_INTERVAL_S = 1.0
 CLIENTS_MAX: Final = 16384
 DELAY_MAX_S: Final = 2.0
 AUTHENTICATED_S: Final = 600.0
@@ -122,7 +124,8 @@ class LoadController:
         self._clients: OrderedDict[str, ClientUsage] = OrderedDict()
         self._recent: deque[ClientUsage] = deque(maxlen=RECENT_REQUESTS)
         self._waiting: deque[tuple[float, Callable[[], object]]] = deque()
-        self._turns_used, self._turns_allowed = 0, TURNS_MAX
+        self._turns_used = 0
+        self._turns_allowed = TURNS_MAX
         self._ticked_s: float | None = None
         self._lagging_since_s: float | None = None
         self._logged_s: dict[str, float] = {}

@@ -39,7 +39,9 @@ LOGIN_CODE_TTL_S = 300.0
 LOGIN_CODES_MAX = 64
 CONNECTION_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 _LISTENING = b"0A"
-NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
+NETLINK_SOCK_DIAG = 4
+SOCK_DIAG_BY_FAMILY = 20
+NLM_F_REQUEST = 1
 _DIAG_REQUEST = struct.Struct("=IHH8x BB2xi 4s16s16s4xq")
 """`nlmsghdr` (length, type, flags) and `inet_diag_req_v2` (family, protocol, states, endpoints, cookie)."""
 _DIAG_RESPONSE = struct.Struct("=4xH10x 4x 4s44x 12xII")
@@ -69,11 +71,10 @@ def find_connection_uid(end: tuple[str, int], other: tuple[str, int]) -> int | N
 
 def _query_sock_diag(protocol: int, end: tuple[str, int], other: tuple[str, int]) -> int | None:
     """Look up one connection with sock_diag. Reading the whole table instead would stall a busy listener."""
-    here, there = _pack_address(end[0]), _pack_address(other[0])
-    family, ports = (
-        socket.AF_INET if len(here) == 4 else socket.AF_INET6,
-        struct.pack("!HH", end[1], other[1]),
-    )
+    here = _pack_address(end[0])
+    there = _pack_address(other[0])
+    family = socket.AF_INET if len(here) == 4 else socket.AF_INET6
+    ports = struct.pack("!HH", end[1], other[1])
     head = (_DIAG_REQUEST.size, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
         kernel.send(_DIAG_REQUEST.pack(*head, family, protocol, -1, ports, here, there, -1))

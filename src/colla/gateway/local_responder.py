@@ -80,7 +80,8 @@ class LocalResponder:
 
     async def read(self, max_bytes: int) -> bytes:
         await self._has_ended.wait()
-        data, self._response = self._response[:max_bytes], self._response[max_bytes:]
+        data = self._response[:max_bytes]
+        self._response = self._response[max_bytes:]
         return data
 
     async def finish(self) -> None:

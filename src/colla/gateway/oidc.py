@@ -127,8 +127,10 @@ class OidcProvider:
         if not key.is_private:
             raise ValueError("the key is not a private key")
         key.ensure_kid()
-        self.signing_key, self.keys = signing_key, KeySet([key])
-        self.id, self._started_s = os.urandom(ID_BYTES), started_s
+        self.signing_key = signing_key
+        self.keys = KeySet([key])
+        self.id = os.urandom(ID_BYTES)
+        self._started_s = started_s
         self._redeemed: dict[bytes, float] = {}
         self._replayed: set[bytes] = set()
 
@@ -256,7 +258,8 @@ class _AuthlibRequest(OAuth2Request[Any, SignedInUser]):
         # Authlib checks only that this URL is secure. The gateways and the sandbox have seen to that.
         headers = {"Authorization": request.headers.get("authorization", "")}
         super().__init__(request.method, "https://localhost/", headers=headers)
-        self.payload, self.parameters = BasicOAuth2Payload(parameters), parameters
+        self.payload = BasicOAuth2Payload(parameters)
+        self.parameters = parameters
 
     @property
     def args(self) -> dict[str, str]:
@@ -305,7 +308,8 @@ class _RequestSession(AuthorizationSessionMixin):
 
     def __init__(self, user: SignedInUser | None, now_s: float) -> None:
         super().__init__()
-        self._user, self._now_s = user, now_s
+        self._user = user
+        self._now_s = now_s
 
     def get_user(self) -> SignedInUser | None:
         return self._user
@@ -321,7 +325,9 @@ class _CodeGrant(AuthorizationCodeGrant[Any, SignedInUser, Any]):
     server: _AuthlibServer
 
     def generate_authorization_code(self) -> str:
-        server, request, data = self.server, self.request, self.request.payload.data
+        server = self.server
+        request = self.request
+        data = self.request.payload.data
         code = _AuthorizationCode(
             os.urandom(ID_BYTES),
             server.provider.id,
@@ -372,7 +378,9 @@ class _AuthlibServer(AuthorizationServer[Any, SignedInUser, LocalResponse]):
 
     def __init__(self, provider: OidcProvider, context: OidcContext, now_s: float) -> None:
         super().__init__()
-        self.provider, self.context, self.now_s = provider, context, now_s
+        self.provider = provider
+        self.context = context
+        self.now_s = now_s
         self.register_grant(_CodeGrant, [_IdTokenIssuer(context), _S256Challenge()])
         self.register_token_generator("default", self._issue_access_token)
 

@@ -53,11 +53,9 @@ class OutputGateStream:
         wait_replicated: ReplicationWaiter,
         get_closed_reason: Callable[[], str],
     ) -> None:
-        self._program, self._wait_replicated, self._get_closed_reason = (
-            program,
-            wait_replicated,
-            get_closed_reason,
-        )
+        self._program = program
+        self._wait_replicated = wait_replicated
+        self._get_closed_reason = get_closed_reason
         self._capacity = asyncio.Semaphore(PENDING_CHUNKS_MAX)
         self._waiting: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue()
         """One task per chunk, in order, which finishes when the chunk may leave. None marks the end."""
@@ -76,7 +74,8 @@ class OutputGateStream:
                 await self.abort()
                 raise
             self._ended = not self._released
-        data, self._released = self._released[:max_bytes], self._released[max_bytes:]
+        data = self._released[:max_bytes]
+        self._released = self._released[max_bytes:]
         return data
 
     async def _next_released(self) -> bytes:

@@ -106,8 +106,11 @@ class PortForward:
     def __init__(
         self, forwards: PortForwardManager, host_name: str, address: str, port: int, to: ContainerPort | None
     ) -> None:
-        self.to, self.udp = to, to is not None and to.protocol == "udp"
-        self.host_name, self.address, self.port = host_name, address, port
+        self.to = to
+        self.udp = to is not None and to.protocol == "udp"
+        self.host_name = host_name
+        self.address = address
+        self.port = port
         self._forwards = forwards
         self._connections = ConnectionLimiter(
             self._serve, fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR), f"a connection to {host_name}"
@@ -173,15 +176,19 @@ class UdpSession:
             async with asyncio.timeout(UDP_IDLE_TIMEOUT_S):
                 data = await self.waiting.get()
             self._outgoing = len(data).to_bytes(2) + data
-        chunk, self._outgoing = self._outgoing[:max_bytes], self._outgoing[max_bytes:]
+        chunk = self._outgoing[:max_bytes]
+        self._outgoing = self._outgoing[max_bytes:]
         return chunk
 
     async def write(self, data: bytes) -> None:
-        data, start, count = self._received + data, 0, 0
+        data = self._received + data
+        start = 0
+        count = 0
         while len(data) >= (end := start + 2 + int.from_bytes(data[start : start + 2])):
             with suppress(BlockingIOError):  # Drop the datagram, which UDP allows.
                 self._reply(data[start + 2 : end])
-            start, count = end, count + 1
+            start = end
+            count = count + 1
             if count % DATAGRAMS_MAX == 0:  # One chunk can hold 65,536 empty datagrams.
                 await asyncio.sleep(0)
         self._received = data[start:]
@@ -372,9 +379,11 @@ class PortForwardManager:
                 "Run `colla ls` to list the services.",
             )
         what = f"the port forward to {host_name}"
-        target_port, kind = find_port(located, to) if to else None, PortForward
+        target_port = find_port(located, to) if to else None
+        kind = PortForward
         if target_port is not None and target_port.protocol == "udp":
-            listeners, kind = [bind_udp(address, port or 0, what)], UdpPortForward
+            listeners = [bind_udp(address, port or 0, what)]
+            kind = UdpPortForward
         elif port is None:
             listeners = listen_preferring(address, preferred_port(located.service), what)
         else:

@@ -28,7 +28,8 @@ def count_unsent_bytes(transport: asyncio.Transport | None) -> int:
 @contextlib.asynccontextmanager
 async def progress_timeout(transport: asyncio.Transport | None, timeout_s: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but start again whenever the peer of `transport` has received more data."""
-    loop, interval_s = asyncio.get_running_loop(), timeout_s / CHECKS_PER_TIMEOUT
+    loop = asyncio.get_running_loop()
+    interval_s = timeout_s / CHECKS_PER_TIMEOUT
     timer: asyncio.TimerHandle
 
     def check(before: int | None) -> None:

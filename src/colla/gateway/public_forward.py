@@ -61,7 +61,8 @@ class PublicTcpForward(PortForward):
 
     def _admit(self, client: str) -> bool:
         if (now_s := time.monotonic()) - self._second_s >= 1:
-            self._second_s, self._opened = now_s, Counter()
+            self._second_s = now_s
+            self._opened = Counter()
         if (
             self._open_by_client[client] >= CLIENT_CONNECTIONS_MAX
             or self._opened[client] >= CLIENT_OPENS_PER_S
@@ -99,7 +100,8 @@ class PublicUdpSession(UdpSession):
 
     def __init__(self, listener: socket, source: Any, credit_bytes: int) -> None:
         super().__init__(self._send_reply)
-        self._listener, self._source = listener, source
+        self._listener = listener
+        self._source = source
         self._credit_bytes = credit_bytes
         self._has_replied = self.has_continued = False
 

@@ -111,7 +111,8 @@ class SimpleRequestParser:
         head_bytes = data.find(HEAD_END, 0, HEAD_BYTES_MAX) + len(HEAD_END)
         if head_bytes < len(HEAD_END):
             return None
-        self._fixed, self._special = [], []
+        self._fixed = []
+        self._special = []
         try:
             request = self._parse_head(data[:head_bytes], sender)
             if request is not None and len(data) == head_bytes + request.body_bytes:
@@ -125,18 +126,22 @@ class SimpleRequestParser:
 
     def _parse_head(self, head: bytes, sender: Hashable) -> SimpleRequest | None:
         self._parser.feed_data(head)
-        method, target = self._parser.get_method(), self._target
+        method = self._parser.get_method()
+        target = self._target
         request = SimpleRequest()
         request.request_line = line = b" ".join((method, target, b"HTTP/1.1"))
         count = len(self._fixed) + len(self._special)
         if not head.startswith(line + b"\r\n") or head.count(b"\n") != count + 2 or count > HEADERS_MAX:
             return None
-        request.target, request.head_bytes, request.body_bytes = target, len(head), 0
+        request.target = target
+        request.head_bytes = len(head)
+        request.body_bytes = 0
         request.referer = request.variable_lines = b""
         is_ordinary = _ORDINARY_TARGET.fullmatch(target) is not None
         names: list[bytes] = []
         for name, padded in self._special:
-            lowered, value = name.lower(), padded.strip(b" \t")
+            lowered = name.lower()
+            value = padded.strip(b" \t")
             if lowered in names:
                 return None
             names.append(lowered)
@@ -144,7 +149,8 @@ class SimpleRequestParser:
                 continue
             if lowered == b"content-length" and _LENGTH.fullmatch(value):
                 request.body_bytes = int(value)
-                name, value = b"Content-Length", b"%d" % request.body_bytes
+                name = b"Content-Length"
+                value = b"%d" % request.body_bytes
             elif lowered == b"content-length" or lowered not in VARIABLE_HEADERS:
                 return None
             elif lowered == b"referer":
@@ -200,8 +206,13 @@ class ProxyRoute:
         sticky_cookie: str,
     ) -> None:
         request.address_to(located)
-        self.request, self.located, self.visitor, self.extra = request, located, visitor, extra
-        self.browser, self.session, self.sticky_cookie = browser, session, sticky_cookie
+        self.request = request
+        self.located = located
+        self.visitor = visitor
+        self.extra = extra
+        self.browser = browser
+        self.session = session
+        self.sticky_cookie = sticky_cookie
         self.share: SharePath = ()
         self.supervise: RequestSupervisor = nullcontext
         self.host = self.user_agent = ""
@@ -218,7 +229,9 @@ class ProxyRoute:
 
     def build_response_headers(self, attempt: UpstreamAttempt) -> Headers:
         """Return the headers for the client, from those of the replica's response to `attempt`."""
-        head, rewriter, replica = attempt.head, self.request.rewriter, attempt.location.replica
+        head = attempt.head
+        rewriter = self.request.rewriter
+        replica = attempt.location.replica
         assert head is not None
         own = rewriter.rewrite_response_headers(head) if rewriter else head.headers
         headers = require_revalidation(self.browser, head.status, own) + self.extra

@@ -535,10 +535,12 @@ def parse_target_and_hosts(request: web.BaseRequest) -> tuple[str, list[str]]:
                 "This gateway does not accept CONNECT or TRACE requests.",
             )
         )
-    target, hosts = request.raw_path, request.headers.getall("Host", [])
+    target = request.raw_path
+    hosts = request.headers.getall("Host", [])
     if absolute := _ABSOLUTE_TARGET.fullmatch(target):
         rest = absolute[2]
-        target, hosts = (rest if rest.startswith("/") else "/" + rest), [absolute[1]]
+        target = rest if rest.startswith("/") else "/" + rest
+        hosts = [absolute[1]]
     if not _TARGET.fullmatch(target):
         raise GatewayRejectionError(
             GatewayErrorPage(400, "target_malformed", "Bad request", "The request's target is malformed.")
@@ -587,7 +589,8 @@ async def build_upstream_request(
     ]
     if upgrade:
         headers += [("Connection", "Upgrade"), ("Upgrade", "websocket")]
-    body, upload = b"", None
+    body = b""
+    upload = None
     if request.body_exists:
         body, upload, framing = await read_request_body(request)
         headers.append(framing)
@@ -759,7 +762,8 @@ def _make_uploader(request: web.BaseRequest, buffered: list[bytes], length: int 
     """Return an uploader that sends `buffered` and then the rest of the body, chunked if `length` is None."""
 
     async def upload(write: Callable[[bytes], Awaitable[None]]) -> None:
-        chunks, sent = buffered, 0
+        chunks = buffered
+        sent = 0
         while chunks or (chunk := await _read_chunk(request)):
             data = chunks.pop(0) if chunks else chunk
             sent += len(data)
@@ -1046,7 +1050,8 @@ class Gateway:
 
     async def close(self) -> None:
         """Stop listening, give active requests `SHUTDOWN_S` to finish, and close all connections."""
-        servers, self._clients = self._clients.values(), {}
+        servers = self._clients.values()
+        self._clients = {}
         for listening in list(self._listeners):
             self._close_listener(listening)
         for clients in servers:
@@ -1116,7 +1121,8 @@ class Gateway:
     async def _fetch_front_page(self, located: ResolvedService, base_url: str) -> bytes:
         """Return the start of the service's front page. Raises `UpstreamError` or `ConnectionError`."""
         scheme, _, host = base_url.partition("://")
-        target, headers = "/", [("Host", host), ("X-Forwarded-Proto", scheme), ("Accept", "text/html")]
+        target = "/"
+        headers = [("Host", host), ("X-Forwarded-Proto", scheme), ("Accept", "text/html")]
         for _step in range(REDIRECTS_MAX):
             upstream_request = UpstreamRequest(
                 "GET", target, headers, name=located.name, caller=MEMBER_CALLER
@@ -1219,7 +1225,8 @@ class Gateway:
         supervise: RequestSupervisor = nullcontext,
     ) -> web.StreamResponse:
         """Proxy a request that has been routed. The last two arguments let the fast path repeat the route."""
-        session, cookie = SHARED_SESSION, ""
+        session = SHARED_SESSION
+        cookie = ""
         if located.sticky and located.desired_replicas > 1:
             cookie = sticky_cookie_name(located.service)
             address = "" if upstream_request.caller == MEMBER_CALLER else visitor.address
@@ -1251,7 +1258,8 @@ class Gateway:
         first: UpstreamAttempt | None = None,
     ) -> web.StreamResponse:
         """Send a request along its route and relay the response. `first` is the fast path's attempt."""
-        clock, service = asyncio.get_running_loop().time, route.located.service
+        clock = asyncio.get_running_loop().time
+        service = route.located.service
         began_s = first.started_at if first is not None else clock()
         try:
             attempt = await self._send(request, upstream_request, route, first)

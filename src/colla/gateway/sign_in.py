@@ -490,7 +490,8 @@ class SignInGateway(Gateway):
         if path not in ("/", TOKEN_PATH):
             raise GatewayRejectionError(PAGE_UNKNOWN)
         stored = decode_cookie(next(iter(_list_cookies(request, LOGIN_COOKIE)), ""))
-        browser_key, key = stored[:KEY_BYTES], stored[KEY_BYTES:]
+        browser_key = stored[:KEY_BYTES]
+        key = stored[KEY_BYTES:]
         holder = self._tokens.find_key_holder(key) if len(key) == KEY_BYTES else None
         is_link = path == TOKEN_PATH and "host" not in request.query
         if holder is None or is_link or request.method == "POST":

@@ -142,7 +142,8 @@ class _PooledTunnel:
     async def write(self, data: bytes) -> None:
         if self.evicted or self.stream is None:
             raise _evicted_error()
-        slot, size_bytes = self.slots[-1], len(data)
+        slot = self.slots[-1]
+        size_bytes = len(data)
         slot.begin_wait("out", size_bytes)
         await self.stream.write(data)
         slot.end_wait("out")

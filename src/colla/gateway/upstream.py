@@ -317,7 +317,9 @@ class _HedgedRequest:
         limit_s: float,
         sends: int,
     ) -> None:
-        self._client, self._request, self._located = client, request, located
+        self._client = client
+        self._request = request
+        self._located = located
         self._loop = asyncio.get_running_loop()
         self._started_at = self._loop.time()
         self._limit_s = limit_s
@@ -440,7 +442,8 @@ class _HedgedRequest:
             return False
         extended_s = min(self._limit_s, self._loop.time() + self._client.timeouts.failover_s)
         self._deadline = max(self._deadline, extended_s)
-        self._pause_s, self._queried_group = PAUSE_FIRST_S, False
+        self._pause_s = PAUSE_FIRST_S
+        self._queried_group = False
         return True
 
     def _next_wakeup(self, in_flight: list[UpstreamAttempt], now: float) -> float:
@@ -530,7 +533,9 @@ class _HedgedRequest:
             self._record_success(winner)
 
     def _record_success(self, winner: UpstreamAttempt) -> None:
-        balancer, replica, now = self._client.balancer, winner.location.replica, self._loop.time()
+        balancer = self._client.balancer
+        replica = winner.location.replica
+        now = self._loop.time()
         if winner.phase is AttemptPhase.COMPLETE:
             balancer.record_response(self._located.service, replica, now - winner.started_at, now)
         else:
@@ -544,7 +549,8 @@ class _HedgedRequest:
     def _penalize(self, attempt: UpstreamAttempt) -> None:
         if self._request.port is not None:
             return  # The replica's main port may still be healthy.
-        client, replica = self._client, attempt.location.replica
+        client = self._client
+        replica = attempt.location.replica
         client.balancer.record_failure(replica, self._loop.time())
         client.pool.discard_idle(replica)
         client.resolver.report_failed(self._located.service, replica)
@@ -562,7 +568,8 @@ class _HedgedRequest:
 
     async def _refresh_candidates(self) -> None:
         """Look up the service again and refill the candidates. The first lookup queries the group."""
-        resolver, name = self._client.resolver, self._request.name
+        resolver = self._client.resolver
+        name = self._request.name
         if self._queried_group:
             await asyncio.sleep(self._pause_s)
             self._pause_s *= 2
@@ -713,7 +720,8 @@ class _StickyRequest(_HedgedRequest):
 
     def _refresh_locations(self) -> None:
         """Reload the cached locations, and query the group periodically in case the master failed too."""
-        resolver, now = self._client.resolver, self._loop.time()
+        resolver = self._client.resolver
+        now = self._loop.time()
         located = resolver.locate(self._request.name)
         if located is not None and located.service == self._located.service:
             self._located = located
@@ -721,7 +729,8 @@ class _StickyRequest(_HedgedRequest):
             self._refresh.result()
             self._refresh = None
         if self._refresh is None and self._queried_group_at + REFRESH_INTERVAL_S <= now < self._deadline:
-            self._queried_group_at, self._queried_group = now, False
+            self._queried_group_at = now
+            self._queried_group = False
             self._refresh = spawn_awaited(self._refresh_candidates())
 
 

@@ -122,9 +122,15 @@ class UpstreamRequest:
     def copy_with(self, head: bytes, body: bytes) -> UpstreamRequest:
         """Return a request with the same caller, destination and retry rules, but another encoded message."""
         request = object.__new__(UpstreamRequest)
-        request.head, request.body, request.method = head, body, self.method
-        request.caller, request.name, request.port = self.caller, self.name, self.port
-        request.replayable, request.upgrade, request.on_sent = self.replayable, False, do_nothing
+        request.head = head
+        request.body = body
+        request.method = self.method
+        request.caller = self.caller
+        request.name = self.name
+        request.port = self.port
+        request.replayable = self.replayable
+        request.upgrade = False
+        request.on_sent = do_nothing
         request.rewriter = request.upload = request.client_turns = None
         return request
 
@@ -204,15 +210,20 @@ class UpstreamAttempt:
             task: An existing task that is going to await `run`, in place of a new one. `close` may cancel it.
             connection: A pooled connection that the caller has already acquired.
         """
-        self._request, self._pool, self._balancer = request, pool, balancer
-        self.notify, self._fresh, self._connection = notify, fresh, connection
+        self._request = request
+        self._pool = pool
+        self._balancer = balancer
+        self.notify = notify
+        self._fresh = fresh
+        self._connection = connection
         self._loop = task.get_loop() if task else asyncio.get_running_loop()
         self._sending: asyncio.Task[None] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self._chunks: list[bytes] = []
         self._size = 0
         self._request_complete = self._released = self._finished = False
-        self.service, self.location = service, location
+        self.service = service
+        self.location = location
         self.phase = AttemptPhase.OPENING
         self.head: UpstreamResponseHead | None = None
         self.failure: Exception | None = None
@@ -283,7 +294,8 @@ class UpstreamAttempt:
             it.
         """
         assert self._connection is not None
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         return connection.stream, connection.take_buffer()
 
     def close(self) -> None:
@@ -295,7 +307,8 @@ class UpstreamAttempt:
         if self._stall_timer is not None:
             self._stall_timer.cancel()
         self._chunks.clear()  # The attempt is in a reference cycle with its owner, so it is freed late.
-        sending, connection = self._sending, self._connection
+        sending = self._sending
+        connection = self._connection
         self._sending = self._connection = None
         if sending is not None:
             sending.cancel()
@@ -326,14 +339,16 @@ class UpstreamAttempt:
             self.notify()
 
     async def _exchange(self) -> None:
-        request, connection = self._request, self._connection
+        request = self._request
+        connection = self._connection
         if connection is None and not self._fresh:
             connection = self._pool.acquire(
                 self.location.replica, request.caller, request.port, request.replayable
             )
         head: UpstreamResponseHead | None = None
         if connection is not None:
-            self._connection, self.reused = connection, True
+            self._connection = connection
+            self.reused = True
             try:
                 head = await self._send_and_read_head(connection)
             except (OSError, BadResponseError) as error:
@@ -343,10 +358,13 @@ class UpstreamAttempt:
                     raise
                 if self._sending is not None:
                     self._sending.cancel()
-                self._sending, self._request_complete = None, False
+                self._sending = None
+                self._request_complete = False
                 # The replica closed the idle connection or has failed. A new connection shows which.
                 self._pool.discard(connection)
-                self._connection, self.reused, self.phase = None, False, AttemptPhase.OPENING
+                self._connection = None
+                self.reused = False
+                self.phase = AttemptPhase.OPENING
         if head is None:
             connection = await self._pool.open(
                 self.location, self.service, self._request.caller, self._request.port
@@ -366,7 +384,8 @@ class UpstreamAttempt:
     async def _send_and_read_head(self, connection: UpstreamConnection) -> UpstreamResponseHead:
         request = self._request
         self.phase = AttemptPhase.SENT
-        was_sent, self.sent = self.sent, True
+        was_sent = self.sent
+        self.sent = True
         request.on_sent()
         if request.upload is None and len(request.body) <= INLINE_BYTES_MAX:
             await connection.stream.write(request.head + request.body if request.body else request.head)

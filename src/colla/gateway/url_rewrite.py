@@ -43,7 +43,8 @@ class UrlRewriter:
     """
 
     def __init__(self, base_url: str, client_origin: str) -> None:
-        self._base_url, self._client_origin = base_url, client_origin
+        self._base_url = base_url
+        self._client_origin = client_origin
         self._is_page_view = False
         self._pending = b""
 
@@ -131,10 +132,8 @@ class UrlRewriter:
         end = len(data) if last or len(self._pending) > PENDING_BYTES_MAX else data.rfind(b">") + 1
         data, self._pending = data[:end], data[end:]
         for slash in ("/", "\\/"):
-            base_url, client_origin = (
-                self._base_url.replace("/", slash),
-                self._client_origin.replace("/", slash),
-            )
+            base_url = self._base_url.replace("/", slash)
+            client_origin = self._client_origin.replace("/", slash)
             if base_url.encode() in data:
                 link = _LINK_START + re.escape(base_url) + _ORIGIN_END
                 data = re.sub(link.encode(), client_origin.replace("\\", "\\\\").encode(), data)

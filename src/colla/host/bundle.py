@@ -159,7 +159,8 @@ def _build_selection(
     settings = [f"h={one.sha256} z={one.size_bytes} p={locate(one)}" for one in installers]
     if not installers[0].platform:
         return f"{settings[0]};{hasher}"
-    branches, offered = [], []
+    branches = []
+    offered = []
     for one, setting in zip(installers, settings, strict=True):
         found = re.search(r"glibc 2\.([0-9]{1,3})", one.requirements)
         glibc = 0 if one.platform == MACOS_ARM64 else int(found[1]) if found else GLIBC_MINOR_MIN
@@ -281,7 +282,8 @@ def write_invite_file(
         CollaError: `not_written` if the file could not be written.
     """
     suffix = "sh" if is_shell_script(installers[0]) else "exe"
-    target, number = directory / f"join-{group_name}.{suffix}", 1
+    target = directory / f"join-{group_name}.{suffix}"
+    number = 1
     while os.path.lexists(target):
         number += 1
         target = directory / f"join-{group_name}-{number}.{suffix}"

@@ -222,7 +222,8 @@ def activate_running_program() -> None:
     The installer calls this after it has unpacked the program. An older program may be unable to open the
     data of this user's nodes, so an invite with an older release joins with the program that is installed.
     """
-    installation, version = find_user_installation(), find_running_program().name
+    installation = find_user_installation()
+    version = find_running_program().name
     if is_newer(current := installation.read_link(CURRENT), version):
         print(f"colla {current} is already installed and is newer, so it stays in use.", file=sys.stderr)
     else:

@@ -24,12 +24,16 @@ from colla.http.trusted_roots import load_trusted_roots
 from colla.model.errors import CollaError
 from colla.model.versions import is_version
 
-CHECKSUMS_NAME, SIGNATURE_NAME = "SHA256SUMS", "SHA256SUMS.sig"
+CHECKSUMS_NAME = "SHA256SUMS"
+SIGNATURE_NAME = "SHA256SUMS.sig"
 SIGNATURE_NAMESPACE = "colla-release"
 """A signature that the same key made for another purpose does not count."""
 VERSION_PREFIX = "# colla-version: "
-TEXT_BYTES_MAX, PROGRAM_BYTES_MAX = 64 * 1024, 1024**3
-SILENCE_S, TEXT_TIMEOUT_S, PROGRAM_TIMEOUT_S = 30.0, 25.0, 3600.0
+TEXT_BYTES_MAX = 64 * 1024
+PROGRAM_BYTES_MAX = 1024**3
+SILENCE_S = 30.0
+TEXT_TIMEOUT_S = 25.0
+PROGRAM_TIMEOUT_S = 3600.0
 PROGRAM_LINE = re.compile(r"([0-9a-f]{64})  ([a-z0-9]{1,32}-[a-z0-9]{1,20}-[a-z0-9_]{1,20}(?:\.sh|\.exe)?)")
 """The checksum of a bundle or a further program, both of which are named `NAME-PLATFORM`."""
 SCRIPT_LINE = re.compile(r"([0-9a-f]{64})  install\.sh")
@@ -78,7 +82,8 @@ async def fetch_release(url: str) -> SignedRelease:
             "This build of colla has no address from which to download releases.",
             "Run `make bundle` in colla's checkout, and publish its files with `colla upgrade FILE`.",
         )
-    checksums, signature = io.BytesIO(), io.BytesIO()
+    checksums = io.BytesIO()
+    signature = io.BytesIO()
     await _download(f"{url}/{CHECKSUMS_NAME}", checksums, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
     await _download(f"{url}/{SIGNATURE_NAME}", signature, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
     return verify_checksums(checksums.getvalue(), signature.getvalue())

@@ -228,7 +228,8 @@ def write_unit(directory: Path) -> SystemdUnit:
         OSError: A write failed.
     """
     directory = directory.absolute()
-    text, unit = format_unit(directory, os.environ), find_unit(directory)
+    text = format_unit(directory, os.environ)
+    unit = find_unit(directory)
     if unit is None:
         path = get_unit_directory() / f"colla-{re.sub(r'[^A-Za-z0-9-]', '-', directory.name)}.service"
         if os.path.lexists(path) or directory.parent.resolve() != find_data_directory().resolve():
@@ -301,7 +302,8 @@ def find_login_command(directory: Path) -> Path | None:
 
 def write_login_command(directory: Path) -> Path:
     """Make Windows start the node of a group directory at login, and return the registry value's path."""
-    name, words = _name_login_command(directory), [*build_node_command(directory), "--detach"]
+    name = _name_login_command(directory)
+    words = [*build_node_command(directory), "--detach"]
     windows_account.set_login_command(name, " ".join(map(platforms.quote_argument, words)))
     return Path("HKCU", windows_account.RUN_KEY, name)
 

@@ -40,7 +40,8 @@ def unpack(bundle: bytes, directory: Path) -> None:
 
 def install(bundle: bytes, join_token: str, arguments: Sequence[str]) -> int:
     """Install this program, run the command that was requested, and return the exit code."""
-    installation, version = find_user_installation(), build_version()
+    installation = find_user_installation()
+    version = build_version()
     print(f"Installing colla into {installation.program(version)}", file=sys.stderr)
     installation.add_program(version, partial(unpack, bundle))
     if subprocess.call([installation.python(version), "-X", "utf8", "-c", ACTIVATE]):
@@ -48,7 +49,8 @@ def install(bundle: bytes, join_token: str, arguments: Sequence[str]) -> int:
     installation.command.parent.mkdir(exist_ok=True)
     installation.command.write_bytes(LAUNCHER.encode())
     set_on_user_path(installation.command.parent, wanted=True)
-    command, status = installation.build_command(installation.read_link(CURRENT)), 0
+    command = installation.build_command(installation.read_link(CURRENT))
+    status = 0
     signal.signal(signal.SIGINT, lambda *_: None)  # The command receives Ctrl-C too, and cleans up.
     if join_token:
         status = subprocess.run([*command, "join", *arguments], input=f"{join_token}\n".encode()).returncode

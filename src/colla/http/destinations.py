@@ -55,7 +55,8 @@ class DestinationGuard:
     """
 
     def __init__(self, site: Sequence[Network], closed_ports: Collection[int] = PORTS_REFUSED) -> None:
-        self._site, self._closed_ports = site, closed_ports
+        self._site = site
+        self._closed_ports = closed_ports
         self.is_exempt = False
         self.refusal = ""
 

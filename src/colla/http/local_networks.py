@@ -33,9 +33,18 @@ ROUTED_BITS_MIN: Final = {4: 16, 6: 32}
 """The same for routes through a gateway or a tunnel. VPNs divide the Internet into many large networks."""
 NETLINK_TIMEOUT_S: Final = 5.0
 
-_MESSAGE, _ROUTE = struct.Struct("=IHHII"), struct.Struct("=8BI")
-_NLMSG_ERROR, _NLMSG_DONE, _RTM_GETROUTE, _NLM_F_REQUEST_DUMP, _RTM_F_CLONED = 2, 3, 26, 0x301, 0x200
-_RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_MULTIPATH, _RTA_VIA = 1, 4, 5, 9, 18
+_MESSAGE = struct.Struct("=IHHII")
+_ROUTE = struct.Struct("=8BI")
+_NLMSG_ERROR = 2
+_NLMSG_DONE = 3
+_RTM_GETROUTE = 26
+_NLM_F_REQUEST_DUMP = 0x301
+_RTM_F_CLONED = 0x200
+_RTA_DST = 1
+_RTA_OIF = 4
+_RTA_GATEWAY = 5
+_RTA_MULTIPATH = 9
+_RTA_VIA = 18
 _NEXT_HOP_BYTES = 8
 
 
@@ -96,7 +105,8 @@ def _read_routes() -> Iterator[KernelRoute]:
         netlink.send(header + bytes(_ROUTE.size))
         while True:
             for message in _split_records(netlink.recv(1 << 16), "=I"):
-                kind, body = _MESSAGE.unpack_from(message)[1], message[_MESSAGE.size :]
+                kind = _MESSAGE.unpack_from(message)[1]
+                body = message[_MESSAGE.size :]
                 if kind in (_NLMSG_ERROR, _NLMSG_DONE):
                     if code := -int.from_bytes(body[:4], sys.byteorder, signed=True):
                         raise OSError(code, os.strerror(code))

@@ -52,7 +52,8 @@ class BundleHeader(msgspec.Struct, frozen=True):
 
 def name_bundle_platform(system: str, machine: str) -> str:
     """Return the platform name for the values of `sys.platform` and `platform.machine()`."""
-    system, machine = _SYSTEMS.get(system, system), _MACHINES.get(machine.lower(), machine.lower())
+    system = _SYSTEMS.get(system, system)
+    machine = _MACHINES.get(machine.lower(), machine.lower())
     return MACOS_ARM64 if (system, machine) == ("macos", "aarch64") else f"{system}-{machine}"
 
 
@@ -82,7 +83,8 @@ def parse_bundle_header(start: bytes) -> BundleHeader:
     if _INVITE_MARKER in start:
         raise ValueError("it is an invite file, which contains a join token")
     fields = {name.decode(): value.decode() for name, value in reversed(_FIELD.findall(start))}
-    version, platform = fields.get("colla-version", ""), fields.get("colla-platform", "")
+    version = fields.get("colla-version", "")
+    platform = fields.get("colla-platform", "")
     if not (is_version(version) and _PLATFORM.fullmatch(platform)):
         raise ValueError("it does not start with a header that names a version and a platform")
     return BundleHeader(version, platform, fields.get("needs", platform))

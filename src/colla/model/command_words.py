@@ -62,7 +62,8 @@ def list_script_programs(head: bytes) -> list[str]:
 
 
 def _list_first_words(words: Sequence[str]) -> list[str]:
-    programs, is_first = [], True
+    programs = []
+    is_first = True
     for word in words:
         if word.startswith("PATH=") or (is_first and word in _UNCERTAIN):
             break

@@ -130,7 +130,8 @@ def list_fixed_settings(specification: Specification, flags: Collection[str]) ->
 
 def list_fixed_differences(one: Specification, other: Specification, flags: Collection[str]) -> list[str]:
     """Return the paths of the fixed settings in which two specifications differ."""
-    first, second = list_fixed_settings(one, flags), list_fixed_settings(other, flags)
+    first = list_fixed_settings(one, flags)
+    second = list_fixed_settings(other, flags)
     return [path for path in first | second if first.get(path) != second.get(path)]
 
 

@@ -164,10 +164,8 @@ def seal(public: bytes, plaintext: bytes, info: bytes, ephemeral: bytes) -> byte
     shared = private.exchange(X25519PublicKey.from_public_bytes(public))
     extracted = _extract(_KEM_ID, b"", b"eae_prk", shared)
     secret = _expand(_KEM_ID, extracted, b"shared_secret", encapsulated + public, KEY_BYTES)
-    no_key, purpose = (
-        _extract(_SUITE_ID, b"", b"psk_id_hash", b""),
-        _extract(_SUITE_ID, b"", b"info_hash", info),
-    )
+    no_key = _extract(_SUITE_ID, b"", b"psk_id_hash", b"")
+    purpose = _extract(_SUITE_ID, b"", b"info_hash", info)
     context = _BASE_MODE + no_key + purpose
     schedule = _extract(_SUITE_ID, secret, b"secret", b"")
     key = _expand(_SUITE_ID, schedule, b"key", context, KEY_BYTES)

@@ -125,7 +125,8 @@ def record_run(ledger: JobLedger, job: str, run: JobRun) -> JobLedger:
     does not spend its time, so that a node with a fast clock cannot keep the others from running the job.
     """
     history = ledger.get_history(job)
-    known, spent = history.find(run.token), history.spent
+    known = history.find(run.token)
+    spent = history.spent
     if known is not None:
         is_result = run.state != "running" and known.state in ("running", "lost") and run != known
         if not (is_result or (known.state == "running" and run.renewals > known.renewals)):

@@ -30,7 +30,8 @@ def choose_environment(specification: Specification, offered: Collection[str]) -
 
 def find_kubernetes_obstacle(specification: Specification) -> str:
     """Return why a cluster cannot run a service, as a clause for users, or "" if it can."""
-    containers, ports = specification.containers, list_extra_ports(specification)
+    containers = specification.containers
+    ports = list_extra_ports(specification)
     unsupported = {
         "services with a volume": specification.volume is not None,
         "apps with several containers, which expect an address for each": len(containers) > 1,

@@ -290,7 +290,8 @@ def file_slices(manifest: DirectoryManifest) -> Iterator[tuple[ManifestEntry, li
         wanted = entry.size
         while wanted:
             if chunk is None or used == chunk.size:
-                chunk, used = next(chunks), 0
+                chunk = next(chunks)
+                used = 0
             taken = min(wanted, chunk.size - used)
             slices.append(ChunkSlice(chunk, used, used + taken))
             used += taken
@@ -518,7 +519,9 @@ class DirectoryBuilder:
         chunk = Chunk(piece.id, len(piece.data))
         self._parts.append(ManifestPart(chunk, len(manifest.entries), content_size(manifest)))
         self._manifests.append(piece)
-        self._entries, self._chunks, self._part_bytes = [], [], 0
+        self._entries = []
+        self._chunks = []
+        self._part_bytes = 0
 
 
 def build_file(data: bytes) -> tuple[BuiltObject, dict[ChunkId, bytes]]:

@@ -53,7 +53,8 @@ def parse_range(text: str) -> list[list[tuple[str, _Numbers]]] | None:
 
 def is_in_range(runtime: str, version: str, wanted: str) -> bool:
     """Return whether a `RuntimeVersion` is in the range `wanted`, as that runtime's tools would read it."""
-    numbers, is_npm = tuple(map(int, version.split("."))), runtime not in ("php", "python")
+    numbers = tuple(map(int, version.split(".")))
+    is_npm = runtime not in ("php", "python")
 
     def holds(operator: str, bound: _Numbers) -> bool:
         if operator in (">", "<=") and not is_npm:
@@ -71,7 +72,8 @@ def is_in_range(runtime: str, version: str, wanted: str) -> bool:
 
 def describe_missing_runtimes(installed: InstalledRuntimes | UnsetType, required: Mapping[str, str]) -> str:
     """Return what a node is known to lack, such as "Node.js >=20 (found 18.19.0)", or ""."""
-    versions, missing = dict(installed or ()), []
+    versions = dict(installed or ())
+    missing = []
     for name, wanted in required.items() if installed is not UNSET else ():
         if name not in versions or not is_in_range(name, versions[name], wanted):
             found = f" (found {versions[name]})" if name in versions else ""

@@ -187,7 +187,8 @@ def list_kept(
     Those are the earlier flags that the deploy neither gives again nor unsets. If the origins of the current
     settings are unknown, every setting that may have been a flag stays unless the deploy specifies it.
     """
-    have, asked = list_settings(current), list_settings(requested)
+    have = list_settings(current)
+    asked = list_settings(requested)
 
     def is_specified(path: str) -> bool:
         default = DEFAULT_SETTINGS.get(path)
@@ -219,7 +220,8 @@ def list_kept(
 
 def keep_settings(current: Specification, requested: SpecificationT, kept: Collection[str]) -> SpecificationT:
     """Return `requested` with the values that `current` has for the settings `kept`."""
-    have, variables = list_settings(current), list_variables(current)
+    have = list_settings(current)
+    variables = list_variables(current)
     for path in kept:
         if (key := parse_variable_path(current, path)) is not None:
             requested = with_variable(requested, key, variables.get(key))
@@ -258,12 +260,17 @@ def revert_update(
     replicas, the allowed nodes or the volume, as `kubectl rollout undo` keeps the replicas, and the jobs of
     `colla job`.
     """
-    now, origins = current.specification, before.origins
-    replicas, runs_on, volume = before.replicas, before.specification.runs_on, now.volume
+    now = current.specification
+    origins = before.origins
+    replicas = before.replicas
+    runs_on = before.specification.runs_on
+    volume = now.volume
     if current.replicas != outcome.replicas:
-        replicas, origins = current.replicas, replace(origins, replicas=current.origins.replicas)
+        replicas = current.replicas
+        origins = replace(origins, replicas=current.origins.replicas)
     if now.runs_on != outcome.runs_on:
-        runs_on, origins = now.runs_on, replace(origins, runs_on=current.origins.runs_on)
+        runs_on = now.runs_on
+        origins = replace(origins, runs_on=current.origins.runs_on)
     reverted = {}
     if volume and outcome.volume and (earlier := before.specification.volume):
         reverted = {
@@ -280,7 +287,8 @@ def revert_update(
 
     flags = [one for one in origins.flags if is_reverted(one)]
     flags += [one for one in current.origins.flags if not is_reverted(one)]
-    earlier_jobs, earlier_flags = before.specification.jobs, before.origins.flags
+    earlier_jobs = before.specification.jobs
+    earlier_flags = before.origins.flags
     jobs = {name: job for name, job in earlier_jobs.items() if JOB_PREFIX + name not in earlier_flags}
     jobs |= {name: job for name, job in now.jobs.items() if JOB_PREFIX + name in flags}
     restored = replace(before.specification, jobs=jobs)
@@ -307,7 +315,8 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
             found |= {f"{prefix}.env.{name}": value for name, value in container.env.items()}
         return found
 
-    old, new = list_compared(before), list_compared(after)
+    old = list_compared(before)
+    new = list_compared(after)
     changes: list[SettingChange] = []
     for path in old | new:
         if old.get(path) == new.get(path):

@@ -94,7 +94,8 @@ def uses_single_sign_on(specification: Specification) -> bool:
 
 def find_single_sign_on_fault(specification: Specification) -> CollaError | None:
     """Return the `bad_option` error for invalid single sign-on settings, or None if they are valid."""
-    header, redirects = specification.user_header, specification.oidc_redirects
+    header = specification.user_header
+    redirects = specification.oidc_redirects
     if header and (not _HEADER.fullmatch(header) or _RESERVED_HEADER.fullmatch(header.lower())):
         message = f"{header!r} cannot be the header that names the user."
         hint = "Use the name that the app's documentation gives, such as Remote-User, with hyphens only."

@@ -34,7 +34,8 @@ def describe_fullness(share: float) -> str:
 
 def nearly_full_warning(service_name: str, share: float) -> Finding:
     """Return the warning for a volume that uses the fraction `share` of its size limit."""
-    text, hint = f"{service_name}: {describe_fullness(share)}.", "Delete some data."
+    text = f"{service_name}: {describe_fullness(share)}."
+    hint = "Delete some data."
     return warn_about_service(service_name, "volume_nearly_full", text, Fix("resize_volume"), hint=hint)
 
 

@@ -204,7 +204,8 @@ class NodeDaemon:
         self.scrubber = ChunkScrubber(self.objects, self.directory / "objects")
 
     async def _open_core(self, stack: contextlib.AsyncExitStack) -> None:
-        settings, post = self.settings, self.runner.post
+        settings = self.settings
+        post = self.runner.post
         self.links = await IrohLinks.bind(self.identity.secret, settings.current.port, b"colla/1", self)
         self.rpc = PeerRpc(lambda: self.core, self.links)
         upload = UploadLimiter(lambda: self.core.contribution.upload_bytes_per_s)
@@ -294,7 +295,9 @@ class NodeDaemon:
         def core() -> Core:
             return self.core  # A restart replaces the core, so look it up on each use.
 
-        links, replicas, core_client = self.links, self.replicas, self.core_client
+        links = self.links
+        replicas = self.replicas
+        core_client = self.core_client
         self.files = ObjectService(
             core, self.objects, self.fetches, self.scrubber, core_client, self.runner.post
         )
@@ -475,7 +478,8 @@ class NodeDaemon:
         steps are skipped if `keep_replicas` is set. It also tells the group that the node is stopping, and
         closes all components.
         """
-        spawn, settings = self._tasks.spawn_restarting, self.settings.current
+        spawn = self._tasks.spawn_restarting
+        settings = self.settings.current
         contributed = settings.contribution
         timer: ShutdownTimer | None = None
         try:

@@ -42,7 +42,8 @@ MONITOR_COMMAND = (
         "/org/freedesktop/login1",
     ),
 )
-SLEEP_SIGNAL, WAKE_SIGNAL = b".PrepareForSleep (true", b".PrepareForSleep (false"
+SLEEP_SIGNAL = b".PrepareForSleep (true"
+WAKE_SIGNAL = b".PrepareForSleep (false"
 POLL_S = 10.0
 
 

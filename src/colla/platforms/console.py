@@ -8,7 +8,8 @@ import sys
 from collections.abc import Iterator
 from typing import Literal
 
-STDIN, STDOUT = 0, 1
+STDIN = 0
+STDOUT = 1
 
 
 def detect_input() -> Literal["none", "pipe", "terminal"]:

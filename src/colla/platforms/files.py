@@ -31,7 +31,9 @@ HAS_MODE_BITS: Final = not IS_WINDOWS
 """Whether files have POSIX permission bits, and so can be executable."""
 NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 """Flags with which `open_descriptor` neither follows a link nor waits for a pipe, except on Windows."""
-REPLACE_ATTEMPTS, IN_USE_ATTEMPTS, IN_USE_PAUSE_S = 20, 400, 0.05
+REPLACE_ATTEMPTS = 20
+IN_USE_ATTEMPTS = 400
+IN_USE_PAUSE_S = 0.05
 LOCK_OFFSET: Final = 1 << 30
 """The byte that is locked on Windows. It lies beyond the content, because nobody can read a locked byte."""
 EXECUTABLE_PREFIXES: Final = (b"#!", b"\x7fELF")

@@ -11,7 +11,9 @@ from typing import NamedTuple
 
 import psutil
 
-SIOCGIFFLAGS, IFF_POINTOPOINT, IFF_RUNNING = 0x8913, 0x10, 0x40
+SIOCGIFFLAGS = 0x8913
+IFF_POINTOPOINT = 0x10
+IFF_RUNNING = 0x40
 IFREQ = struct.Struct("16sH22x")
 
 

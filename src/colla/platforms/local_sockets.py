@@ -192,7 +192,10 @@ class _SecretCheck(asyncio.Protocol):
     def __init__(
         self, factory: ProtocolFactory, expected: bytes, response: bytes, waiting: dict[_SecretCheck, None]
     ) -> None:
-        self._factory, self._expected, self._response, self._waiting = factory, expected, response, waiting
+        self._factory = factory
+        self._expected = expected
+        self._response = response
+        self._waiting = waiting
         self._received = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -224,7 +227,8 @@ class _SecretCheck(asyncio.Protocol):
 
 async def start_loopback_server(factory: ProtocolFactory, path: Path) -> asyncio.Server:
     """Do what `start_local_server` does on Windows. This works on every system."""
-    expected, response = os.urandom(SECRET_BYTES), os.urandom(SECRET_BYTES)
+    expected = os.urandom(SECRET_BYTES)
+    response = os.urandom(SECRET_BYTES)
     waiting: dict[_SecretCheck, None] = {}
     with contextlib.ExitStack() as on_error:
         listener = on_error.enter_context(socket.socket())
@@ -257,7 +261,8 @@ async def connect_loopback(path: Path) -> socket.socket:
     if len(content) != _ADDRESS_FILE.size:
         raise ConnectionRefusedError(f"{path} is not the address of a server")
     port, secret, expected = _ADDRESS_FILE.unpack(content)
-    loop, received = asyncio.get_running_loop(), b""
+    loop = asyncio.get_running_loop()
+    received = b""
     with contextlib.ExitStack() as on_error:
         connection = on_error.enter_context(socket.socket())
         connection.setblocking(False)

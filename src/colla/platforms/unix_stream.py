@@ -65,7 +65,8 @@ class UnixSocketStream:
     )
 
     def __init__(self, connection: socket.socket, loop: asyncio.AbstractEventLoop) -> None:
-        self._socket, self._loop = connection, loop
+        self._socket = connection
+        self._loop = loop
         self._buffer = b""
         self._error = ""
         self._ended = self._finished = self._closed = self._is_watched = False
@@ -83,7 +84,8 @@ class UnixSocketStream:
                 self._loop.add_reader(self._socket.fileno(), self._on_readable)
             self._reader = self._loop.create_future()
             await self._reader
-        data, self._buffer = self._buffer[:max_bytes], self._buffer[max_bytes:]
+        data = self._buffer[:max_bytes]
+        self._buffer = self._buffer[max_bytes:]
         return data
 
     def _on_readable(self) -> None:
@@ -136,7 +138,8 @@ class UnixSocketStream:
 
     async def abort(self) -> None:
         if not self._closed:
-            self._buffer, self._error = b"", "the connection is closed"
+            self._buffer = b""
+            self._error = "the connection is closed"
             self._close()
 
     def _close(self) -> None:
@@ -152,7 +155,8 @@ class UnixSocketStream:
             self._loop.remove_reader(self._socket.fileno())
 
     def _stop_writing(self) -> None:
-        writer, self._writer = self._writer, None
+        writer = self._writer
+        self._writer = None
         if writer is not None:
             self._loop.remove_writer(self._socket.fileno())
             _wake(writer)

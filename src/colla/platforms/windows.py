@@ -27,15 +27,24 @@ for _function in (_kernel.CreateFileW, _kernel.OpenProcess, _kernel.CreateJobObj
     _function.restype = c_void_p
 
 _THIS_PROCESS = _INVALID_HANDLE = c_void_p(-1)
-_TOKEN_QUERY, _TOKEN_USER, _PROCESS_QUERY_LIMITED_INFORMATION = 0x8, 1, 0x1000
+_TOKEN_QUERY = 0x8
+_TOKEN_USER = 1
+_PROCESS_QUERY_LIMITED_INFORMATION = 0x1000
 _PROTECTED_DACL = 0x80000004
-_GENERIC_WRITE, _SHARE_READ_WRITE, _CREATE_NEW, _FILE_ATTRIBUTE_NORMAL = 0x40000000, 3, 1, 0x80
+_GENERIC_WRITE = 0x40000000
+_SHARE_READ_WRITE = 3
+_CREATE_NEW = 1
+_FILE_ATTRIBUTE_NORMAL = 0x80
 _FILE_PERSISTENT_ACLS = 0x8
-_JOB_EXTENDED_LIMITS, _JOB_LIMIT_TIME_AND_MEMORY = 9, 0x2 | 0x100
+_JOB_EXTENDED_LIMITS = 9
+_JOB_LIMIT_TIME_AND_MEMORY = 0x2 | 0x100
 _PAGE_READWRITE = 0x4
 _ERROR_INSUFFICIENT_BUFFER = 122
-_TCP_OWNER_MODULE_ALL, _UDP_OWNER_MODULE = 8, 2
-_ALL_WINDOWS, _WM_SETTINGCHANGE, _SKIP_HUNG_WINDOWS = 0xFFFF, 0x1A, 0x2
+_TCP_OWNER_MODULE_ALL = 8
+_UDP_OWNER_MODULE = 2
+_ALL_WINDOWS = 0xFFFF
+_WM_SETTINGCHANGE = 0x1A
+_SKIP_HUNG_WINDOWS = 0x2
 MESSAGE_TIMEOUT_MS: Final = 2000
 TICKS_PER_S: Final = 10_000_000
 TABLE_ATTEMPTS_MAX: Final = 8
@@ -52,7 +61,9 @@ def _check(result: Any) -> Any:
 
 def _read_user_sid(process: c_void_p) -> str:
     """Return the security identifier of the user of a process, such as `S-1-5-21-...`."""
-    token, text, user = c_void_p(), wintypes.LPWSTR(), ctypes.create_string_buffer(256)
+    token = c_void_p()
+    text = wintypes.LPWSTR()
+    user = ctypes.create_string_buffer(256)
     _check(_security.OpenProcessToken(process, _TOKEN_QUERY, byref(token)))
     try:
         _check(_security.GetTokenInformation(token, _TOKEN_USER, user, len(user), byref(wintypes.DWORD())))
@@ -73,7 +84,8 @@ def _get_own_sid() -> str:
 @contextlib.contextmanager
 def _describe_private_access() -> Iterator[c_void_p]:
     """Yield a security descriptor that inherits nothing, and admits only this user and the system."""
-    text, descriptor = f"D:P(A;OICI;FA;;;{_get_own_sid()})(A;OICI;FA;;;SY)", c_void_p()
+    text = f"D:P(A;OICI;FA;;;{_get_own_sid()})(A;OICI;FA;;;SY)"
+    descriptor = c_void_p()
     _check(_security.ConvertStringSecurityDescriptorToSecurityDescriptorW(text, 1, byref(descriptor), None))
     try:
         yield descriptor
@@ -110,7 +122,8 @@ def create_private_file(path: Path) -> int:
 
 def has_access_control(path: Path) -> bool:
     """Return whether the file system that holds `path` enforces access control lists."""
-    root, flags = ctypes.create_unicode_buffer(1024), wintypes.DWORD()
+    root = ctypes.create_unicode_buffer(1024)
+    flags = wintypes.DWORD()
     _check(_kernel.GetVolumePathNameW(str(path.absolute()), root, len(root)))
     _check(_kernel.GetVolumeInformationW(root, None, 0, None, None, byref(flags), None, 0))
     return bool(flags.value & _FILE_PERSISTENT_ACLS)
@@ -138,7 +151,8 @@ def list_sockets(family: int, kind: int) -> list[SocketTableRow]:
 
     Source: `MIB_TCPROW_OWNER_MODULE` and its variants for IPv6 and UDP.
     """
-    table, port = _read_socket_table(family, kind), socket.ntohs
+    table = _read_socket_table(family, kind)
+    port = socket.ntohs
     if kind == socket.SOCK_STREAM:
         layout = "<4x 4sH2x 4sH2x IQ128x" if family == socket.AF_INET else "<16s4xH2x 16s4xH2x 4x IQ128x"
     else:
@@ -151,7 +165,8 @@ def list_sockets(family: int, kind: int) -> list[SocketTableRow]:
 
 
 def _read_socket_table(family: int, kind: int) -> bytes:
-    library, size = ctypes.WinDLL("iphlpapi"), wintypes.DWORD(1 << 16)
+    library = ctypes.WinDLL("iphlpapi")
+    size = wintypes.DWORD(1 << 16)
     read, variant = (
         (library.GetExtendedTcpTable, _TCP_OWNER_MODULE_ALL)
         if kind == socket.SOCK_STREAM
@@ -204,9 +219,11 @@ def overwrite_constant(library: ctypes.CDLL, old: bytes, new: bytes) -> bool:
     """
     base = library._handle
     signature = base + wintypes.DWORD.from_address(base + 0x3C).value
-    image, at = ctypes.string_at(base, wintypes.DWORD.from_address(signature + 80).value), -1
+    image = ctypes.string_at(base, wintypes.DWORD.from_address(signature + 80).value)
+    at = -1
     while (at := image.find(old, at + 1)) >= 0:
-        span, before = (c_void_p(base + at), c_size_t(len(old))), wintypes.DWORD()
+        span = (c_void_p(base + at), c_size_t(len(old)))
+        before = wintypes.DWORD()
         _check(_kernel.VirtualProtect(*span, _PAGE_READWRITE, byref(before)))
         ctypes.memmove(base + at, new, len(old))
         _check(_kernel.VirtualProtect(*span, before, byref(before)))

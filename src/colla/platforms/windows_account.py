@@ -47,7 +47,8 @@ def set_on_user_path(directory: Path, *, wanted: bool) -> None:
     """Add a directory to the `PATH` of the terminals that this user opens from now on, or remove it."""
     if sys.platform == "win32":
         with winreg.CreateKey(winreg.HKEY_CURRENT_USER, ENVIRONMENT_KEY) as key:
-            before, kind = "", winreg.REG_EXPAND_SZ
+            before = ""
+            kind = winreg.REG_EXPAND_SZ
             with contextlib.suppress(FileNotFoundError):
                 before, kind = winreg.QueryValueEx(key, "Path")
             entries = before.split(os.pathsep) if before else []

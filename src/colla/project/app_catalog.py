@@ -259,7 +259,8 @@ def _build_starter_app(name: str, recipe: StarterRecipe) -> CatalogApp:
 
 
 def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
-    port, page = re.search("[0-9]{1,5}", str(entry.port)), entry.documentation or ""
+    port = re.search("[0-9]{1,5}", str(entry.port))
+    page = entry.documentation or ""
     tags = tuple(filter(None, dict.fromkeys((entry.category, *(entry.tags or ())))))
     app = CatalogApp(
         name, entry.slogan or "", page if is_url(page) else "", tags, int(port[0]) if port else 0
@@ -319,7 +320,8 @@ def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
     Raises:
         CollaError: `not_found`, with suggestions of similar names.
     """
-    name, names = to_dns_label(name), [one.name for one in apps]
+    name = to_dns_label(name)
+    names = [one.name for one in apps]
     if name in names:
         return apps[names.index(name)]
     similar = [one for one in names if name in one][:5] or difflib.get_close_matches(name, names, cutoff=0.75)
@@ -399,7 +401,8 @@ class AppCatalogStore:
                 f"The limit of {CATALOGS_MAX} app catalogs has been reached.",
                 "Remove one with `colla app catalog CATALOG --remove`.",
             )
-        catalog, taken = read_catalog_with_limits(source), {app.name for one in others for app in one.apps}
+        catalog = read_catalog_with_limits(source)
+        taken = {app.name for one in others for app in one.apps}
         taken |= read_recipes().keys()
         own = tuple(app for app in catalog.apps if app.name not in taken)
         catalog = replace(catalog, apps=own, left_out=len(catalog.apps) - len(own))

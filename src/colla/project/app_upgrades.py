@@ -87,7 +87,8 @@ class AppUpgradeFinder:
     """
 
     def __init__(self, store: AppCatalogStore, source: str = "") -> None:
-        self._store, self._source = store, source
+        self._store = store
+        self._source = source
         self._fetched: dict[str, Sequence[CatalogApp]] = {}
 
     def fetch_app(self, origin: AppOrigin) -> CatalogApp:
@@ -140,9 +141,11 @@ def compare_app(
         CollaError: `image_not_pulled` if a registry cannot be asked, `not_supported` if the service has a
             newer recipe than `app`, or an error of `read_compose`.
     """
-    installed, current = service.origins.app or AppOrigin(app.name), app.describe_origin()
+    installed = service.origins.app or AppOrigin(app.name)
+    current = app.describe_origin()
     is_changed = current.definition != installed.definition
-    changes, warnings = [], []
+    changes = []
+    warnings = []
     if app.starter and current.revision < installed.revision:
         text = f"{service.name} has a newer recipe than this version of colla knows."
         raise CollaError("not_supported", text, "Upgrade it from a node with the latest version of colla.")

@@ -55,7 +55,8 @@ def run_build(directory: Path, build: BuildSteps, name: str, report: Callable[[s
         _run(command, directory, search_path, report)
     if not build.output:
         return directory
-    pages, usual = _find_index_pages(directory), directory / build.output
+    pages = _find_index_pages(directory)
+    usual = directory / build.output
     written = [path for path, at in pages.items() if before.get(path) != at]
     if usual in written or (usual in pages and not written):
         return usual
@@ -76,7 +77,8 @@ def _find_index_pages(directory: Path) -> dict[Path, int]:
 
 
 def _run(command: tuple[str, ...], directory: Path, search_path: str, report: Callable[[str], None]) -> None:
-    line, last = shlex.join(command), deque[str](maxlen=LINES_SHOWN)
+    line = shlex.join(command)
+    last = deque[str](maxlen=LINES_SHOWN)
     report(f"running `{line}`")
     with subprocess.Popen(
         # Windows would look only for an .exe, and npm is a batch file there.
@@ -118,7 +120,8 @@ def copy_project_files(
     Raises:
         CollaError: `link_refused` if a symlink points outside the project, `not_a_file` or `unreadable`.
     """
-    root, links = project_directory.resolve(), {}
+    root = project_directory.resolve()
+    links = {}
     skipped = {
         destination.parent,
         *(Path(f"{one}{end}") for one in data for end in ("", "-wal", "-shm", "-journal")),

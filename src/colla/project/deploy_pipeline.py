@@ -68,7 +68,8 @@ async def deploy_project(
     """
     plan = project if isinstance(project, DeployPlan) else project.plan
     await destination.check(plan, None)
-    group, staging = await destination.list_platforms(plan.specification.environment), ExitStack()
+    group = await destination.list_platforms(plan.specification.environment)
+    staging = ExitStack()
 
     def stage() -> tuple[DeployPlan, StagedDirectory]:
         full = (
@@ -134,8 +135,11 @@ class MemberDestination:
         upload: Callable[[Path], Awaitable[ObjectPutResponse]] | None = None,
     ) -> None:
         self._upload = upload or api.put_object
-        self.deployed, self._on_import = deployed, on_import
-        self._api, self._secrets, self._needs_capacity = api, secrets, needs_capacity
+        self.deployed = deployed
+        self._on_import = on_import
+        self._api = api
+        self._secrets = secrets
+        self._needs_capacity = needs_capacity
 
     async def check(self, plan: DeployPlan, staged: StagedDirectory | None) -> None:
         if self._needs_capacity:

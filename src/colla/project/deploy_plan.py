@@ -234,7 +234,8 @@ def stage_plan(
         CollaError: `bad_image`, `not_built`, `grant_required`, or an error of `wheels.bundle_wheels`,
             `project_build.run_build` or `engine.build_image`.
     """
-    path, packages = plan.path, plan.packages
+    path = plan.path
+    packages = plan.packages
     group = [one for one in group if not one.find_mismatch(plan.specification.platforms)]
     if not may_build and (plan.build or plan.from_dockerfile):
         raise CollaError(
@@ -246,7 +247,8 @@ def stage_plan(
     if plan.build is not None:
         path = run_build(path, plan.build, plan.specification.name, report)
     environment = plan.specification.environment
-    review, data = ProjectReview(), [one.path for one in plan.data if one.path]
+    review = ProjectReview()
+    data = [one.path for one in plan.data if one.path]
     if path.is_dir() and environment != CONTAINER:
         review = review_project(plan.path, path, plan.specification, data, uses_procfile=plan.uses_procfile)
     if (
@@ -260,7 +262,9 @@ def stage_plan(
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
         # Use a subdirectory, because it takes on the permissions of the copied directory. The parent stays
         # private.
-        directory, notes, warnings = Path(temporary) / "files", list(review.notes), list(review.warnings)
+        directory = Path(temporary) / "files"
+        notes = list(review.notes)
+        warnings = list(review.warnings)
         directory.mkdir()
         warnings += list_unmet_requests(plan.path, plan.specification, plan.build)
         if plan.from_dockerfile or plan.options.pulled_image:
@@ -324,7 +328,10 @@ def _read_platforms(plan: DeployPlan, directory: Path) -> FilePlatforms:
 
 
 SETTINGS_NAME = "colla.toml"
-STATIC, PROCESS, WASM, CONTAINER = "static", "process", "wasm", "container"
+STATIC = "static"
+PROCESS = "process"
+WASM = "wasm"
+CONTAINER = "container"
 DOCKERFILE_NAMES = ("Dockerfile", "Containerfile")
 PROJECT_FILE_NAME = re.compile(r"Procfile|package\.json|(?!colla\.).*\.(py|php|toml|ya?ml)")
 """Matches file names that indicate a program or a project to build, rather than a plain static site."""
@@ -685,7 +692,8 @@ def _add_runtimes(plan: DeployPlan, settings: CollaTomlSettings) -> DeployPlan:
 
 def _add_release(plan: DeployPlan, settings: CollaTomlSettings) -> DeployPlan:
     """Add the release command of colla.toml, or else that of the Procfile if the service starts from it."""
-    specification, line = plan.specification, settings.release
+    specification = plan.specification
+    line = settings.release
     if line is None:
         line = read_procfile(plan.path / "Procfile").get("release", "") if plan.uses_procfile else ""
     command = _read_command(line)
@@ -746,7 +754,8 @@ def _read_healthcheck(settings: CollaTomlSettings, options: DeployOptions) -> He
 
 def request_privileges(plan: DeployPlan) -> Iterator[GrantRequest]:
     """Yield a request for each privilege of the planned service that the user's own options did not give."""
-    specification, options = plan.specification, plan.options
+    specification = plan.specification
+    options = plan.options
     if specification.public and options.public is None:
         yield GrantRequest("public", "let anyone on the Internet use the service")
     for domain in () if options.domains else specification.domains:
@@ -782,8 +791,11 @@ def _complete_plan(
     requested_memory_bytes: int,
 ) -> DeployPlan:
     """Add the recipe's packages and build, and its limits and start period where colla.toml sets none."""
-    replace, path, specification = msgspec.structs.replace, plan.path, plan.specification
-    program, packages = specification.environment == PROCESS, None
+    replace = msgspec.structs.replace
+    path = plan.path
+    specification = plan.specification
+    program = specification.environment == PROCESS
+    packages = None
     if program and (root := find_document_root(path, specification.command)):
         specification = replace(specification, env=SERVER_VARIABLES | specification.env)
         recipe = replace(recipe, extra_files=recipe.extra_files | render_ini(root), memory_bytes=256 * MIB)
@@ -868,13 +880,12 @@ def _volume_hint(path: Path, content: DirectoryContent, specification: Specifica
     from colla.project.file_diagnosis import find_configured_database
 
     if database := find_configured_database(path, specification):
-        reason, directory = f"SQLite: {database}", database.rpartition("/")[0] or "/"
+        reason = f"SQLite: {database}"
+        directory = database.rpartition("/")[0] or "/"
     elif content.databases:
         directories = {name.rpartition("/")[0] or "." for name in content.databases}
-        reason, directory = (
-            f"SQLite: {_format_names(content.databases)}",
-            directories.pop() if len(directories) == 1 else ".",
-        )
+        reason = f"SQLite: {_format_names(content.databases)}"
+        directory = directories.pop() if len(directories) == 1 else "."
     elif sign := detect_persistent_writes(path, specification.command):
         reason, directory = sign
     else:
@@ -985,7 +996,8 @@ def _adapt_command(
     if SERVER_WITHOUT_ROUTER.fullmatch(server := line.removesuffix(f" {ROUTER_NAME}")):
         # A detected recipe has a router that also knows the first page.
         extra_files = render_router() | dict(recipe.extra_files)
-        line, recipe = f"{server} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=extra_files)
+        line = f"{server} {ROUTER_NAME}"
+        recipe = msgspec.structs.replace(recipe, extra_files=extra_files)
     return command if line == original else split_command(line), recipe
 
 
@@ -997,7 +1009,8 @@ def _detect_source(
     options: DeployOptions,
 ) -> tuple[str, tuple[str, ...], str, RunRecipe]:
     """Detect like `_detect_project`, unless the options name an image to pull."""
-    image, environment = options.pulled_image, options.environment or settings.environment
+    image = options.pulled_image
+    environment = options.environment or settings.environment
     if not image:
         return _detect_project(path, content, environment, command, settings)
     if environment not in ("", CONTAINER):

@@ -112,13 +112,16 @@ def parse_git_address(text: str) -> GitAddress | None:
     """
     url, _, fragment = text.partition("#")
     revision, _, directory = fragment.partition(":")
-    scheme, credentials = "ssh", ""
+    scheme = "ssh"
+    credentials = ""
     if "://" not in url and "::" not in url and not _SCP_ADDRESS.fullmatch(url):
         return None
     if not _SCP_ADDRESS.fullmatch(url) or "://" in url:
         try:
             parts = urlsplit(url)
-            scheme, host, _ = parts.scheme, parts.hostname or "", parts.port
+            scheme = parts.scheme
+            host = parts.hostname or ""
+            _ = parts.port
         except ValueError:
             raise _bad_source_error("its host or port is malformed") from None
         if scheme not in GIT_SCHEMES or not url.startswith(f"{scheme}://"):
@@ -291,17 +294,17 @@ class _GitRunner:
 
 def _fetch_commit(git: _GitRunner, address: GitAddress) -> str:
     """Fetch the wanted revision, without its history if possible, and return the commit's hash."""
-    fetch, revision = ("fetch", "--quiet", "--no-tags", "--no-recurse-submodules"), address.revision or "HEAD"
-    done, wanted = git.run(*fetch, "--depth=1", "--", address.url, revision), "FETCH_HEAD"
+    fetch = ("fetch", "--quiet", "--no-tags", "--no-recurse-submodules")
+    revision = address.revision or "HEAD"
+    done = git.run(*fetch, "--depth=1", "--", address.url, revision)
+    wanted = "FETCH_HEAD"
     if "does not support shallow" in done.stderr:
         done = git.run(*fetch, "--", address.url, revision)
     is_missing = bool(re.search("couldn't find remote ref|not our ref|unadvertised object", done.stderr))
     if done.returncode and is_missing and _COMMIT.fullmatch(revision):
         # Servers resolve no abbreviated hashes, and some hand out only the commits that a name points to.
-        done, wanted = (
-            git.run(*fetch, "--", address.url, "+refs/heads/*:refs/h/*", "+refs/tags/*:refs/t/*"),
-            revision,
-        )
+        done = git.run(*fetch, "--", address.url, "+refs/heads/*:refs/h/*", "+refs/tags/*:refs/t/*")
+        wanted = revision
     if done.returncode and not is_missing:
         raise git.build_error(done)
     found = git.run("rev-parse", "--quiet", "--verify", f"{wanted}^{{commit}}")
@@ -313,8 +316,10 @@ def _fetch_commit(git: _GitRunner, address: GitAddress) -> str:
 
 def _check_out(address: GitAddress, root: Path, project: Path) -> DeploySource:
     git = _GitRunner(address, root.parent.parent / "git")
-    commit, size_bytes = _fetch_commit(git, address), 0
-    submodules, small_files = [], []
+    commit = _fetch_commit(git, address)
+    size_bytes = 0
+    submodules = []
+    small_files = []
     for count, (mode, size, name) in enumerate(git.list_files(commit)):
         size_bytes += size
         if count > ENTRIES_MAX or size_bytes > FILE_BYTES_MAX:

@@ -419,10 +419,8 @@ def diagnose_failure(
     lines = [line.lstrip() if line.startswith("  [cause]: ") else line for line in lines]
     lines = [line for line, _ in groupby(lines) if not NOISE_LINE.search(line)]
     blocked = find_blocked_connection(lines)
-    end, exit_summary = (
-        len(lines),
-        extract_exec_error(exit_summary, code) or exit_summary[: 4 * LINE_CHARS_MAX],
-    )
+    end = len(lines)
+    exit_summary = extract_exec_error(exit_summary, code) or exit_summary[: 4 * LINE_CHARS_MAX]
     error = next((at for at in reversed(range(end)) if ERROR_LINE.search(lines[at])), None)
     # Skip quoted code (indented lines), warnings, and errors that the program survived much earlier.
     since = max(0, (end if error is None else error) - 3 * LINES_SHOWN)
@@ -465,7 +463,8 @@ def _fill_in(
     kind: FailureSignature, specification: Specification, line: str, lines: list[str], captured: str = ""
 ) -> FailureDiagnosis:
     """Return the diagnosis for a cause that was recognized in `line`, at the end of the log `lines`."""
-    facts, hint = _template_values(specification, line, lines), kind.select_hint(specification)
+    facts = _template_values(specification, line, lines)
+    hint = kind.select_hint(specification)
     if kind is UNSET_VARIABLE and specification.env.get(captured):
         hint = VARIABLE_IS_SET_HINT
     text, hint = (part.format(captured, **facts) for part in (kind.text, hint))
@@ -515,7 +514,8 @@ def _volume_hint(specification: Specification, path: str) -> str:
 
 
 def _template_values(specification: Specification, line: str, log_lines: Sequence[str]) -> dict[str, object]:
-    limits, path = specification.limits, _find_written_path(specification, line, log_lines)
+    limits = specification.limits
+    path = _find_written_path(specification, line, log_lines)
     keep = _volume_hint(specification, path)
     is_outside = path.startswith("/") and not path.startswith("/app/")
     return {
@@ -572,7 +572,8 @@ def _suggest_node_change(specification: Specification, refusal: NodePlacementInf
 
     Every command only adds to the node's contribution. `where` is the text that follows the command.
     """
-    mib, kind = specification.limits.memory_bytes >> 20, specification.environment
+    mib = specification.limits.memory_bytes >> 20
+    kind = specification.environment
     needed = shlex.quote(refusal.needed)  # It may come from another member's node.
     if refusal.code == "replicas_max" and not refusal.needed:
         return ""

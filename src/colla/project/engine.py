@@ -95,7 +95,8 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
         CollaError: `bad_image`, `no_engine`, `image_other_architecture` or `image_not_pulled`.
     """
     _check_image_name(name)
-    engine, full = _engine(), qualify_image_name(name)
+    engine = _engine()
+    full = qualify_image_name(name)
     inspect_format = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
     missing, output = _run([engine, "image", "inspect", "--format", inspect_format, name])
     local_image = (
@@ -162,7 +163,8 @@ def refresh_image(name: str, report: ProgressReporter, platform: str = "") -> No
         CollaError: `bad_image`, `no_engine`, `image_other_architecture` or `image_not_pulled`.
     """
     _check_image_name(name)
-    engine, full = _engine(), qualify_image_name(name)
+    engine = _engine()
+    full = qualify_image_name(name)
     if not full.startswith("localhost/"):
         report(f"Checking {full}")
         failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
@@ -223,7 +225,8 @@ def pull_same_release(
     Raises:
         CollaError: `image_other_architecture` if there is no such image, or `image_not_pulled`.
     """
-    engine, why = _engine(), "It was built on this computer."
+    engine = _engine()
+    why = "It was built on this computer."
     for reference in _list_repository_digests(engine, name, image):
         if reference.startswith("localhost/"):
             break

@@ -153,7 +153,8 @@ class LocalEngine:
 
 def open_engines() -> tuple[list[LocalEngine], list[str]]:
     """Return the installed engines that respond, and the error of each other one. This blocks."""
-    engines, errors = [], []
+    engines = []
+    errors = []
     for command in list_engines():
         try:
             engines.append(LocalEngine(command))

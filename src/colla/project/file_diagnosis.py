@@ -18,7 +18,8 @@ from colla.project.diagnosis import DATABASE_PATH, NAME_PATTERN, diagnose_failur
 from colla.project.volumes import is_in_volume
 
 HEAD_BYTES: Final = 256
-SETTINGS_FILES_MAX, SETTINGS_BYTES_MAX = 200, 64 << 10
+SETTINGS_FILES_MAX = 200
+SETTINGS_BYTES_MAX = 64 << 10
 SETTINGS_NAME: Final = re.compile(r"\.(cfg|conf|ini|env)$|^(config|settings)\.\w+$")
 EXEC_FAILURE: Final = re.compile(
     rf"(?:^exec:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: (?:No such file|not found|Exec "

@@ -264,7 +264,8 @@ def _imports(text: str) -> set[str]:
 
 def _detect_python_app(path: Path, text: str, project_imports: set[str]) -> RunRecipe | None:
     """Return the recipe that serves the application in this Python file, or None if it has none."""
-    imports, file = _imports(text), shlex.quote(path.as_posix())
+    imports = _imports(text)
+    file = shlex.quote(path.as_posix())
     if "streamlit" in imports:
         line = f"python3 -m streamlit run {file} {STREAMLIT}"
         return RunRecipe(line, f"Streamlit, {path}", True, framework="streamlit", memory_bytes=512 * MIB)
@@ -287,10 +288,12 @@ def _detect_python_app(path: Path, text: str, project_imports: set[str]) -> RunR
     below_src = parts[0] == "src" and len(parts) > 1
     module = ".".join(parts[below_src:]).removesuffix(".__init__")
     if asynchronous or "falcon.asgi" in text:
-        server, line = "uvicorn", UVICORN + " --app-dir src" * below_src + " --factory" * name.endswith("()")
+        server = "uvicorn"
+        line = UVICORN + " --app-dir src" * below_src + " --factory" * name.endswith("()")
         name = name.removesuffix("()")
     else:
-        server, line = "gunicorn", GUNICORN + " --pythonpath src" * below_src
+        server = "gunicorn"
+        line = GUNICORN + " --pythonpath src" * below_src
     line += " " + shlex.quote(f"{module}:{name}")
     return RunRecipe(line, f"{name} of {path}, by {server}", True, None, framework, server, {}, 256 * MIB)
 

@@ -53,7 +53,8 @@ class GrantRequiredError(CollaError):
     """
 
     def __init__(self, service: str, requests: Iterable[GrantRequest]) -> None:
-        self.service, self.requests = service, tuple(dict.fromkeys(requests))
+        self.service = service
+        self.requests = tuple(dict.fromkeys(requests))
         lines = ["The project requests permissions that you have not granted:"]
         flags = " ".join(f"--grant {shlex.quote(one.name)}" for one in self.requests)
         super().__init__(

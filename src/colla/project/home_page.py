@@ -48,7 +48,8 @@ def has_home_page(specification: Specification) -> bool:
 
 async def request_home_page(url: str) -> HomePage:
     """Request `url`, which is a service's address at the local gateway, and follow its redirects."""
-    home, cookies = urlsplit(url), dict[str, str]()
+    home = urlsplit(url)
+    cookies = dict[str, str]()
     # Whatever prevents a readable response is reported as `unchecked`.
     with contextlib.suppress(OSError, ValueError, EOFError, asyncio.LimitOverrunError):
         async with asyncio.timeout(TIMEOUT_S):
@@ -90,7 +91,8 @@ def diagnose_home_page(
     page: HomePage, log_lines: Sequence[str], specification: Specification
 ) -> FailureDiagnosis | None:
     """Return the page's problem, whose text continues "its home page", or None if none was found."""
-    hint, shown = "Correct the base URL in the program's settings.", page.url[:LINE_CHARS_MAX]
+    hint = "Correct the base URL in the program's settings."
+    shown = page.url[:LINE_CHARS_MAX]
     match page.outcome:
         case "works" | "unchecked":
             return None

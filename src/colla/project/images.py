@@ -186,7 +186,8 @@ class _ImageUnpacker:
             saved = self._decode_member("manifest.json", list[_DockerManifestEntry])
             if len(saved) != 1:
                 raise _bad_image_error(self._archive, f"it holds {len(saved)} images instead of exactly one")
-            config, layers = saved[0].config, saved[0].layers
+            config = saved[0].config
+            layers = saved[0].layers
         elif "index.json" in self._members:
             config, layers = self._read_oci_layout(self._decode_member("index.json", _OciIndex))
         else:

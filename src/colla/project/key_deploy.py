@@ -75,7 +75,8 @@ class DeployGatewayClient:
     async def fetch_state(self, *, rollout: bool = False) -> DeployState:
         """Return the service's state, with `rollout` including the numbers of its replicas."""
         state = self._decode(await self._send("GET", "state?rollout" if rollout else "state"), DeployState)
-        kind, expected = format_service_kind(state.specification), self._credential.kind
+        kind = format_service_kind(state.specification)
+        expected = self._credential.kind
         if expected not in ("", kind):
             text = f"The deploy key was created for {expected}, but {self._url} reports {kind[:64]!r}."
             hint = "If the service's environment has changed, ask its owner for a new key."
@@ -101,7 +102,8 @@ class DeployGatewayClient:
         )
         if wanted == latest.specification and not latest.release_failure:
             return wanted, None
-        wanted, secret = replace(wanted, version=wanted.version + 1), SecretKey(self._credential.seed)
+        wanted = replace(wanted, version=wanted.version + 1)
+        secret = SecretKey(self._credential.seed)
         data = sign_deployment(
             secret,
             Deployment(self._credential.service, secret.public, latest.base, _now_ms(), seen.flags, wanted),
@@ -126,7 +128,8 @@ class DeployGatewayClient:
         for manifest in (one for one in built.manifests if one.id in missing):
             await self._send("PUT", "chunk", manifest.data)
             missing.remove(manifest.id)
-        loop, total = asyncio.get_running_loop(), len(missing)
+        loop = asyncio.get_running_loop()
+        total = len(missing)
 
         def send(chunk: ChunkData) -> None:
             if chunk.id in missing:
@@ -207,7 +210,8 @@ class KeyDestination:
     """
 
     def __init__(self, client: DeployGatewayClient, state: DeployState) -> None:
-        self._client, self._state = client, state
+        self._client = client
+        self._state = state
         self.deployed: Specification | None = state.specification
         containers = tuple(ContainerSpec(one.name) for one in state.specification.containers)
         fixed = with_program_of(
@@ -218,7 +222,8 @@ class KeyDestination:
 
     def plan_project(self, path: Path, options: DeployOptions) -> DeployPlan | ComposeProject:
         """Read the project at `path`. Raises `CollaError` (`grant_required`, or any error of planning)."""
-        service, fixed = self._service, self._service.specification
+        service = self._service
+        fixed = self._service.specification
         options = replace(options, name=fixed.name)
         require_grants("", request_linked_project(path, options.grants), options.grants)
         if not fixed.containers or (file := find_compose(path)) is None:
@@ -266,7 +271,8 @@ def _plan_with_grants(plan: Callable[[tuple[str, ...]], T], grants: tuple[str, .
 
 def _check_fixed_settings(plan: DeployPlan, have: Specification) -> None:
     """Raise `CollaError` (`not_allowed`) if the project would not work with the service's fixed settings."""
-    wanted, persistent = plan.specification, have.volume.paths if have.volume else ()
+    wanted = plan.specification
+    persistent = have.volume.paths if have.volume else ()
     is_same_kind = (wanted.environment, bool(wanted.containers)) == (have.environment, bool(have.containers))
     needs = [f"to run as {plan.description}"] * (not is_same_kind)
     needs += ["to be public"] * (wanted.public and not have.public)
@@ -274,7 +280,8 @@ def _check_fixed_settings(plan: DeployPlan, have: Specification) -> None:
     needs += [f"access to {one}" for one in wanted.uses if one not in have.uses]
     needs += [f"the public port {one}" for one in wanted.public_ports if one not in have.public_ports]
     # The ports are fixed, so requests would not reach a program that has moved to another one.
-    ports, names = {(one.container, one.number) for one in have.ports}, {c.name for c in wanted.containers}
+    ports = {(one.container, one.number) for one in have.ports}
+    names = {c.name for c in wanted.containers}
     needs += [
         f"the port {one.number} of {one.container}"
         for one in wanted.ports
@@ -297,7 +304,8 @@ def _check_fixed_settings(plan: DeployPlan, have: Specification) -> None:
 
 
 def _warn_about_ignored_settings(plan: DeployPlan, service: _FixedService) -> Iterator[str]:
-    flags, wanted = service.origins.flags, plan.specification
+    flags = service.origins.flags
+    wanted = plan.specification
     skipped = {*flags, *plan.defaults, "secrets"}
     if wanted.limits.memory_bytes > service.specification.limits.memory_bytes and not wanted.containers:
         skipped -= {"limits.memory_bytes"}

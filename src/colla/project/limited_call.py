@@ -75,7 +75,8 @@ def _too_large_error(subject: str, limit: str) -> CollaError:
 def _serve(cpu_s: int, memory_bytes: int) -> None:
     """Run the call that arrives on stdin. The process limits itself, so it also ends if its parent dies."""
     limit_own_resources(cpu_s, memory_bytes, cpu_s * REAL_TIME_FACTOR)
-    results, sys.stdout = sys.stdout.buffer, sys.stderr
+    results = sys.stdout.buffer
+    sys.stdout = sys.stderr
     try:
         outcome = pickle.dumps((pickle.load(sys.stdin.buffer)(), None))
     except (CollaError, OSError) as error:

@@ -56,7 +56,8 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
     volumes = [one.volume for one in (plan.specification, deployed) if one and one.volume]
     if plan.specification.environment != PROCESS or not volumes:
         return plan
-    root, imports = plan.path.resolve(), [path for one in volumes for path in one.imports]
+    root = plan.path.resolve()
+    imports = [path for one in volumes for path in one.imports]
     named = [resolve_volume_path(one, PROCESS) for one in plan.volume_settings.directories]
     targets = [*(path for one in volumes for path in one.paths), *imports]
     inner = [one for one in named if one not in targets]
@@ -66,7 +67,8 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
     uploaded: list[LocalData] = []
     for target in sorted({*targets, *(f"{APP_DIRECTORY}/{one}" for one in databases)} - {APP_DIRECTORY}):
         relative = target.removeprefix(f"{APP_DIRECTORY}/").lstrip("/")
-        path, outer = root / relative, (HOME_DIRECTORY, *(one.target for one in data))
+        path = root / relative
+        outer = (HOME_DIRECTORY, *(one.target for one in data))
         if path.resolve() != path or any(f"{target}/".startswith(f"{one}/") for one in outer):
             continue
         # The name of a directory says nothing if the program has its data somewhere else.
@@ -285,7 +287,8 @@ def _check_build_context(plan: DeployPlan, deployed: Specification | None) -> li
     Raises:
         GrantRequiredError: The image has a copy of one.
     """
-    root, data = plan.path.resolve(), list[LocalData]()
+    root = plan.path.resolve()
+    data = list[LocalData]()
     volumes = [one.volume for one in (plan.specification, deployed) if one and one.volume]
     for target in sorted({path for one in volumes for path in one.paths} - {APP_DIRECTORY}):
         parts = target.split("/")
@@ -354,7 +357,8 @@ def _prepare_source(
         return InitialImportSource(data.target, str(data.path), owner=owner)
     if is_readable and not is_mapped:
         return InitialImportSource(data.target, str(data.path))
-    reasons, engines = [], found.engines
+    reasons = []
+    engines = found.engines
     if data.path and is_mapped:  # A rootful Docker would report the host's IDs.
         engines = sorted(engines, key=lambda one: not one.is_rootless())
     for engine in (one for one in engines if data.path or data.volume in one.volumes):

@@ -42,7 +42,8 @@ class DeployedService(Protocol):
 
 def recall_options(options: DeployOptions, service: DeployedService, paths: list[str]) -> DeployOptions:
     """Return `options` with the service's values for those of `paths` that it neither gives nor unsets."""
-    have, given = list_settings(service.specification), options.list_flags()
+    have = list_settings(service.specification)
+    given = options.list_flags()
     wanted = [one for one in paths if one in have and one not in given and one not in options.unset]
     values: dict[str, Any] = {name: have[path] for name, path in OPTION_SETTINGS.items() if path in wanted}
     env = {one.removeprefix(ENV_PREFIX): have[one] for one in wanted if one.startswith(ENV_PREFIX)}
@@ -53,7 +54,8 @@ def recall_options(options: DeployOptions, service: DeployedService, paths: list
 
 def recall_directory_options(path: Path, options: DeployOptions, service: DeployedService) -> DeployOptions:
     """Return `options` with the earlier flags that apply to a directory, module or image at `path`."""
-    flags, deployed = list(service.origins.flags), service.specification
+    flags = list(service.origins.flags)
+    deployed = service.specification
     file_kind = "" if not path.is_file() else WASM if path.name.lower().endswith(MODULE_SUFFIX) else CONTAINER
     file_kind = CONTAINER if options.pulled_image else file_kind
     if (options.environment or file_kind or deployed.environment) != deployed.environment or (
@@ -76,7 +78,8 @@ def plan_redeploy(path: Path, options: DeployOptions, service: DeployedService |
     """
     if service is None:
         return plan_deploy(path, options)
-    options, deployed = recall_directory_options(path, options, service), service.specification
+    options = recall_directory_options(path, options, service)
+    deployed = service.specification
     if (
         service.origins.source == FILES
         or deployed.containers
@@ -106,7 +109,8 @@ def recall_compose_inputs(
     Args:
         secrets: The service's secrets. A value is None if this node cannot decrypt it.
     """
-    options, origins = inputs.options, service.origins
+    options = inputs.options
+    origins = service.origins
     # The value of a variable is stored as a secret, which must go when the variable is unset or emptied.
     emptied = [one.removeprefix(ENV_PREFIX) for one in options.unset if one.startswith(ENV_PREFIX)]
     emptied += [name for name, value in options.env.items() if not value]

@@ -40,7 +40,10 @@ async def wait_for_release(
         CollaError: `release_failed`, whose message says which version is in effect now; `no_capacity`, after
             the phase was canceled; `superseded` if another change has replaced it; or `timeout`.
     """
-    attempt, node, after, texts = 0, "", 0, list[str]()
+    attempt = 0
+    node = ""
+    after = 0
+    texts = list[str]()
     began_s = checked_s = time.monotonic()
     while change.release:
         phase = await client.get_release_phase(change.name, after)
@@ -49,13 +52,16 @@ async def wait_for_release(
             raise CollaError("superseded", message, f"Run `colla inspect {change.name}` to see its version.")
         if after and attempt < phase.attempt and phase.state != "failed":
             on_line(f"The release was interrupted, and starts again on {phase.node}.")
-        has_moved, attempt, node = after > 0 and phase.node != node, phase.attempt, phase.node
+        has_moved = after > 0 and phase.node != node
+        attempt = phase.attempt
+        node = phase.node
         if has_moved:
             after = 0
             continue
         for line in phase.lines:
             on_line(line.text)
-            after, texts = line.number, [*texts[-DIAGNOSED_LINES_MAX:], line.text.partition("] ")[2]]
+            after = line.number
+            texts = [*texts[-DIAGNOSED_LINES_MAX:], line.text.partition("] ")[2]]
         if phase.state in ("starting", "passed") or phase.crashes:
             return
         if phase.state == "failed":

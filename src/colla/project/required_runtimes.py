@@ -30,7 +30,9 @@ def find_required_runtimes(
     project: Path, specification: Specification, *, has_python_packages: bool
 ) -> tuple[dict[str, str], list[str]]:
     """Return the value for `Specification.runtimes`, and a warning for each range that cannot be read."""
-    programs, required, warnings = ["python"] * has_python_packages, {}, []
+    programs = ["python"] * has_python_packages
+    required = {}
+    warnings = []
     for program in list_service_programs(specification):
         local = project / (program if "/" in program else f"node_modules/.bin/{program}")
         if not program.startswith("/") and local.is_file():
@@ -43,7 +45,8 @@ def find_required_runtimes(
     for name in (one for one in RUNTIME_TITLES if one in names):
         wanted = _read_field(project, *VERSION_FIELDS[name]) if name in VERSION_FIELDS else ""
         if parse_range(wanted) is None:
-            file, wanted = VERSION_FIELDS[name][0], ""
+            file = VERSION_FIELDS[name][0]
+            wanted = ""
             warnings.append(
                 f"colla cannot read which {RUNTIME_TITLES[name]} {file} requests, and accepts any."
             )

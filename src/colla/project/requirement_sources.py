@@ -78,7 +78,8 @@ def _read_requirements(path: Path) -> str:
 
 def request_sources(project: Path, source: Path, grants: Collection[str]) -> Iterator[GrantRequest]:
     """Yield the requests of the requirements file `source`, of the files that it includes, and of uv.toml."""
-    pending, seen = [source, project / "uv.toml", project / "pyproject.toml"], set[Path]()
+    pending = [source, project / "uv.toml", project / "pyproject.toml"]
+    seen = set[Path]()
     texts = [repr(settings) for _, settings in _read_uv_settings(project) if settings]
     has_own_sources = bool(texts)
     while pending:

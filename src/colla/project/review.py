@@ -76,7 +76,8 @@ def review_project(
     skipped, foreign, rule_files = _find_special_files(deployed, specification.environment == "process")
     skipped = [one for one in skipped if not any(map((deployed.resolve() / one).is_relative_to, data))]
     notes = [f"Not uploaded: {format_names(skipped)}."] if skipped else []
-    warnings, report = list[str](), htaccess.HtaccessReport(frozenset(), {})
+    warnings = list[str]()
+    report = htaccess.HtaccessReport(frozenset(), {})
     root = _find_document_root(deployed, specification)
     line = " ".join(specification.command).removeprefix("/bin/sh -c")
     uses_ini = specification.env.get("PHPRC") == INI_NAME and " -c " not in line
@@ -117,7 +118,9 @@ def format_names(names: Iterable[str]) -> str:
 
 def _find_special_files(root: Path, is_program: bool) -> tuple[list[str], list[str], list[str]]:
     """Return the paths that are not uploaded, those of other servers' settings, and the `.htaccess` files."""
-    skipped, foreign, rule_files = [], [], []
+    skipped = []
+    foreign = []
+    rule_files = []
 
     def is_uploaded(path: Path) -> bool:
         return not is_left_out(path, is_program=is_program)

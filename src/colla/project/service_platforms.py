@@ -77,7 +77,8 @@ def list_group_platforms(nodes: Iterable[NodeSummary], environment: str) -> tupl
 def find_program_platforms(directory: Path) -> FilePlatforms:
     """Return where the staged files of a `process` service run, judging by their wheels and binaries."""
     heads = list(_read_file_heads(directory))
-    native, wheels = _find_native_platforms(heads), _list_wheel_targets(directory / DIRECTORY)
+    native = _find_native_platforms(heads)
+    wheels = _list_wheel_targets(directory / DIRECTORY)
     if wheels:
         fitting = [one for one in wheels if one.platform in native.entries] or wheels
         entries = tuple(f"python{one.python}-{one.platform}" for one in fitting)

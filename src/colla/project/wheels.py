@@ -119,7 +119,8 @@ class PackageRequirements(msgspec.Struct, frozen=True):
 
         The first of `group` takes the place of this machine, and the others become optional targets.
         """
-        versions, platforms = self.settings.versions, self.settings.platforms
+        versions = self.settings.versions
+        platforms = self.settings.platforms
         per_node = [
             _list_targets(PythonSettings(versions or (one.python,), platforms or (one.name,)))
             for one in group
@@ -326,7 +327,8 @@ def bundle_wheels(
     require_grants("", request_settings(directory), requirements.grants)
     wheelhouse = destination / DIRECTORY
     wheelhouse.mkdir()
-    fetched, remarks = dict[str, int](), list[str]()
+    fetched = dict[str, int]()
+    remarks = list[str]()
     with tempfile.TemporaryDirectory(prefix="colla-resolve-") as temporary:
         source, hashes = _source(uv, directory, requirements.source, Path(temporary))
         require_grants("", request_sources(directory, source, requirements.grants), requirements.grants)
@@ -455,7 +457,8 @@ def _check_grants(
     package: _LockedPackage, requirements: PackageRequirements, directory: Path, temporary: Path
 ) -> None:
     """Raise `GrantRequiredError` if the package comes from outside the project or has to be built."""
-    grants, requests = requirements.grants, []
+    grants = requirements.grants
+    requests = []
     file = (*package.wheels, package.vcs or package.sdist or package.archive or package.directory)[0]
     location = to_local_path(file.url or file.path) if file else ""
     if "://" not in location:
@@ -655,7 +658,8 @@ def _fetch_source(
     )
     if package.directory is not None:
         return path
-    url, expected = one.url or path.resolve().as_uri(), one.hashes.get("sha256", "")
+    url = one.url or path.resolve().as_uri()
+    expected = one.hashes.get("sha256", "")
     if hashes and expected not in hashes:
         raise CollaError(
             "packages_missing",
@@ -710,7 +714,8 @@ def _fetch(
 def _download(url: str, path: Path, expected: str, bytes_max: int) -> int:
     """Download `url` to `path`, verify its SHA-256, and return its size in bytes. Raises `CollaError`."""
     shown = url.rpartition("/")[2]
-    hasher, size = hashlib.sha256(), 0
+    hasher = hashlib.sha256()
+    size = 0
     try:
         # The URL comes from the user's own package index, and may be http(s) or a local file.
         with (

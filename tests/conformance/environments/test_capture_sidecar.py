@@ -163,7 +163,8 @@ def test_only_changed_pages_are_sent(followed):
         file = open(data / "large", "w+b", buffering=0); file.write(os.urandom(5 << 20))
         mapped = mmap.mmap(file.fileno(), 0)
     """)
-    cuts, sent = len(followed.node.consistency_points), followed.node.pages_bytes
+    cuts = len(followed.node.consistency_points)
+    sent = followed.node.pages_bytes
     followed.confirm('(data / "logs").mkdir(); (data / "logs/today").touch(); (data / "deep/x.tmp").touch()')
     assert len(followed.node.consistency_points) == cuts
     for number in range(3):
@@ -244,7 +245,9 @@ def test_unreadable_file_is_reported(followed):
 )
 def test_consistency_points_span_files_and_databases(followed, mode, count):
     def check_consistent():
-        files, first, second = followed.files, followed.notes(), followed.notes("data/other")
+        files = followed.files
+        first = followed.notes()
+        second = followed.notes("data/other")
         uploads = [int(data) for path, data in files.items() if "/up" in path]
         assert first in uploads and len(uploads) <= 2
         assert first >= second >= int(files["data/count"]) >= first - 1
@@ -429,7 +432,8 @@ write(first); first.close()
     "writer", [pytest.param(name, marks=pytest.mark.nightly) for name in ("steady", "restless")] + ["rude"]
 )
 def test_crashes_lose_no_acknowledged_write(followed, writer, count):
-    confirmed, rng = 0, random.Random(count)
+    confirmed = 0
+    rng = random.Random(count)
 
     def check_no_loss():
         with followed.database() as copy:

@@ -107,7 +107,8 @@ async def test_abandoned_container_is_removed_although_the_engine_is_busy(
     spec = bench.make_spec(SITE)
     _, place = await bench.start_until_ready(spec)
     engine = bench.driver._engine
-    remove, responses = engine.remove, ["refused", "in progress", "in progress"]
+    remove = engine.remove
+    responses = ["refused", "in progress", "in progress"]
 
     def remove_reluctantly(container: str) -> None:
         if not responses:

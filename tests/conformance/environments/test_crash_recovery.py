@@ -96,7 +96,8 @@ asyncio.run(main(*sys.argv[1:]))
 
 async def test_restarted_environment_recovers_its_replicas(kind, launcher, bench_of, tmp_path, get):
     async with bench(bench_of, launcher, kind, tmp_path) as made:
-        spec, gone = made.make_spec(), made.make_spec()
+        spec = made.make_spec()
+        gone = made.make_spec()
         socket = await made.start_until_ready(spec)
         await made.start_until_ready(gone)
         before = await made.status(spec)

@@ -132,7 +132,8 @@ async def test_owner_can_measure_keep_and_delete_what_containers_wrote(host: Con
         assert code == 0
         return output.strip()
 
-    images, live = host.docker.engine.call("GET", "/images/json"), parent / "volume/live"
+    images = host.docker.engine.call("GET", "/images/json")
+    live = parent / "volume/live"
     assert 1 << 20 <= int(await call("colla.host.container_files.measure_container_files", live)) < 2 << 20
     assert await call("colla.host.container_files.take_container_files", live) == "True"
     assert (live / "db/rows").stat().st_uid == USER and (parent / "kept").stat().st_uid == 0

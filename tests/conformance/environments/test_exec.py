@@ -97,7 +97,8 @@ async def test_a_terminal_loses_nothing_of_a_long_paste_or_of_its_last_output(pr
     await programs.start_until_ready(spec)
     script = "stty raw -echo; echo ready; head -c 160000 | wc -c; printf 'a\\0000\\n'; seq 100000"
     request = TerminalRequest(terminal="b", command=("/bin/sh", "-c", script), rows=11, columns=55)
-    outputs, text = programs.client.open_terminal(spec.replica_id, request), ""
+    outputs = programs.client.open_terminal(spec.replica_id, request)
+    text = ""
     while "ready\n" not in text:
         text += (await anext(outputs)).text
     for _ in range(10):

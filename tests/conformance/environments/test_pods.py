@@ -67,7 +67,10 @@ def image() -> dict[str, bytes]:
             ("out", tarfile.SYMTYPE),
         ):
             about = tarfile.TarInfo(name)
-            about.type, about.mode, about.uid, about.gid = kind, 0o750, 70, 71
+            about.type = kind
+            about.mode = 0o750
+            about.uid = 70
+            about.gid = 71
             about.linkname = "/usr/share/containers" if about.issym() else ""
             archive.addfile(about)
     return oci.with_layer(oci.image(["/bin/sh", "-c", SERVE], port=80), data.getvalue())
@@ -270,7 +273,9 @@ async def test_limits_apply_to_the_whole_pod(bench: ContainerHarness) -> None:
 @pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="this user cannot open /dev/fuse")
 async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(bench: ContainerHarness) -> None:
     await bench.driver.probe()
-    live, node, seen = bench.directory / "volume/live", InMemoryCaptureReceiver(), []
+    live = bench.directory / "volume/live"
+    node = InMemoryCaptureReceiver()
+    seen = []
     live.parent.mkdir()
     mounts = (SHARED, ContainerMount("volume", "/many", "many"))
     program = ContainerSpec("db", command=("sleep", "infinity"), user="70:71", mounts=mounts)
@@ -298,7 +303,8 @@ async def test_full_volume_fails_a_write_and_a_kill_for_disk_use_drops_excluded_
 ) -> None:
     await bench.driver.probe()
     monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)
-    live, node = bench.directory / "full/live", InMemoryCaptureReceiver()
+    live = bench.directory / "full/live"
+    node = InMemoryCaptureReceiver()
     live.parent.mkdir()
     program = ContainerSpec("db", command=("sleep", "infinity"), mounts=(SHARED,))
     volume = VolumeSpec(max_size_bytes=1 << 20, exclude=("*.tmp",))

@@ -27,10 +27,8 @@ def test_most_are_accepted_and_the_docs_name_the_rest() -> None:
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 async def test_containers_match_the_compose_file_and_differences_are_detected(tmp_path: Path) -> None:
     files = templates.files()
-    app, image = (
-        find_app(read_catalog(str(templates.CATALOG), "ghost").apps, "ghost"),
-        templates.stub_image(files),
-    )
+    app = find_app(read_catalog(str(templates.CATALOG), "ghost").apps, "ghost")
+    image = templates.stub_image(files)
     other = copy.deepcopy(files["ghost"])
     other["mysql"] |= {
         "user": "7",

@@ -72,7 +72,8 @@ def test_container(nobody: UnprivilegedUser) -> None:
 @pytest.mark.skipif(bool(container_cluster.problem()), reason=container_cluster.problem() or "all is there")
 def test_pods_and_escapes(nobody: UnprivilegedUser) -> None:
     """Run the pod and escape tests as a user with subordinate ids."""
-    home, here = container_cluster.ContainerNode(nobody.directory, "other", 7009), Path(__file__).parent
+    home = container_cluster.ContainerNode(nobody.directory, "other", 7009)
+    here = Path(__file__).parent
     subprocess.run(["chown", "-R", "7009:7009", home.user_directory], check=True)
     tests = [here / "test_pods.py", here.parent / "escape/test_container.py"]
     words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.user_directory}/t")

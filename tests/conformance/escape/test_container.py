@@ -121,7 +121,8 @@ async def bench(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Conta
 
 def entry(name: str, kind: bytes, **more: object) -> tarfile.TarInfo:
     about = tarfile.TarInfo(name)
-    about.type, about.mode = kind, 0o666
+    about.type = kind
+    about.mode = 0o666
     for field, value in more.items():
         setattr(about, field, value)
     return about
@@ -459,7 +460,8 @@ async def test_a_disk_bomb_is_not_given_to_the_engine(
 
 
 async def test_isolation_is_declared(bench: ContainerHarness) -> None:
-    info, level = bench.driver.info, "root-container" if bench.engine.is_host_root else "container"
+    info = bench.driver.info
+    level = "root-container" if bench.engine.is_host_root else "container"
     assert (info.isolation, info.network_modes, info.needs_consent) == (level, ("isolated",), "")
     remaining = {"fork_bomb": "processes", "memory_bomb": "memory_bytes"}
     assert info.not_contained == tuple(

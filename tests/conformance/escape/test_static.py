@@ -178,7 +178,8 @@ async def test_one_site_does_not_take_the_connections_of_another(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(static, "CONNECTIONS_MAX", 8)
-    (replica, place), (_, other) = await start(), await start()
+    (replica, place) = await start()
+    (_, other) = await start()
     held = []
     for _ in range(8):
         sock = socket.socket(socket.AF_UNIX)

@@ -26,7 +26,10 @@ from colla.model.service import ResourceLimits
 
 MEMORY_BYTES = 32 << 20
 SECRET = b"nobody else's business"
-NOT_CAPABLE, NO_ENTRY, BAD_DESCRIPTOR, NOT_PERMITTED = 76, 44, 8, 63
+NOT_CAPABLE = 76
+NO_ENTRY = 44
+BAD_DESCRIPTOR = 8
+NOT_PERMITTED = 63
 WASI = {
     "fd_write": "i32 i32 i32 i32",
     "fd_read": "i32 i32 i32 i32",

@@ -63,7 +63,8 @@ async def bind(request: pytest.FixtureRequest) -> AsyncIterator[Bind]:
 @pytest.fixture
 async def pair(bind: Bind) -> tuple[LinkEndpoint, LinkEndpoint]:
     """Return two linked nodes that accept each other."""
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     befriend(a, b)
     assert await a.links.dial(b.id, b.address)
     await b.heard.until(lambda: a.id in b.heard.up)

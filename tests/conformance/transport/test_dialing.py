@@ -29,7 +29,8 @@ async def test_redial_keeps_the_link(pair) -> None:
 @pytest.mark.parametrize("seeds", [(1, 2), (2, 1)])
 async def test_simultaneous_dials_keep_one_link_and_all_frames(bind, befriend, seeds) -> None:
     for turn in range(10):
-        a, b = await bind(seeds[0] + 2 * turn), await bind(seeds[1] + 2 * turn)
+        a = await bind(seeds[0] + 2 * turn)
+        b = await bind(seeds[1] + 2 * turn)
         befriend(a, b)
         a.links.add_addresses(b.id, b.address)
         b.links.add_addresses(a.id, a.address)
@@ -46,7 +47,8 @@ async def test_simultaneous_dials_keep_one_link_and_all_frames(bind, befriend, s
 @pytest.mark.parametrize("restarted", [1, 2])
 async def test_a_peer_that_restarted_on_its_port_is_linked_again(bind, befriend, restarted) -> None:
     """The close message may be lost, so the new incarnation must replace the old link."""
-    stays, leaves = await bind(3 - restarted), await bind(restarted)
+    stays = await bind(3 - restarted)
+    leaves = await bind(restarted)
     befriend(stays, leaves)
     assert await stays.links.dial(leaves.id, leaves.address)
     port = leaves.links.port
@@ -63,7 +65,8 @@ async def test_a_peer_that_restarted_on_its_port_is_linked_again(bind, befriend,
 
 @pytest.mark.parametrize("copied", [1, 2])
 async def test_a_new_incarnation_replaces_a_link_that_still_looks_alive(bind, befriend, copied) -> None:
-    stays, old = await bind(3 - copied), await bind(copied)
+    stays = await bind(3 - copied)
+    old = await bind(copied)
     befriend(stays, old)
     assert await stays.links.dial(old.id, old.address)
     new = await bind(copied)
@@ -76,14 +79,16 @@ async def test_a_new_incarnation_replaces_a_link_that_still_looks_alive(bind, be
 
 
 async def test_dial_to_dead_address_times_out(bind) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     assert not await a.links.dial(b.id, (DEAD,), timeout_s=0.4)
     assert a.links.path(b.id) is None
 
 
 async def test_frames_for_a_dead_address_are_counted_once_the_dial_is_over(bind, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.iroh_links.DIAL_TIMEOUT_S", 0.3)
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     a.links.add_addresses(b.id, (DEAD,))
     a.links.send(b.id, b"hello?", datagram=False)
     assert not await a.links.dial(b.id, ())
@@ -92,20 +97,23 @@ async def test_frames_for_a_dead_address_are_counted_once_the_dial_is_over(bind,
 
 
 async def test_all_addresses_are_tried_at_once(bind, befriend) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     befriend(a, b)
     many = (DEAD, "nonsense", "192.0.2.250:7", "no-such-name.invalid:7", *b.address, "[::1]:9")
     assert await a.links.dial(b.id, many)
 
 
 async def test_names_are_resolved(bind, befriend) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     befriend(a, b)
     assert await a.links.dial(b.id, (f"localhost:{b.links.port}",))
 
 
 async def test_pending_dial_uses_new_addresses(bind, befriend) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     befriend(a, b)
     first = asyncio.create_task(a.links.dial(b.id, (DEAD,)))
     await asyncio.sleep(0)
@@ -114,7 +122,8 @@ async def test_pending_dial_uses_new_addresses(bind, befriend) -> None:
 
 
 async def test_close_link_ends_a_dial(bind) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     dialing = asyncio.create_task(a.links.dial(b.id, (DEAD,)))
     await asyncio.sleep(0)
     a.links.close_link(b.id, "changed my mind")
@@ -122,7 +131,9 @@ async def test_close_link_ends_a_dial(bind) -> None:
 
 
 async def test_another_node_at_the_address_is_not_the_peer(bind, befriend) -> None:
-    a, b, c = await bind(1), await bind(2), await bind(3)
+    a = await bind(1)
+    b = await bind(2)
+    c = await bind(3)
     befriend(a, b, c)
     assert not await a.links.dial(b.id, c.address, timeout_s=0.5)
     assert not a.heard.up and not c.heard.up
@@ -134,7 +145,8 @@ async def test_dialing_self_fails(bind) -> None:
 
 
 async def test_closing_ends_a_dial(bind) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     dialing = asyncio.create_task(a.links.dial(b.id, (DEAD,)))
     await asyncio.sleep(0)
     await a.links.close()

@@ -44,7 +44,8 @@ async def test_large_datagrams_fall_back_to_reliable_frames(pair) -> None:
 
 
 async def test_send_opens_a_link_by_the_addresses_known(bind, befriend) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     befriend(a, b)
     a.links.add_addresses(b.id, b.address)
     a.links.send(b.id, b"first", datagram=False)
@@ -53,7 +54,8 @@ async def test_send_opens_a_link_by_the_addresses_known(bind, befriend) -> None:
 
 
 async def test_frames_to_unreachable_peers_are_dropped_and_counted(bind) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     a.links.send(b.id, b"who?", datagram=False)
     a.links.add_addresses(b.id, ())
     a.links.send(b.id, b"where?", datagram=False)
@@ -94,7 +96,8 @@ async def test_counters_reflect_traffic(pair) -> None:
     a, b = pair
     a.links.send(b.id, b"12345", datagram=False)
     await b.heard.frames_from(a.id, 1)
-    sent, received = a.links.counters(), b.links.counters()
+    sent = a.links.counters()
+    received = b.links.counters()
     assert (sent.frames_out, sent.bytes_out, sent.links_opened) == (1, 5, 1)
     assert (received.frames_in, received.bytes_in, received.links_opened) == (1, 5, 1)
     assert sent.drops == received.drops == {}

@@ -20,7 +20,8 @@ async def write_repeatedly(stream, data: bytes, count: int) -> None:
 
 
 async def drain(stream) -> tuple[int, str]:
-    size, digest = 0, blake2b()
+    size = 0
+    digest = blake2b()
     while piece := await stream.read(1 << 20):
         size += len(piece)
         digest.update(piece)
@@ -133,7 +134,8 @@ async def test_losing_the_link_ends_its_streams(pair) -> None:
 
 
 async def test_a_stream_opens_the_link_it_needs(bind, befriend) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     befriend(a, b)
     a.links.add_addresses(b.id, b.address)
     stream = await a.links.open_stream(b.id, "object")
@@ -142,7 +144,8 @@ async def test_a_stream_opens_the_link_it_needs(bind, befriend) -> None:
 
 
 async def test_stream_to_unreachable_peer_fails(bind) -> None:
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     with pytest.raises(LinkError, match="cannot be reached"):
         await a.links.open_stream(b.id, "object")
 

@@ -12,7 +12,8 @@ from colla.node.links.link import UNTRUSTED_BYTES_MAX, UNTRUSTED_FRAME_BYTES_MAX
 
 @pytest.fixture
 async def untrusted_pair(bind):
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     a.links.set_accepted(b.id, True)
     assert await a.links.dial(b.id, b.address)
     await b.heard.until(lambda: a.id in b.heard.up)
@@ -88,7 +89,8 @@ async def test_a_peer_no_longer_accepted_loses_its_streams(pair) -> None:
 @pytest.mark.extended
 async def test_untrusted_link_times_out(bind, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.iroh_links.UNTRUSTED_SECONDS_MAX", 1.0)
-    a, b = await bind(1), await bind(2)
+    a = await bind(1)
+    b = await bind(2)
     a.links.set_accepted(b.id, True)
     assert await a.links.dial(b.id, b.address)
     await a.heard.until(lambda: b.id in a.heard.closed)
@@ -103,7 +105,9 @@ async def test_untrusted_link_times_out(bind, monkeypatch) -> None:
 async def test_concurrent_untrusted_links_are_limited(bind, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.iroh_links.UNTRUSTED_LINKS_MAX", 1)
     server = await bind(1)
-    first, second, friend = await bind(2), await bind(3), await bind(4)
+    first = await bind(2)
+    second = await bind(3)
+    friend = await bind(4)
     server.links.set_accepted(friend.id, True)
     for node in (first, second, friend):
         node.links.set_accepted(server.id, True)

@@ -150,7 +150,8 @@ def test_tables_warnings_and_errors_wrap(
 
 
 def test_text_to_copy_is_not_wrapped(colla: RunColla, node: Any) -> None:
-    token, secret = "colla3" + "a" * 60, "correct horse battery staple and more"
+    token = "colla3" + "a" * 60
+    secret = "correct horse battery staple and more"
     node.respond("POST invites", InviteResponse(token, "club", 2e9, 1))
     node.respond("POST services/shop/secret-values", SecretValuesResponse({"KEY": secret}))
     node.respond("GET services/shop/secrets", ())
@@ -177,7 +178,8 @@ def test_version_shows_the_command_and_the_running_nodes(colla: RunColla, node: 
 
 
 def test_restart_waits_until_the_old_replica_is_gone(colla: RunColla, node: Any, samples: Any) -> None:
-    old, new = stateful_service(samples, "aa"), stateful_service(samples, "bb", version=2)
+    old = stateful_service(samples, "aa")
+    new = stateful_service(samples, "bb", version=2)
     node.respond("GET services/wiki", old, old, old, new).respond("POST services/wiki/restart", WRITTEN)
     assert colla("restart", "wiki").stdout == "Restarted wiki. It runs on bb.\n"
     node.respond("GET services/wiki", stateful_service(samples, active=False))

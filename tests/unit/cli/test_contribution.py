@@ -37,7 +37,8 @@ SMALL = HostResources(
 
 
 def test_the_default_contribution_scales_with_the_host() -> None:
-    big, small = build_default_contribution(BIG), build_default_contribution(SMALL)
+    big = build_default_contribution(BIG)
+    small = build_default_contribution(SMALL)
     assert (big.cpus, big.memory_bytes, big.disk_bytes) == (4, 4 << 30, 10**10)
     assert (small.cpus, small.memory_bytes, small.disk_bytes) == (0.5, 1 << 28, 10**8)
     assert big.environments == ("static", "process") and small.environments == ("static",)

@@ -52,7 +52,8 @@ out.print_table(("NODE", "STATUS"), [("日本", "online"), ("attic", "left")])
 def print_on_terminal(code: str, **variables: str) -> tuple[int, bytes]:
     ours, theirs = pty.openpty()
     termios.tcsetwinsize(theirs, (24, 40))
-    line, environment = [sys.executable, "-c", code], {"TERM": "xterm", **variables}
+    line = [sys.executable, "-c", code]
+    environment = {"TERM": "xterm", **variables}
     with os.fdopen(ours, "rb", buffering=0) as screen:
         done = subprocess.run(line, env=environment, stdin=theirs, stdout=theirs, stderr=theirs, check=False)
         os.close(theirs)

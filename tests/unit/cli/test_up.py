@@ -294,7 +294,8 @@ def test_a_second_node_of_a_group_is_refused(colla: RunColla, node: Any) -> None
 
 
 def test_the_log_file_escapes_control_characters(home: Path) -> None:
-    root, before = logging.getLogger(), logging.getLogger().handlers[:]
+    root = logging.getLogger()
+    before = logging.getLogger().handlers[:]
     configure_logging(home / "club", quiet=True)
     added = [handler for handler in root.handlers if handler not in before]
     try:

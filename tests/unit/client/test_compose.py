@@ -88,7 +88,8 @@ def public(project: ComposeProject) -> str:
 
 def test_compose_file_becomes_a_pod_with_volumes(read: Read) -> None:
     project = read(BLOG)
-    said, (blog, db) = project.plan.specification, programs(project)
+    said = project.plan.specification
+    (blog, db) = programs(project)
     assert (said.name, said.volume.paths, said.ports) == ("shop", (VOLUMES,), (ContainerPort("blog", 2368),))
     assert said.limits.processes <= UNTRUSTED_PROCESSES_MAX, "untrusted nodes accept it"
     assert blog.depends_on == {"db": "healthy"}
@@ -337,7 +338,8 @@ def test_volume_option_must_match_a_mount(read: Read) -> None:
 
 
 def test_nested_mounts_share_a_stable_volume(read: Read) -> None:
-    both, inner = one_service("volumes: ['./a/b:/b', './a:/a']"), one_service("volumes: ['./a/b:/b']")
+    both = one_service("volumes: ['./a/b:/b', './a:/a']")
+    inner = one_service("volumes: ['./a/b:/b']")
     part, whole = programs(read(both))[0].mounts
     assert part.source == f"{whole.source}/b"
     for first, then in ((both, inner), (inner, both)):

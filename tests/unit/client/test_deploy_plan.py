@@ -144,7 +144,8 @@ def test_options_override_colla_toml(tmp_path: Path) -> None:
     directory = write_files(tmp_path, "wiki.py", colla__toml=text)
     grants = ("public", "domain:wiki.example.org", "uses:api", "origin:https://a.example")
     plan = plan_deploy(directory, DeployOptions(grants=grants))
-    request, limits = plan.specification, plan.specification.limits
+    request = plan.specification
+    limits = plan.specification.limits
     assert (request.name, request.command, plan.replicas) == ("wiki", ("python3", "wiki.py"), 2)
     assert request.env == {"DEBUG": "false", "SIZE": "3"} and request.uses == ("api",)
     assert (request.used_by, request.raw_tcp, request.allowed_origins) == ((), True, ("https://a.example",))

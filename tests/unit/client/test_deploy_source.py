@@ -98,7 +98,8 @@ def test_image_names_its_service_and_an_existing_path_wins(
 
 @pytest.mark.extended
 def test_branch_tag_commit_and_directory(repository: Path) -> None:
-    url, first = repository.as_uri(), git(repository, "rev-parse", "HEAD")
+    url = repository.as_uri()
+    first = git(repository, "rev-parse", "HEAD")
     commit(repository, {"index.html": "two"})
     git(repository, "tag", "-am", "tag", "v2")
     commit(repository, {"index.html": "three"})
@@ -126,7 +127,8 @@ def test_hostile_address_is_refused_without_being_quoted(text: str) -> None:
 
 
 def test_hostile_repository_runs_nothing_and_reads_nothing(repository: Path, tmp_path: Path) -> None:
-    url, script = repository.as_uri(), f"#!/bin/sh\ntouch {tmp_path}/owned\n"
+    url = repository.as_uri()
+    script = f"#!/bin/sh\ntouch {tmp_path}/owned\n"
     (tmp_path / "private").mkdir()
     (repository / "out").symlink_to(tmp_path / "private")
     (repository / "wiki").symlink_to("docs")
@@ -181,7 +183,8 @@ def test_password_is_sent_but_neither_stored_nor_printed(repository: Path, tmp_p
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
-            host, printed = f"127.0.0.1:{server.server_port}", []
+            host = f"127.0.0.1:{server.server_port}"
+            printed = []
             with open_source(f"http://ada:hunter%2F2@{host}/.git", printed.append) as source:
                 assert (source.path / "index.html").read_text() == "one"
                 stored = [one.read_bytes() for one in source.path.parents[1].rglob("*") if one.is_file()]

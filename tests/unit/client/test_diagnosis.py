@@ -182,6 +182,7 @@ def test_only_the_refusal_of_the_local_node_is_a_detail() -> None:
 
 
 def test_a_program_that_its_node_never_started_is_not_blamed() -> None:
-    reason, specification = "Its packages could not be installed.", Specification("a", "process")
+    reason = "Its packages could not be installed."
+    specification = Specification("a", "process")
     assert "colla doctor" in diagnose_failure(reason, [], specification, "environment_failed").hint
     assert "colla doctor" not in diagnose_failure("It exited with code 3.", [], specification).hint

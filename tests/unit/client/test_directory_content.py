@@ -44,7 +44,8 @@ async def test_empty_directories_survive_put_and_get(tmp_path: Path, encrypted: 
 async def test_empty_directories_are_materialized_and_verified(tmp_path: Path) -> None:
     source = write(tmp_path / "in", {"a.txt": "a", "log/": "", "plugins/__pycache__/a.pyc": ""})
     store = await ObjectStore.open(tmp_path / "store", 1 << 30, print)
-    stored, target = await store.put(source, exclude=is_excluded), tmp_path / "out"
+    stored = await store.put(source, exclude=is_excluded)
+    target = tmp_path / "out"
     for _ in range(2):  # The second call would fail if the target did not count as intact.
         await store.materialize(stored.object, target)
     assert list_tree(target) == ["a.txt", "log/", "plugins/"]

@@ -10,7 +10,8 @@ from colla.model.service import EGRESS_USE, Specification
 from colla.project.diagnosis import diagnose_failure
 from colla.project.egress_diagnosis import format_blocked_warning
 
-WITH, WITHOUT = Specification("shop", "process", uses=(EGRESS_USE,)), Specification("shop", "process")
+WITH = Specification("shop", "process", uses=(EGRESS_USE,))
+WITHOUT = Specification("shop", "process")
 EXITED = "It exited with code 1."
 
 

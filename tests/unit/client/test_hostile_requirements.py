@@ -37,7 +37,8 @@ def test_no_code_runs_before_the_user_is_asked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requirements: str, settings: str
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    project, marker = tmp_path / "project", tmp_path / "marker"
+    project = tmp_path / "project"
+    marker = tmp_path / "marker"
     (project / "evil").mkdir(parents=True)
     (project / "evil/pyproject.toml").write_text(PACKAGE)
     (project / "evil/backend.py").write_text(f"open({str(marker)!r}, 'w')")

@@ -15,7 +15,8 @@ from colla.model.errors import CollaError
 from colla.project.deploy_plan import plan_deploy, stage_plan
 from colla.project.images import read_image_volumes, unpack_image
 
-LAYER, CONFIG = b"a layer", b'{"architecture": "amd64"}'
+LAYER = b"a layer"
+CONFIG = b'{"architecture": "amd64"}'
 
 
 def sha(data: bytes) -> str:
@@ -28,7 +29,8 @@ def write(path: Path, files: dict[str, bytes | str], mode: str = "w") -> Path:
         for name, content in files.items():
             about = tarfile.TarInfo(name)
             if isinstance(content, str):
-                about.type, about.linkname = tarfile.SYMTYPE, content
+                about.type = tarfile.SYMTYPE
+                about.linkname = content
                 archive.addfile(about)
             else:
                 about.size = len(content)

@@ -80,7 +80,8 @@ def test_catalog_with_pathological_values_is_read_within_the_limit(
 )
 def test_hostile_pax_header_is_refused_before_it_is_parsed(tmp_path: Path, payload: bytes) -> None:
     header = tarfile.TarInfo("x")
-    header.type, header.size = tarfile.XHDTYPE, len(payload)
+    header.type = tarfile.XHDTYPE
+    header.size = len(payload)
     padding = bytes(-len(payload) % 512)
     archive = header.tobuf(tarfile.USTAR_FORMAT) + payload + padding + tarfile.TarInfo("file").tobuf()
     (tmp_path / "image.tar").write_bytes(archive)

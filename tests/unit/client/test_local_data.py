@@ -63,7 +63,8 @@ class RecordingDestination:
         for name, text in files.items():
             (self.project / name).parent.mkdir(parents=True, exist_ok=True)
             (self.project / name).write_text(text)
-        options, file = DeployOptions(**more), self.project / "compose.yaml"
+        options = DeployOptions(**more)
+        file = self.project / "compose.yaml"
         if file.exists():
             project = read_compose(file, ComposeInputs(options, previous=self.deployed))
         elif (self.project / "Dockerfile").exists():

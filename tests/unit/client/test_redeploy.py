@@ -179,7 +179,8 @@ def test_flag_stays_until_unset_and_returns_with_a_rollback(
     shop.deploy(**FLAGS[flag])
     if not has_origins:
         shop.erase_origins()
-    flagged, version = shop.values, shop.service.specification.version
+    flagged = shop.values
+    version = shop.service.specification.version
     assert flagged != plain
     for _ in range(2):
         shop.deploy()

@@ -13,7 +13,8 @@ from colla.project.release_phase import wait_for_release
 
 
 async def test_hint_names_the_cause_that_its_advice_refers_to() -> None:
-    samples, client = Samples(), AsyncMock()
+    samples = Samples()
+    client = AsyncMock()
     line = samples.line("vps", "[release] sqlite3.OperationalError: no such table: orders")
     client.get_service.return_value = samples.service("shop")
     client.get_release_phase.return_value = ReleasePhaseInfo(7, "failed", 2, "vps", lines=(line,))

@@ -22,7 +22,8 @@ from colla.project.compose.project import read_compose, stage_project
 from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.project.service_platforms import GROUP_PLATFORMS_MAX, list_group_platforms
 
-PC, PI = NodePlatform("linux-x86_64", "3.12"), NodePlatform("linux-aarch64", "3.12")
+PC = NodePlatform("linux-x86_64", "3.12")
+PI = NodePlatform("linux-aarch64", "3.12")
 X86, ARM = (b"\x7fELF\x02\x01\x01" + bytes(9) + b"\x03\0" + machine for machine in (b"\x3e\0", b"\xb7\0"))
 PROGRAM = DeployOptions(name="it", command="./run")
 needs_podman = pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")

@@ -47,7 +47,8 @@ def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def staged(
     directory: Path, wanted: PackageRequirements, tell: wheels.ProgressCallback = print
 ) -> AbstractContextManager[StagedDirectory]:
-    specification, options = Specification(name="it", environment="process"), DeployOptions(grants=("build",))
+    specification = Specification(name="it", environment="process")
+    options = DeployOptions(grants=("build",))
     plan = DeployPlan(directory, "", specification, 1, True, False, packages=wanted, options=options)
     return stage_plan(plan, tell, may_build=wanted.may_build)
 
@@ -83,7 +84,8 @@ def test_wheels_are_bundled_with_the_service(service: Path, monkeypatch: pytest.
 @pytest.mark.extended
 @pytest.mark.skipif(not sys.version_info.micro, reason="this is the first patch release of Python")
 def test_packages_are_resolved_for_the_full_python_version(service: Path) -> None:
-    local, index = wheels._local_target(), service.parent / "index"
+    local = wheels._local_target()
+    index = service.parent / "index"
     patched = f"{local.python}.{sys.version_info.micro}"
     support.make_wheel(index, "recent", {}, python=f">={patched}")
     support.make_wheel(index, "words", {}, "2.0", python=f">={patched}")
@@ -226,7 +228,8 @@ def test_wheel_that_is_built_again_is_identical(service: Path) -> None:
 
 def publish_source(base: Path, *, has_metadata: bool, step: str = "pass") -> Path:
     """Add `words` 2.0 to the index without a wheel, and return the file that each of its builds extends."""
-    source, builds = base / "words-2.0", base / "builds"
+    source = base / "words-2.0"
+    builds = base / "builds"
     wheel = support.make_wheel(source, "words", {"words.py": ""}, "2.0").name
     (source / "pyproject.toml").write_text(
         '[build-system]\nrequires = []\nbuild-backend = "make"\nbackend-path = ["."]\n'

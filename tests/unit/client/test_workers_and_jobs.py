@@ -103,7 +103,8 @@ def test_a_workers_error_is_not_blamed_for_the_exit_of_the_program() -> None:
 
 
 def test_a_rollback_restores_the_jobs_of_files_and_leaves_those_of_commands() -> None:
-    old, new = JobSpec("@daily", ("old",)), JobSpec("@daily", ("new",))
+    old = JobSpec("@daily", ("old",))
+    new = JobSpec("@daily", ("new",))
 
     def make(jobs: dict[str, JobSpec], flag: str) -> ServiceSettings:
         specification = SignedSpecification(
@@ -111,9 +112,7 @@ def test_a_rollback_restores_the_jobs_of_files_and_leaves_those_of_commands() ->
         )
         return ServiceSettings(specification, 1, SettingOrigins("files", (f"jobs.{flag}",)))
 
-    before, current = (
-        make({"file": old, "removed": old}, "removed"),
-        make({"file": new, "added": new}, "added"),
-    )
+    before = make({"file": old, "removed": old}, "removed")
+    current = make({"file": new, "added": new}, "added")
     found = revert_update(current, before, UpdateOutcome(1, AllowedNodes(), None))
     assert found.specification.jobs == {"file": old, "added": new} and found.origins.flags == ("jobs.added",)

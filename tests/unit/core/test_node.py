@@ -46,7 +46,8 @@ class InvalidSubsystem:
 
 
 def test_dispatch_table_rejects_duplicate_and_invalid_handlers() -> None:
-    first, second = SampleSubsystem(), SampleSubsystem()
+    first = SampleSubsystem()
+    second = SampleSubsystem()
     assert build_dispatch_table([first])[SampleMessage] == (first.asked,)
     with pytest.raises(TypeError, match="SampleMessage already has a handler"):
         build_dispatch_table([first, second])
@@ -71,15 +72,14 @@ def test_every_message_timer_and_request_has_handler() -> None:
 
 
 def test_outcome_goes_to_its_callback_once() -> None:
-    outbox, told = Outbox(1), []
+    outbox = Outbox(1)
+    told = []
 
     def stored(outcome: Any, now: Instant) -> None:
         told.append(outcome)
 
-    asked, other = (
-        outbox.persist(StoreLocalEntry("a", b""), then=stored),
-        outbox.persist(StoreLocalEntry("b", b"")),
-    )
+    asked = outbox.persist(StoreLocalEntry("a", b""), then=stored)
+    other = outbox.persist(StoreLocalEntry("b", b""))
     assert outbox.take_callback(Persisted(other)) is None
     assert outbox.take_callback(Persisted(asked)) == stored
     assert outbox.take_callback(Persisted(asked)) is None

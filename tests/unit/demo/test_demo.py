@@ -148,7 +148,8 @@ async def test_a_timeout_reports_the_last_status(tmp_path: Path, samples: Any) -
 
 
 def test_node_events_are_deduplicated_and_name_their_service(tmp_path: Path, samples: Any) -> None:
-    hosts, timeline = make_hosts(tmp_path, "nas"), DemoTimeline()
+    hosts = make_hosts(tmp_path, "nas")
+    timeline = DemoTimeline()
     watcher = observer.GroupObserver(hosts["nas"], hosts, timeline)
     watcher._names = {"11" * 16: "site"}
     for at_s in (1.0, 2.0, 2.0, 1.0, 3.0):

@@ -26,7 +26,9 @@ from colla.environments.conformance.capture_receiver import InMemoryCaptureRecei
 @pytest.fixture
 def captured(tmp_path, method):
     """Yield a capture engine after its first consistency point, its output, a freeze hook and a file."""
-    sent, freezing, live = [], [lambda: "1"], tmp_path / "live"
+    sent = []
+    freezing = [lambda: "1"]
+    live = tmp_path / "live"
     (live / "data").mkdir(parents=True)
     (live / "data/note").write_bytes(b"old")
 

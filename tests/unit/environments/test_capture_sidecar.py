@@ -39,7 +39,9 @@ def test_frames_round_trip_and_corrupt_ones_are_rejected():
         protocol.FlushBarrierAck(2, "é"),
         protocol.WorkloadExited(),
     ]
-    data, frames, rng = b"".join(map(encode, said)), CaptureFrameDecoder(), random.Random(1)
+    data = b"".join(map(encode, said))
+    frames = CaptureFrameDecoder()
+    rng = random.Random(1)
     assert [message for byte in data for message in frames.feed(bytes([byte]))] == said
     for _ in range(2000):
         damaged = bytearray(data)
@@ -60,12 +62,10 @@ class CaptureHarness:
     """A capture engine for files that the test itself writes."""
 
     def __init__(self, root):
-        self.data, self.node, self.batch, self.stands_still = (
-            root / "data",
-            InMemoryCaptureReceiver(),
-            [],
-            True,
-        )
+        self.data = root / "data"
+        self.node = InMemoryCaptureReceiver()
+        self.batch = []
+        self.stands_still = True
         self.data.mkdir()
         self.capture = FreezingEngine(
             FileTree(str(root)), VolumeScope(["data"], []), CaptureLedger(), 1 << 30, self.send, self.ask
@@ -187,7 +187,9 @@ def test_scratch_growth_is_detected_except_for_caches(tmp_path):
 
 
 def test_write_during_a_scan_updates_all_hard_links(captured, monkeypatch):
-    first, second, capture = captured.data / "a", captured.data / "b", captured.capture
+    first = captured.data / "a"
+    second = captured.data / "b"
+    capture = captured.capture
     first.touch()
     second.hardlink_to(first)
     while not capture.capture_batch():

@@ -112,7 +112,8 @@ def tar(*entries: tarfile.TarInfo, kind: int = tarfile.PAX_FORMAT) -> bytes:
 
 def file(name: str, size: int = 0, /, **pax: str) -> tarfile.TarInfo:
     about = tarfile.TarInfo(name)
-    about.size, about.pax_headers = size, pax
+    about.size = size
+    about.pax_headers = pax
     return about
 
 
@@ -127,7 +128,8 @@ def test_valid_layer_is_measured(tmp_path, kind, pack):
     directory = tarfile.TarInfo("folder")
     directory.type = tarfile.DIRTYPE
     link = tarfile.TarInfo("link")
-    link.type, link.linkname = tarfile.SYMTYPE, "/etc/passwd"
+    link.type = tarfile.SYMTYPE
+    link.linkname = "/etc/passwd"
     name = "folder/long" if kind == tarfile.USTAR_FORMAT else "folder/" + "long" * 60
     data = tar(directory, link, file("a", 1000), file(name, 3 * MIB), kind=kind)
     assert measure_layer(written(tmp_path, pack(data)), 4 * MIB, 4) == LayerSize(1000 + 3 * MIB, 4)
@@ -211,7 +213,8 @@ def test_entries_outside_a_layer_are_rejected(
     tmp_path: Path, tar_format: int, name: str, kind: bytes, target: str, *, is_allowed: bool
 ) -> None:
     entry = tarfile.TarInfo(name)
-    entry.type, entry.linkname = kind, target
+    entry.type = kind
+    entry.linkname = target
     (tmp_path / "layer").write_bytes(entry.tobuf(tar_format))
     if is_allowed:
         assert measure_layer(tmp_path / "layer", 100, 100).entries == 1

@@ -30,10 +30,14 @@ class ScriptedCluster:
 
     def __init__(self, directory: Path) -> None:
         self.objects: dict[str, dict[str, Any]] = {"pods": {}, "secrets": {}, "networkpolicies": {}}
-        self.token, self.is_down, self.is_full, self.has_kubelet = "first", False, False, True
+        self.token = "first"
+        self.is_down = False
+        self.is_full = False
+        self.has_kubelet = True
         self.exec_code: int | None = 0
         """The result of a command, or None if the API server does not respond to it."""
-        self.kubeconfig, self.runtime = directory / "kubeconfig", RuntimeDirectory(directory / "run")
+        self.kubeconfig = directory / "kubeconfig"
+        self.runtime = RuntimeDirectory(directory / "run")
         self.artifact = oci.write_directory(directory / "image", oci.image(["sh"]))
         self.driver = KubernetesDriver("test", self.runtime)
         self.tasks: list[asyncio.Task[Any]] = []
@@ -43,7 +47,8 @@ class ScriptedCluster:
         return [kind for kind, objects in self.objects.items() if objects]
 
     async def launch(self, number: int = 1, secrets: Any = None, **settings: Any) -> KubernetesReplica:
-        containers, image = (ContainerSpec("web", **settings),), f"example.org/web@sha256:{'0' * 64}"
+        containers = (ContainerSpec("web", **settings),)
+        image = f"example.org/web@sha256:{'0' * 64}"
         spec = ReplicaSpec(
             replica=f"{number:032x}",
             specification=Specification("shop", "container", containers=containers, image=image),
@@ -110,7 +115,8 @@ class ScriptedCluster:
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScriptedCluster]:
     for name in ("RETRY_S", "KUBELET_TIMEOUT_S", "UNSCHEDULABLE_S", "SWEEP_S"):
         monkeypatch.setattr(driver_module, name, 0.04)
-    cluster, application = ScriptedCluster(tmp_path), web.Application()
+    cluster = ScriptedCluster(tmp_path)
+    application = web.Application()
     application.router.add_route("*", "/{path:.*}", cluster.handle)
     async with TestServer(application) as server:
         config = {
@@ -137,7 +143,8 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 async def test_secret_in_a_command_stays_out_of_the_pod(cluster: ScriptedCluster) -> None:
     await cluster.launch(secrets={"KEY": "hunter$2"}, command=("serve", "--key={{secret:KEY}}"))
-    (pod,), (secret,) = cluster.objects["pods"].values(), cluster.objects["secrets"].values()
+    (pod,) = cluster.objects["pods"].values()
+    (secret,) = cluster.objects["secrets"].values()
     assert "hunter" not in json.dumps(pod)
     first, second = pod["spec"]["containers"][0]["args"]
     assert (first, secret["stringData"][second[2:-1]]) == ("serve", "--key=hunter$2")
@@ -145,7 +152,8 @@ async def test_secret_in_a_command_stays_out_of_the_pod(cluster: ScriptedCluster
 
 
 async def test_objects_that_an_outage_left_behind_are_deleted(cluster: ScriptedCluster) -> None:
-    kept, lost = await cluster.launch(1), await cluster.launch(2)
+    kept = await cluster.launch(1)
+    lost = await cluster.launch(2)
     cluster.is_down = True
     await cluster.driver.abandon(lost.paths)
     assert len(cluster.objects["pods"]) == 2
@@ -157,7 +165,8 @@ async def test_objects_that_an_outage_left_behind_are_deleted(cluster: ScriptedC
 
 @pytest.mark.extended
 async def test_policy_stays_until_a_silent_machine_has_ended_the_pod(cluster: ScriptedCluster) -> None:
-    replica, cluster.has_kubelet = await cluster.launch(), False
+    replica = await cluster.launch()
+    cluster.has_kubelet = False
     await replica.stop("SIGTERM", 0)
     assert (await cluster.tasks[0]).reason == "stopped"
     assert cluster.list_kinds() == ["pods", "networkpolicies"]
@@ -168,10 +177,12 @@ async def test_policy_stays_until_a_silent_machine_has_ended_the_pod(cluster: Sc
 async def test_outage_of_the_api_server_changes_no_health(cluster: ScriptedCluster) -> None:
     replica = await cluster.launch(healthcheck=CHECK)
     for code in (0, 3):
-        cluster.exec_code, cluster.is_down = code, False
+        cluster.exec_code = code
+        cluster.is_down = False
         known = await replica.get_health_error()
         assert ("code 3" in known) if code else known == ""
-        cluster.exec_code, cluster.is_down = None, True
+        cluster.exec_code = None
+        cluster.is_down = True
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(driver_module, "RETRY_S", -59.95)  # It is added to the timeout.
             assert await replica.get_health_error() == known
@@ -190,7 +201,8 @@ async def test_renewed_token_is_loaded_and_a_rejected_one_is_explained(cluster: 
 
 async def test_full_quota_does_not_close_the_connections_of_other_replicas(cluster: ScriptedCluster) -> None:
     await cluster.launch(1)
-    session, cluster.is_full = cluster.driver._cluster._api._session, True
+    session = cluster.driver._cluster._api._session
+    cluster.is_full = True
     with pytest.raises(EnvironmentCallError, match="quota of the Kubernetes namespace is full"):
         await cluster.launch(2)
     assert not session.is_closed

@@ -28,9 +28,13 @@ class WatchedVolume:
     """A capture engine for files that the test itself writes, with a count of the blocks that it hashes."""
 
     def __init__(self, root: Path, view: ProgramView) -> None:
-        self.data, self.node, self.batch = view.root / "data", InMemoryCaptureReceiver(), []
+        self.data = view.root / "data"
+        self.node = InMemoryCaptureReceiver()
+        self.batch = []
         (root / "data").mkdir()
-        self.tree, self.ledger, self.hashed_blocks = FileTree(str(root)), CaptureLedger(), 0
+        self.tree = FileTree(str(root))
+        self.ledger = CaptureLedger()
+        self.hashed_blocks = 0
         self.on_freeze = lambda: None
         scope = VolumeScope(["data"], [])
         self.capture = view.create_engine(self.tree, scope, self.ledger, 1 << 40, self._send, self._ask)
@@ -120,7 +124,8 @@ def test_swapped_directories_keep_their_contents(volume: WatchedVolume, album: P
 @for_each_method
 @pytest.mark.parametrize("way", ["restored mtime", "mapping", "second name"])
 def test_file_that_changed_around_a_rename_is_read(volume, album, way) -> None:
-    photo, before = album / "photo", (album / "photo").stat()
+    photo = album / "photo"
+    before = (album / "photo").stat()
     with photo.open("r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as mapped:
         if way == "mapping":
             mapped[:4] = b"once"
@@ -142,7 +147,8 @@ def overwrite_a_growing_file(volume: WatchedVolume, way: str) -> None:
     with video.open("w+b", buffering=0) as file:
         file.write(randbytes(2 * MIB))
         for _ in range(3):
-            at, change = MIB + 5, randbytes(9)
+            at = MIB + 5
+            change = randbytes(9)
             if way == "pwrite":
                 os.pwrite(file.fileno(), change, at)
             elif way == "mapping":

@@ -35,9 +35,11 @@ async def test_evictions_at_once_do_not_fail(tmp_path: Path) -> None:
 async def test_abandoned_build_is_neither_evicted_nor_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cache, bundle = VirtualenvCache(RuntimeDirectory(tmp_path), None), make_bundle(tmp_path, "slow")
+    cache = VirtualenvCache(RuntimeDirectory(tmp_path), None)
+    bundle = make_bundle(tmp_path, "slow")
     fill(cache, tmp_path, UNUSED_CACHED_MAX)
-    began, may_end = threading.Event(), threading.Event()
+    began = threading.Event()
+    may_end = threading.Event()
 
     def build(bundle: WheelBundle) -> None:
         cache.path(bundle).mkdir(parents=True)  # A second build fails here.

@@ -30,7 +30,9 @@ PROGRAMS = (
     ],
 )
 async def test_no_raw_port_leads_to_an_http_port(container: str, number: int, is_forwarded: bool) -> None:
-    pod, raw, reader = Pod.__new__(Pod), ContainerPort(container, number, "tcp"), asyncio.StreamReader()
+    pod = Pod.__new__(Pod)
+    raw = ContainerPort(container, number, "tcp")
+    reader = asyncio.StreamReader()
     pod.ports, pod._forward_connection = (ContainerPort("web", 80), raw), AsyncMock()
     pod.containers = {
         one.name: SimpleNamespace(program=one, resolve_port=lambda port: ("127.0.0.1", port.number))

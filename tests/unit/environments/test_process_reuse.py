@@ -118,10 +118,13 @@ async def test_pid_in_a_stale_handshake_is_not_believed(
 class FaultyProgram:
     """A fake replica in which the named methods raise an error that nothing expects."""
 
-    handle, limits_enforced = "h", ()
+    handle = "h"
+    limits_enforced = ()
 
     def __init__(self, *broken: str) -> None:
-        self.broken, self.stopped, self.abandoned = broken, asyncio.Event(), False
+        self.broken = broken
+        self.stopped = asyncio.Event()
+        self.abandoned = False
 
     def enter(self, method: str) -> None:
         if method in self.broken:
@@ -160,7 +163,8 @@ class FaultyProgram:
 async def test_replica_ends_when_its_monitoring_fails(tmp_path: Path, broken: list[str]) -> None:
     paths = RuntimeDirectory(tmp_path / "runtime").replica_paths(SPEC.replica_id)
     paths.create(record := ReplicaRecord(spec=SPEC, started_at=1.0, handle="h"))
-    events, program = ReplicaEventLog("ef" * 16), FaultyProgram(*broken)
+    events = ReplicaEventLog("ef" * 16)
+    program = FaultyProgram(*broken)
     replica = ManagedReplica(cast(Any, program), paths, record, cast(Any, program), events)
     replica.start_monitoring(recovered=True)
     await replica.wait_until_exited(30)

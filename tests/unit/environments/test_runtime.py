@@ -175,7 +175,8 @@ def fake_cgroups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, refuse: str = ""
 ) -> CgroupManager:
     """Create a fake cgroup hierarchy of plain directories, so that writes can be inspected."""
-    root, proc = tmp_path / "cgroup", tmp_path / "self"
+    root = tmp_path / "cgroup"
+    proc = tmp_path / "self"
     if version == 2:
         (root / "user" / "colla").mkdir(parents=True)
         (root / "cgroup.controllers").write_text("cpu memory pids")
@@ -276,7 +277,8 @@ def evaluate_filter(program: bytes, arch: int, number: int, argument: int = 0) -
     """Evaluate the seccomp filter with an interpreter for the classic BPF instructions that it uses."""
     data = struct.pack("=IIQQ", number, arch, 0, argument)
     instructions = list(struct.iter_unpack("=HBBI", program))
-    at, value = 0, 0
+    at = 0
+    value = 0
     while True:
         code, if_true, if_false, constant = instructions[at]
         at += 1

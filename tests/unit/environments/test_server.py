@@ -36,7 +36,8 @@ from colla.model.service import HealthCheck
 
 
 def test_probe_cleans_up_after_the_node_has_stopped_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_closed, steps = asyncio.Event(), []
+    is_closed = asyncio.Event()
+    steps = []
 
     def write_to_closed_pipe(text: str) -> None:
         is_closed.set()

@@ -149,7 +149,8 @@ async def test_head_and_other_methods(browser):
 async def test_conditional_requests(browser):
     for path in ("/style.css", "/big.bin"):
         _, headers, _ = await browser.send_request(path)
-        tag, date = headers["ETag"], headers["Last-Modified"]
+        tag = headers["ETag"]
+        date = headers["Last-Modified"]
         for asked in (tag, f"W/{tag}", f'"other", {tag}', "*"):
             status, again, body = await browser.send_request(path, If_None_Match=asked)
             assert (status, body, again["ETag"]) == (304, b"", tag)

@@ -62,7 +62,8 @@ class FakeObjectApi:
         del self.content[name]
 
     def _check(self, name: str, expected: str | None) -> None:
-        happens, self.before_write = self.before_write, None
+        happens = self.before_write
+        self.before_write = None
         if happens is not None:
             happens()
         if expected is not None and self.object(name) != expected:

@@ -43,7 +43,10 @@ class _Pipe:
     """One direction of an in-memory stream. Writers block while it is full."""
 
     def __init__(self, capacity: int) -> None:
-        self.capacity, self.data, self.ended, self.broken = capacity, bytearray(), False, False
+        self.capacity = capacity
+        self.data = bytearray()
+        self.ended = False
+        self.broken = False
         self.most = 0
         self.changed = asyncio.Condition()
 
@@ -64,7 +67,9 @@ class MemoryStream:
     """One end of an in-memory stream."""
 
     def __init__(self, incoming: _Pipe, outgoing: _Pipe) -> None:
-        self.incoming, self.outgoing, self.aborted = incoming, outgoing, False
+        self.incoming = incoming
+        self.outgoing = outgoing
+        self.aborted = False
 
     async def read(self, max_bytes: int) -> bytes:
         await self.incoming.wait_for(lambda: bool(self.incoming.data) or self.incoming.ended)
@@ -94,7 +99,8 @@ class MemoryStream:
 
 def memory_pair(capacity: int = 64 * 1024) -> tuple[MemoryStream, MemoryStream]:
     """Return both ends of a stream that is bounded in each direction."""
-    one, other = _Pipe(capacity), _Pipe(capacity)
+    one = _Pipe(capacity)
+    other = _Pipe(capacity)
     return MemoryStream(one, other), MemoryStream(other, one)
 
 
@@ -127,7 +133,9 @@ class _AbortCountingStream:
     """A stream that counts its abort on its replica."""
 
     def __init__(self, inner: ByteStream, replica: FakeReplica) -> None:
-        self.inner, self.replica, self.done = inner, replica, False
+        self.inner = inner
+        self.replica = replica
+        self.done = False
         self.delivery_reports = has_delivery_reports(inner)
 
     async def read(self, max_bytes: int) -> bytes:
@@ -290,7 +298,10 @@ class GatewayHarness:
     """A gateway for the fake group, with an HTTP client."""
 
     def __init__(self, group: FakeGroup, gateway: Gateway, port: int, client: aiohttp.ClientSession) -> None:
-        self.group, self.gateway, self.port, self.client = group, gateway, port, client
+        self.group = group
+        self.gateway = gateway
+        self.port = port
+        self.client = client
 
     def ask(self, path: str = "/", method: str = "GET", host: str = "blog.localhost", **options: Any) -> Any:
         """Send a request through the gateway and return aiohttp's context manager."""

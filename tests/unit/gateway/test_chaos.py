@@ -17,7 +17,8 @@ class FlakyReplica:
     """A replica that can go silent like a powered-off node, or crash like a killed process."""
 
     def __init__(self, name: str) -> None:
-        self.name, self.replica = name, None
+        self.name = name
+        self.replica = None
         self.silent = asyncio.Event()
         self.awake = asyncio.Event()
         self.awake.set()
@@ -50,7 +51,10 @@ async def test_no_request_fails_while_a_replica_lives(access, group, seed):
     flaky = [FlakyReplica(name) for name in "abc"]
     for number, one in enumerate(flaky):
         one.replica = await group.add(one.answer, near=0.001 * number)
-    failures, longest, count, over = [], 0.0, 0, False
+    failures = []
+    longest = 0.0
+    count = 0
+    over = False
 
     async def ask(number: int) -> None:
         nonlocal longest, count
@@ -60,7 +64,8 @@ async def test_no_request_fails_while_a_replica_lives(access, group, seed):
             text = await answer.text()
             if answer.status != 200 or len(text) != 500:
                 failures.append((number, answer.status, text[:300]))
-        longest, count = max(longest, now_s() - started), count + 1
+        longest = max(longest, now_s() - started)
+        count = count + 1
 
     async def break_things() -> None:
         while not over:
@@ -76,7 +81,8 @@ async def test_no_request_fails_while_a_replica_lives(access, group, seed):
             await asyncio.sleep(rng.uniform(0.05, 0.3))
 
     breaking = asyncio.create_task(break_things())
-    asking, started = [], now_s()
+    asking = []
+    started = now_s()
     while now_s() - started < SPAN_S:
         asking.append(asyncio.create_task(ask(len(asking))))
         await asyncio.sleep(CADENCE_S)

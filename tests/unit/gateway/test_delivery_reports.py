@@ -55,7 +55,8 @@ async def test_a_post_opens_a_new_stream_without_reports_or_after_a_pause(
 @pytest.mark.parametrize("sticky", [False, True])
 @pytest.mark.parametrize("size", [3, 2 * INLINE_BYTES_MAX])
 async def test_a_post_that_was_not_delivered_fails_over(access, group, sticky, size):
-    first, second = await group.add(measure), await group.add(measure, near=1.0)
+    first = await group.add(measure)
+    second = await group.add(measure, near=1.0)
     group.locate_only(first, second, sticky=sticky)
     await ask(access, "POST", bytes(size))
     await first.kill()
@@ -70,7 +71,8 @@ async def test_a_post_that_was_delivered_on_a_kept_stream_is_not_repeated(access
             request.transport.abort()
         return await measure(request)
 
-    first, second = await group.add(dies_second), await group.add(measure, near=1.0)
+    first = await group.add(dies_second)
+    second = await group.add(measure, near=1.0)
     group.locate_only(first, second, sticky=sticky)
     await ask(access, "POST", b"pay")
     status, text = await ask(access, "POST", b"pay")
@@ -92,7 +94,8 @@ async def test_a_report_counts_only_on_a_stream_that_has_agreed_to_send_them(acc
 @pytest.mark.parametrize("farewell", [b"", b"HTTP/1.1 408 Timeout\r\n\r\n"])
 @pytest.mark.parametrize("asks", [False, True])
 async def test_a_tunnel_that_ends_between_requests_says_so_if_asked(pair, asks, farewell):
-    (gateway, node), (upstream, program) = pair(), pair()
+    (gateway, node) = pair()
+    (upstream, program) = pair()
 
     async def receive(header: TunnelHeader) -> IdentityProxyStream:
         return IdentityProxyStream(upstream, lambda head: head, delivery_reports=header.delivery_reports)

@@ -11,8 +11,11 @@ from colla.gateway.http1 import NOT_DELIVERED
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.interface import TunnelError
 
-GET, POST, OK = b"GET / HTTP/1.1", b"POST / HTTP/1.1", b"HTTP/1.1 200 OK"
-END, DONE = b"\r\n\r\n", b"HTTP/1.1 204 No Content"
+GET = b"GET / HTTP/1.1"
+POST = b"POST / HTTP/1.1"
+OK = b"HTTP/1.1 200 OK"
+END = b"\r\n\r\n"
+DONE = b"HTTP/1.1 204 No Content"
 
 
 async def start_request(drainer, pair, request, response=b""):
@@ -38,7 +41,8 @@ async def start_request(drainer, pair, request, response=b""):
     ],
 )
 async def test_only_requests_that_can_finish_delay_a_stop(pair, sent, response, writes_only, waited_s):
-    drainer, loop = RequestDrainer(), asyncio.get_running_loop()
+    drainer = RequestDrainer()
+    loop = asyncio.get_running_loop()
     proxy, _ = await start_request(drainer, pair, sent, response)
     started_s = loop.time()
     for replica in (b"other", b"replica"):

@@ -14,7 +14,8 @@ import pytest
 from colla.environments.shim.direct_egress import find_block_reason
 from colla.gateway import egress_dns, egress_proxy
 
-OWN, PUBLIC = "93.184.216.34", "93.184.216.35"
+OWN = "93.184.216.34"
+PUBLIC = "93.184.216.35"
 HOSTS = {
     "both.example.org": ["10.0.0.7", OWN, PUBLIC, "::ffff:10.0.0.7"],
     "nas.example.org": ["10.0.0.7", "fd00::7", OWN],
@@ -28,7 +29,8 @@ class ResolverUnderTest:
     """A running `serve_dns` whose lookups are recorded."""
 
     def __init__(self) -> None:
-        self.port, self.block_reason = 0, ""
+        self.port = 0
+        self.block_reason = ""
         self.lookups: list[str] = []
 
     def look_up(self, name: object, *_: object) -> list[str] | None:
@@ -99,10 +101,12 @@ async def test_questions_about_the_lan_never_reach_its_name_server(resolver: Res
 
 async def test_hostile_queries_get_no_lookup_and_no_crash(resolver: ResolverUnderTest) -> None:
     query = dns.message.make_query("both.example.org", "A").to_wire()
-    response, pointer_loop = query[:2] + b"\x81" + query[3:], query[:12] + b"\xc0\x0c\0\1\0\1"
+    response = query[:2] + b"\x81" + query[3:]
+    pointer_loop = query[:12] + b"\xc0\x0c\0\1\0\1"
     # Each compressed question costs a few bytes to send, and a whole name to parse.
     many_questions = query[:4] + (600).to_bytes(2) + query[6:] + b"\xc0\x0c\0\1\0\1" * 599
-    update, no_question = query[:2] + b"\x20" + query[3:], query[:4] + bytes(8)
+    update = query[:2] + b"\x20" + query[3:]
+    no_question = query[:4] + bytes(8)
     for nonsense in (b"", query[:15], response, pointer_loop, many_questions, no_question):
         assert await resolver.send(nonsense) == b""
     assert (await resolver.send(update))[3] & 0xF == dns.rcode.NOTIMP
@@ -115,7 +119,8 @@ async def test_hostile_queries_get_no_lookup_and_no_crash(resolver: ResolverUnde
 
 async def test_other_tasks_run_between_pipelined_queries() -> None:
     """Even a service without egress can send thousands at once, which must not delay heartbeats."""
-    reader, answers = asyncio.StreamReader(), []
+    reader = asyncio.StreamReader()
+    answers = []
     reader.feed_data(dns.message.make_query("example.org", "A").to_wire(prepend_length=True) * 20)
     reader.feed_eof()
 

@@ -190,7 +190,8 @@ async def test_own_name_stays_blocked_while_it_does_not_resolve(monkeypatch: pyt
 
 async def test_connection_to_an_address_needs_no_shared_thread() -> None:
     """Slow lookups must not delay it, and a flood of connections must not delay the node's disk work."""
-    busy, done = ThreadPoolExecutor(1), threading.Event()
+    busy = ThreadPoolExecutor(1)
+    done = threading.Event()
     busy.submit(done.wait)
     asyncio.get_running_loop().set_default_executor(busy)
     serve = partial(serve_egress, public_addresses=["93.184.216.34"], resolver_threads=busy)

@@ -31,7 +31,8 @@ class RawClient(ResponseReader):
 
     async def ask(self, data: bytes, method: str = "GET") -> tuple[int, bytes]:
         await self.stream.write(data)
-        head, body = await self.read_head(method), b""
+        head = await self.read_head(method)
+        body = b""
         while not self.complete:
             body += await self.read_body()
         return head.status, body
@@ -53,7 +54,8 @@ async def connect():
 @pytest.fixture(autouse=True)
 def general(monkeypatch) -> list[str]:
     """Return the targets of the requests that have reached the general path."""
-    targets, handle = [], Gateway._handle
+    targets = []
+    handle = Gateway._handle
 
     async def note(self, config, request):
         targets.append(request.raw_path)
@@ -180,7 +182,8 @@ async def test_a_client_that_does_not_read_is_not_served_further(access, group, 
 async def test_a_busy_connection_stays_open_and_an_idle_one_is_closed(open_access, group, connect):
     group.locate_only(await group.add(echo), public=True)
     access = await open_access(public_only=True)
-    client, other = await connect(access), await connect(access)
+    client = await connect(access)
+    other = await connect(access)
     await client.ask(encode())
     for _ in range(3):
         # The other connection renews the route, so that aiohttp sees no more requests on the first one.
@@ -279,9 +282,11 @@ def make_requests(rng: Random) -> tuple[str, bytes, bytes]:
 def make_response(rng: Random, method: str) -> bytes:
     status = rng.choice([b"200 OK", b"200 OK", b"200", b"204 None", b"304 Same", b"302 Moved", b"500 Oops"])
     body = rng.choice([b"", b"hello"])
-    framing, encoded = b"Content-Length: %d" % len(body), body
+    framing = b"Content-Length: %d" % len(body)
+    encoded = body
     if rng.random() < 0.3:
-        framing, encoded = b"Transfer-Encoding: chunked", b"5\r\nhello\r\n" * bool(body) + b"0\r\n\r\n"
+        framing = b"Transfer-Encoding: chunked"
+        encoded = b"5\r\nhello\r\n" * bool(body) + b"0\r\n\r\n"
     has_body = method != "HEAD" and status[:3] not in (b"204", b"304")
     lines = [b"HTTP/1.1 " + status, framing, *rng.sample(RESPONSE_LINES, rng.randrange(4))]
     return b"\r\n".join([*lines, b"", encoded * has_body])
@@ -299,7 +304,9 @@ def normalize(message: bytes) -> tuple[object, ...]:
     "seed", [*range(2), *(pytest.param(one, marks=pytest.mark.extended) for one in range(2, 12))]
 )
 async def test_both_paths_forward_and_respond_alike(open_access, group, general, monkeypatch, seed):
-    rng, received, response = Random(seed), bytearray(), b""
+    rng = Random(seed)
+    received = bytearray()
+    response = b""
 
     async def program(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while head := await reader.readuntil(b"\r\n\r\n"):

@@ -32,7 +32,8 @@ class ScriptedStream:
     """A byte stream whose reads return exactly these pieces."""
 
     def __init__(self, pieces: list[bytes]) -> None:
-        self.pieces, self.aborted = pieces, False
+        self.pieces = pieces
+        self.aborted = False
 
     async def read(self, max_bytes: int) -> bytes:
         return self.pieces.pop(0) if self.pieces else b""
@@ -197,7 +198,8 @@ def at(number: int, near: float = 0.0) -> UpstreamLocation:
 
 def test_failed_replica_is_tried_last_with_backoff():
     memory = ReplicaBalancer(Random(1))
-    near, far = at(1, 0.0), at(2, 1.0)
+    near = at(1, 0.0)
+    far = at(2, 1.0)
     assert memory.rank([far, near], 0.0) == [near, far]
     memory.record_failure(near.replica, 0.0)
     memory.record_failure(near.replica, 0.01)  # the same outage, seen by another request
@@ -215,7 +217,8 @@ def test_failed_replica_is_tried_last_with_backoff():
 
 def test_the_busiest_of_equally_near_replicas_comes_last():
     memory = ReplicaBalancer(Random(1))
-    first, second = at(1, 0.0100), at(2, 0.0105)
+    first = at(1, 0.0100)
+    second = at(2, 0.0105)
     memory.record_request(first.replica, 0.0)
     assert memory.rank([first, second], 0.0) == [second, first]
     memory.record_release(first.replica)

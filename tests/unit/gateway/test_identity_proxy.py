@@ -29,7 +29,8 @@ def converse(request, pair):
     step = request.param
 
     async def run(sent: bytes, *answers: bytes) -> tuple[list[bytes], bytes]:
-        programs, back = [], bytearray()
+        programs = []
+        back = bytearray()
 
         async def connect():
             here, there = pair()
@@ -110,7 +111,8 @@ async def test_a_body_ends_the_programs_connection_and_not_the_stream(converse):
 
 
 async def test_raw_bytes_pass_only_after_an_upgrade_on_a_dedicated_connection(converse):
-    plain, asked = GET + IDENTITY_HEADER + b"\r\n", GET + IDENTITY_HEADER + UPGRADE + b"\r\n"
+    plain = GET + IDENTITY_HEADER + b"\r\n"
+    asked = GET + IDENTITY_HEADER + UPGRADE + b"\r\n"
     sent = FORGED + GET + UPGRADE + b"\r\n" + FORGED
     frame = b"\x82\x03\0\r\n"
     assert (await converse(sent.removesuffix(FORGED) + frame, OK, SWITCHED))[0] == [plain, asked + frame]

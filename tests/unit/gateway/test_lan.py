@@ -102,7 +102,8 @@ async def test_token_is_stripped_but_app_credentials_are_kept(lan: Any) -> None:
 
 
 async def test_cross_service_requests_are_rejected(lan: Any) -> None:
-    own, other = lan.wiki.rstrip("/"), lan.diary.rstrip("/")
+    own = lan.wiki.rstrip("/")
+    other = lan.diary.rstrip("/")
     status, seen = await send_request(own, "POST", Cookie=lan.cookie, Origin=own)
     assert status == 200 and "Cross-Origin-Resource-Policy" in seen and "frame-ancestors" in seen
     for url, method, headers in (

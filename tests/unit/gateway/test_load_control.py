@@ -108,7 +108,8 @@ async def test_connections_of_one_address_are_limited(open_public):
 
 def test_the_defaults_let_a_family_browse_photo_galleries():
     """Four people behind one address each load 1,000 thumbnails, 100 at a time, with 0.1 s per request."""
-    controller, now = LoadController(PublicGatewaySettings()), 0.0
+    controller = LoadController(PublicGatewaySettings())
+    now = 0.0
     client = controller.find_client("203.0.113.1")
     for _ in range(10):
         delays = []
@@ -141,7 +142,8 @@ async def test_a_clients_large_responses_take_turns(open_access, group, method: 
         async with access.ask("/large", method=method, headers=visitor) as answer:
             return answer.status, len(await answer.read())
 
-    paths, visitor = [], {"X-Forwarded-For": "203.0.113.1"}
+    paths = []
+    visitor = {"X-Forwarded-For": "203.0.113.1"}
     group.locate_only(await group.add(send_slowly), public=True)
     public = PublicTraffic(LoadController(PublicGatewaySettings(client_connections=DOWNLOADS_DIVISOR)))
     access = await open_access(public=public, public_only=True, proxies=("127.0.0.1",))
@@ -164,7 +166,8 @@ async def test_only_a_few_streams_of_a_client_may_be_stalled(open_access, group)
             await reader.read()
         running.remove(path)
 
-    running, writers = [], []
+    running = []
+    writers = []
     group.locate_only(await group.add_raw(send_events), public=True)
     public = PublicTraffic(LoadController(PublicGatewaySettings(client_connections=DOWNLOADS_DIVISOR)))
     access = await open_access(public=public, public_only=True, proxies=("127.0.0.1",))
@@ -185,7 +188,8 @@ async def test_idle_connections_keep_no_page_in_memory(open_access, group):
     async def send_page(_: web.Request) -> web.Response:
         return web.Response(body=page, headers={"Connection": "close"})
 
-    page, writers = bytes(200_000), []
+    page = bytes(200_000)
+    writers = []
     group.locate_only(await group.add(send_page), public=True)
     access = await open_access(public_only=True)
     tracemalloc.start()
@@ -209,7 +213,8 @@ async def test_a_visitor_overtakes_the_requests_of_a_client_that_wait_to_connect
         await asyncio.sleep(0.5)
         return await open_tunnel(*arguments)
 
-    access, open_tunnel = await open_public(client_connections=DOWNLOADS_DIVISOR), group.open
+    access = await open_public(client_connections=DOWNLOADS_DIVISOR)
+    open_tunnel = group.open
     monkeypatch.setattr(group, "open", open_slowly)
     monkeypatch.setattr("colla.gateway.pacing.CONNECTING_MAX", 2)
     burst = asyncio.gather(*(visit(access, "203.0.113.1", "/slow") for _ in range(10)))
@@ -222,7 +227,8 @@ async def test_a_visitor_overtakes_the_requests_of_a_client_that_wait_to_connect
 def test_the_table_of_clients_is_bounded(monkeypatch):
     monkeypatch.setattr(load_control, "CLIENTS_MAX", 3)
     controller = LoadController(PublicGatewaySettings())
-    busy, idle = controller.find_client("10.0.0.1"), controller.find_client("10.0.0.2")
+    busy = controller.find_client("10.0.0.1")
+    idle = controller.find_client("10.0.0.2")
     for number in range(3, 9):
         controller.find_client(f"10.0.0.{number}")
         assert controller.find_client("10.0.0.1") is busy
@@ -231,7 +237,8 @@ def test_the_table_of_clients_is_bounded(monkeypatch):
 
 @pytest.mark.parametrize(("iteration_s", "turns"), [(0.0, TURNS_MAX), (0.1, TURNS_MIN)])
 async def test_public_work_per_iteration_is_bounded_and_in_order(iteration_s, turns):
-    controller, done = LoadController(PublicGatewaySettings()), []
+    controller = LoadController(PublicGatewaySettings())
+    done = []
 
     async def work(number: int) -> None:
         await controller.wait_for_turn()
@@ -247,7 +254,8 @@ async def test_public_work_per_iteration_is_bounded_and_in_order(iteration_s, tu
 
 
 async def test_load_is_shed_while_the_event_loop_lags_but_not_after_one_stall(open_public):
-    access, loop = await open_public(), asyncio.get_running_loop()
+    access = await open_public()
+    loop = asyncio.get_running_loop()
     controller = access.gateway.public.admission
     controller.find_client("203.0.113.7").authenticated_until_s = float("inf")
 
@@ -271,13 +279,12 @@ async def test_load_is_shed_while_the_event_loop_lags_but_not_after_one_stall(op
 
 
 async def test_a_request_that_waits_for_its_turn_does_not_time_out(open_public, monkeypatch):
-    access, queued = await open_public(), []
+    access = await open_public()
+    queued = []
     monkeypatch.setattr(access.gateway.public.admission, "take_turn", lambda: False)
     monkeypatch.setattr(access.gateway.public.admission, "queue_turn", queued.append)
-    silent, waiting = (
-        await access.raw(b""),
-        await access.raw(b"GET / HTTP/1.1\r\nHost: blog.localhost\r\n\r\n"),
-    )
+    silent = await access.raw(b"")
+    waiting = await access.raw(b"GET / HTTP/1.1\r\nHost: blog.localhost\r\n\r\n")
     assert await silent[0].read() == b""
     await asyncio.sleep(1)
     queued.pop()()
@@ -288,7 +295,8 @@ async def test_a_request_that_waits_for_its_turn_does_not_time_out(open_public, 
 
 async def test_the_members_listener_has_no_limits_and_no_log(open_access, group, tmp_path):
     await group.add(respond)
-    settings, log = PublicGatewaySettings(1, 1, 1), AccessLog(tmp_path / "access.log")
+    settings = PublicGatewaySettings(1, 1, 1)
+    log = AccessLog(tmp_path / "access.log")
     access = await open_access(public=PublicTraffic(LoadController(settings), log))
     assert set(await asyncio.gather(*(visit(access, "203.0.113.1") for _ in range(9)))) == {(200, "")}
     await log.close()

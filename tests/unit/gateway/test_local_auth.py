@@ -25,7 +25,8 @@ def test_only_open_connections_have_an_owner(ask, bound, dialed):
     with listener, client, listener.accept()[0] as accepted:
         user = os.geteuid() or 4711
         os.fchown(client.fileno(), user, -1)
-        end, server_address = accepted.getpeername()[:2], accepted.getsockname()[:2]
+        end = accepted.getpeername()[:2]
+        server_address = accepted.getsockname()[:2]
         assert ask(end, server_address) == user
         assert ask(server_address, (bound, 1)) is None, "who listens there is not connected"
         client.close()

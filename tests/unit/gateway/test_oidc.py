@@ -20,7 +20,8 @@ from colla.model.single_sign_on import SignedInUser
 from colla.node.ingress.single_sign_on import _generate_signing_key
 
 NOW_S = time.time()
-ORIGIN, VERIFIER = "https://git.club.example", "v" * 43
+ORIGIN = "https://git.club.example"
+VERIFIER = "v" * 43
 CALLBACK = f"{ORIGIN}/callback"
 ANNA = SignedInUser("a1", "anna", "anna", "admin")
 CONTEXT = OidcContext("http://127.0.0.1:42001", ORIGIN, [CALLBACK], "secret", ANNA, lambda _: True)
@@ -146,7 +147,8 @@ def test_an_anonymous_visitor_is_sent_to_sign_in(provider: OidcProvider) -> None
 
 @pytest.mark.extended
 def test_a_failover_or_restart_cannot_redeem_a_code_again(provider: OidcProvider, key: str) -> None:
-    code, replicated = authorize(provider)["code"], CONTEXT._replace(has_other_replicas=True)
+    code = authorize(provider)["code"]
+    replicated = CONTEXT._replace(has_other_replicas=True)
     assert "error" in redeem(OidcProvider(key, NOW_S - 1), code)
     assert "error" in redeem(OidcProvider(key, NOW_S + 1), code, replicated, after_s=2)
     assert "error" in redeem(OidcProvider(_generate_signing_key(), NOW_S - 1), code, replicated)
@@ -156,7 +158,8 @@ def test_a_failover_or_restart_cannot_redeem_a_code_again(provider: OidcProvider
 def test_codes_and_access_tokens_are_not_interchangeable(provider: OidcProvider) -> None:
     code = authorize(provider)["code"]
     assert get(provider, "/userinfo", authorization=f"Bearer {code}").status == 401
-    token, revoked = redeem(provider, code)["access_token"], CONTEXT._replace(has_access=lambda _: False)
+    token = redeem(provider, code)["access_token"]
+    revoked = CONTEXT._replace(has_access=lambda _: False)
     assert "error" in redeem(provider, token)
     assert get(provider, "/userinfo", revoked, authorization=f"Bearer {token}").status == 401
 
@@ -165,7 +168,8 @@ def test_a_full_memory_refuses_codes_instead_of_forgetting(
     provider: OidcProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(oidc, "REDEEMED_MAX", 1)
-    first, second = authorize(provider)["code"], authorize(provider)["code"]
+    first = authorize(provider)["code"]
+    second = authorize(provider)["code"]
     assert ["error" in redeem(provider, code) for code in (first, second, first)] == [False, True, True]
 
 

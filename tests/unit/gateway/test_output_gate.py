@@ -15,7 +15,8 @@ class GatedProgram:
     """A fake program with the given output, whose replication the test acknowledges by hand."""
 
     def __init__(self, *pieces: bytes | OSError) -> None:
-        self.pieces, self.closed = list(pieces), ""
+        self.pieces = list(pieces)
+        self.closed = ""
         self.asked: list[asyncio.Future[None]] = []
         self.held = OutputGateStream(self, self.confirmed, lambda: self.closed)
 

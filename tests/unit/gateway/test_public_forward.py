@@ -26,7 +26,9 @@ from colla.model.service_ports import check_ports, list_extra_ports, list_public
 from colla.node.domains import published_ports
 from colla.node.ingress.service_access import _select_port
 
-WEB, SSH, ADMIN = ContainerPort("a", 3000), ContainerPort("a", 22, "tcp", 222), ContainerPort("a", 9000)
+WEB = ContainerPort("a", 3000)
+SSH = ContainerPort("a", 22, "tcp", 222)
+ADMIN = ContainerPort("a", 9000)
 
 
 def make_pod(**settings: tuple[str, ...]) -> Specification:
@@ -74,7 +76,8 @@ def test_shim_connects_only_to_a_declared_port_that_is_not_reserved(declared: bo
         socket.create_connection(listener.getsockname()) as node,
         selectors.DefaultSelector() as selector,
     ):
-        number, relayed = program.getsockname()[1], []
+        number = program.getsockname()[1]
+        relayed = []
 
         def relay(client: socket.socket, upstream: socket.socket, first_bytes: bytes) -> None:
             relayed.append(first_bytes)
@@ -101,7 +104,8 @@ async def test_published_port_never_takes_a_local_port_of_https(monkeypatch, num
     core = SimpleNamespace(
         contribution=contribution, identity=SimpleNamespace(secret=SimpleNamespace(seed=bytes(32)))
     )
-    events, stored = [], SimpleNamespace(current=SimpleNamespace(port_mapping=False))
+    events = []
+    stored = SimpleNamespace(current=SimpleNamespace(port_mapping=False))
     manager = published_ports.PublishedPortManager(lambda: core, RecordingForwards(), stored, events.append)
     await manager._try_to_open(PublicPort(number, "tcp", b"service", 22), "git", SSH)
     await manager.close()
@@ -126,7 +130,8 @@ class RecordingForwards:
 
 async def test_one_visitor_cannot_take_all_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(public_forward, "CLIENT_CONNECTIONS_MAX", 2)
-    forwards, listener = RecordingForwards(), socket.create_server(("127.0.0.1", 0))
+    forwards = RecordingForwards()
+    listener = socket.create_server(("127.0.0.1", 0))
     forward = PublicTcpForward(forwards, "git", 0, SSH)
     await forward.listen(listener)
     sources = ("127.0.0.1", "127.0.0.1", "127.0.0.1", "127.0.0.2")
@@ -152,7 +157,8 @@ class UdpBench:
     """A public UDP port on loopback, and the sockets of its sources."""
 
     def __init__(self, stack: contextlib.AsyncExitStack) -> None:
-        self.forwards, self._stack = RecordingForwards(), stack
+        self.forwards = RecordingForwards()
+        self._stack = stack
         self.listener = self.bind("127.0.0.1")
         self.forward = PublicUdpForward(self.forwards, "game", 0, None)
 
@@ -163,7 +169,8 @@ class UdpBench:
 
     async def query(self, address: str, *replies: bytes) -> tuple[socket.socket, bytes]:
         """Open a session, have the service reply, and return the source and the first reply to reach it."""
-        source, before = self.bind(address), len(self.forwards.streams)
+        source = self.bind(address)
+        before = len(self.forwards.streams)
         source.sendto(b"a query", self.listener.getsockname())
         await eventually(lambda: len(self.forwards.streams) > before, "the source has a session")
         await self.forwards.streams[-1].write(b"".join(len(one).to_bytes(2) + one for one in replies))
@@ -195,7 +202,8 @@ async def test_sessions_that_keep_sending_do_not_lock_out_another_client(udp: Ud
 
 async def test_forged_sources_do_not_evict_a_player(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(public_forward, "UDP_SESSIONS_MAX", 2)
-    forwards, loop = RecordingForwards(), asyncio.get_running_loop()
+    forwards = RecordingForwards()
+    loop = asyncio.get_running_loop()
     listener, player, *forged = (
         socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(5)
     )

@@ -277,7 +277,8 @@ async def test_dashboard_is_served_only_to_the_member(open_access, group):
         asked.append(target)
         return web.Response(text="mine")
 
-    own, public = await open_access(dashboard=page), await open_access(dashboard=page, public_only=True)
+    own = await open_access(dashboard=page)
+    public = await open_access(dashboard=page, public_only=True)
     for host in ("localhost", "127.0.0.1", "[::1]"):
         async with own.ask("/a?b", host=host) as answer:
             assert (answer.status, await answer.text()) == (200, "mine")

@@ -48,7 +48,10 @@ class Club:
     """Three simulated nodes with a gateway each. The first two are the gateways of the domain."""
 
     def __init__(self, group: SimGroup) -> None:
-        self.group, self.services, self.ports, self.gateways = group, {}, [], []
+        self.group = group
+        self.services = {}
+        self.ports = []
+        self.gateways = []
         for url in (WIKI, DIARY, BLOG, OUTSIDE):
             host = urlsplit(url).netloc
             request = group.make_create_request(host.partition(".")[0], group[0], 1)
@@ -85,7 +88,9 @@ class Browser:
     """Keeps cookies by host, follows redirects, and sends what a TLS proxy would."""
 
     def __init__(self, club: Club) -> None:
-        self.club, self.gateway, self.history = club, 0, []
+        self.club = club
+        self.gateway = 0
+        self.history = []
         self.cookies: dict[tuple[str, str], str] = {}
 
     async def send(self, url: str, method: str = "GET", data: Any = None, **headers: str) -> Page:
@@ -138,11 +143,13 @@ async def mirror(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
     made = Club(start_sim_group(3, settle_s=2.0))
     monkeypatch.setattr("colla.node.ingress.token_lookup.now", lambda: Instant(0.0, 0.0))
-    program, gateways = await asyncio.start_server(mirror, "127.0.0.1", 0), made.gateways
+    program = await asyncio.start_server(mirror, "127.0.0.1", 0)
+    gateways = made.gateways
 
     def make_node(host: SimHost) -> Any:
         def locate(name: str) -> ResolvedService:
-            service, where = host.core.catalog.by_name(name), UpstreamLocation(b"r", b"n", "attic", 0)
+            service = host.core.catalog.by_name(name)
+            where = UpstreamLocation(b"r", b"n", "attic", 0)
             return ResolvedService(service.id, name, "circle", (where,), public=service.specification.public)
 
         async def tunnel(node: bytes, service: bytes, replica: bytes, caller: Any, *_: Any, **__: Any) -> Any:
@@ -158,7 +165,8 @@ async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
         return SimpleNamespace(locate=locate, locate_domain=lambda _: locate("blog"), open=tunnel)
 
     for host in made.group.hosts:
-        node, tokens = make_node(host), NodeAccessTokens(lambda one=host: one.core, multicast=False)
+        node = make_node(host)
+        tokens = NodeAccessTokens(lambda one=host: one.core, multicast=False)
         gateways.append(SignInGateway(node, node, Random(0), tokens))
         config = ListenerConfig(port=0, public_only=True, proxies=("127.0.0.1",))
         made.ports.append(await gateways[-1].listen(config))
@@ -202,7 +210,8 @@ async def test_a_stranger_who_enters_the_password_returns_to_the_page(club: Club
 
 
 async def test_a_private_name_looks_like_one_that_does_not_exist(club: Club) -> None:
-    stranger, phone = Browser(club), await sign_in(club, "grandma", WIKI)
+    stranger = Browser(club)
+    phone = await sign_in(club, "grandma", WIKI)
     requests = [
         NAVIGATION,
         {},
@@ -218,7 +227,8 @@ async def test_a_private_name_looks_like_one_that_does_not_exist(club: Club) -> 
                 text = f"{page.status} {sorted(page.headers.items())} {page.text}".replace(name, "")
                 seen.append(re.sub(r"(nonce=|challenge=)[\w-]+|\d\d:\d\d:\d\d", "", text))
             assert seen[0] == seen[1]
-    diary, nothing = await phone.open(f"{DIARY}/"), await phone.open(f"{NOTHING}/")
+    diary = await phone.open(f"{DIARY}/")
+    nothing = await phone.open(f"{NOTHING}/")
     assert (diary.status, diary.text) == (403, nothing.text)
     for path in ("/", "/manifest.webmanifest"):
         text = (await stranger.open(LOGIN + path)).text
@@ -246,7 +256,8 @@ async def test_redirects_stay_at_the_service(club: Club) -> None:
 
 async def test_urls_are_useless_in_another_browser(club: Club) -> None:
     """A thief who reads the logs gets no session, and cannot plant their own in the victim's browser."""
-    victim, thief = await sign_in(club, "grandma"), await sign_in(club, "thief")
+    victim = await sign_in(club, "grandma")
+    thief = await sign_in(club, "thief")
     lure = (await thief.send(f"{WIKI}/", **NAVIGATION)).headers["Location"]
     logged = (await victim.send(lure, **NAVIGATION)).headers["Location"]
     assert "session" in parse_qs(urlsplit(logged).query)
@@ -261,7 +272,8 @@ async def test_urls_are_useless_in_another_browser(club: Club) -> None:
 
 
 async def test_a_link_from_a_page_needs_a_confirmation(club: Club) -> None:
-    password, link = club.create_token("mallory"), f"{LOGIN}/.colla/token"
+    password = club.create_token("mallory")
+    link = f"{LOGIN}/.colla/token"
     for browser, url, site in (
         (Browser(club), link, "same-site"),
         (Browser(club), f"{link}?host=wiki.club.example", "none"),
@@ -300,9 +312,11 @@ async def test_a_sibling_service_gets_nothing(club: Club) -> None:
 
 
 async def test_the_node_of_a_replica_cannot_make_a_session_from_a_proof(club: Club) -> None:
-    gateway, service = club.group[0], club.services[WIKI]
+    gateway = club.group[0]
+    service = club.services[WIKI]
     tokens = NodeAccessTokens(lambda: gateway.core, multicast=False)
-    password, thief = club.create_token("grandma"), Browser(club)
+    password = club.create_token("grandma")
+    thief = Browser(club)
     proof = tokens.make_caller(password, service).proof
     forged = msgspec.msgpack.encode((proof, {gateway.node[:8]: proof[32:]}))
     genuine = tokens.issue_session(tokens.derive_key(password), service, "wiki.club.example")
@@ -314,7 +328,8 @@ async def test_the_node_of_a_replica_cannot_make_a_session_from_a_proof(club: Cl
 
 
 async def test_an_app_sends_the_token_in_a_header(club: Club) -> None:
-    app, password = Browser(club), club.create_token("tablet", WIKI)
+    app = Browser(club)
+    password = club.create_token("tablet", WIKI)
     basic = "Basic " + b64encode(f"me:{password}".encode()).decode()
     page = await app.send(f"{WIKI}/", "PUT", Authorization="Bearer own", **{TOKEN_HEADER: password})
     assert page.text.startswith("as tablet") and "Bearer own" in page.text and password not in page.text
@@ -377,10 +392,13 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
         settings = DomainSettings(tuple(one.node for one in hosts))
         club.write(SetDomain(GroupDomain(domain, club.group.get_owner(club.group[0]).id, settings)))
 
-    own_login, views, operates = "https://login.own.example", "views /api/x?y", "operates /api/x?y"
+    own_login = "https://login.own.example"
+    views = "views /api/x?y"
+    operates = "operates /api/x?y"
     serve_from(club.group[0])
     for gateway in club.gateways:
-        gateway.dashboard, gateway.terminates_tls = describe, True
+        gateway.dashboard = describe
+        gateway.terminates_tls = True
     operator = await visit("operator", personal=True, operator_domain="own.example")
     assert await fetch(operator) == operates
     assert await fetch(operator, Origin="https://wiki.own.example") == 403
@@ -395,7 +413,8 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
 
     operator.gateway = 1
     assert await fetch(operator) == views, "another member's node"
-    operator.gateway, club.gateways[0].terminates_tls = 0, False
+    operator.gateway = 0
+    club.gateways[0].terminates_tls = False
     assert await fetch(operator) == views, "behind a reverse proxy"
     club.gateways[0].terminates_tls = True
     for hosts in ((club.group[0], club.group[1]), (club.group[0],)):

@@ -59,7 +59,8 @@ async def test_a_replica_that_is_no_longer_listed_may_finish(access, group, meth
 async def test_a_long_request_outlives_its_replica_only_if_safe(
     access, group, sticky, method, status, resent
 ):
-    lost, successor = await group.add(responding_after(1000)), await group.add(responding_after(0))
+    lost = await group.add(responding_after(1000))
+    successor = await group.add(responding_after(0))
     group.locate_only(lost, sticky=sticky, desired_replicas=1)
     asking = asyncio.create_task(ask(access, method))
     await asyncio.sleep(12)
@@ -80,7 +81,8 @@ async def test_a_slow_download_is_not_cut_off_while_it_progresses(access, group,
         while True:
             await response.write(bytes(1 << 16))
 
-    replica, loop = await group.add(endless), asyncio.get_running_loop()
+    replica = await group.add(endless)
+    loop = asyncio.get_running_loop()
     with socket.socket() as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         client.setblocking(False)

@@ -34,7 +34,8 @@ async def test_requests_stick_to_one_replica_under_load(access, group):
 
 
 async def test_affinity_cookie_works_on_any_gateway_and_is_stripped(open_access, group):
-    near, far = await group.add(responding_with("near")), await group.add(responding_with("far "), near=1.0)
+    near = await group.add(responding_with("near"))
+    far = await group.add(responding_with("far "), near=1.0)
     group.locate_only(far, sticky=True)
     async with (await open_access()).ask() as answer:
         cookie = {"Cookie": answer.headers["Set-Cookie"].partition(";")[0] + "; own=1"}
@@ -49,7 +50,8 @@ async def test_affinity_cookie_works_on_any_gateway_and_is_stripped(open_access,
 
 @pytest.mark.parametrize("fault", ["refuse", "hang_open"])
 async def test_client_sticks_to_the_new_replica_after_failover(access, group, fault):
-    near, far = await group.add(responding_with("near")), await group.add(responding_with("far"), near=1.0)
+    near = await group.add(responding_with("near"))
+    far = await group.add(responding_with("far"), near=1.0)
     group.locate_only(near, far, sticky=True)
     near.fault = fault
     assert await text(access, method="POST") == "far"
@@ -63,7 +65,8 @@ async def test_broken_connection_does_not_cause_failover(access, group):
         request.transport.abort()
         return web.Response()
 
-    near, far = await group.add(breaking), await group.add(responding_with("far"), near=1.0)
+    near = await group.add(breaking)
+    far = await group.add(responding_with("far"), near=1.0)
     group.locate_only(near, far, sticky=True)
     async with access.ask() as answer:
         assert answer.status == 502 and not far.requests
@@ -71,10 +74,8 @@ async def test_broken_connection_does_not_cause_failover(access, group):
 
 @pytest.mark.parametrize(("fault", "method"), [("refuse", "POST"), ("hang_open", "POST"), ("", "GET")])
 async def test_a_request_waits_for_the_successor(access, group, fault, method):
-    dead, successor = (
-        await group.add(responding_with("never", 1000)),
-        await group.add(responding_with("next")),
-    )
+    dead = await group.add(responding_with("never", 1000))
+    successor = await group.add(responding_with("next"))
     dead.fault = fault
     group.locate_only(dead, sticky=True, desired_replicas=1)
     asking = asyncio.create_task(text(access, method=method))

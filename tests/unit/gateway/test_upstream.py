@@ -242,7 +242,8 @@ async def test_a_replica_that_comes_back_within_two_seconds_saves_the_request(ac
 
     async def come_back() -> None:
         await asyncio.sleep(0.5)  # the outage itself
-        replica.endpoint, replica.fault = living.endpoint, ""
+        replica.endpoint = living.endpoint
+        replica.fault = ""
 
     coming = asyncio.create_task(come_back())
     assert await _read(access) == "back"

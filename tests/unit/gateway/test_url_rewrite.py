@@ -8,7 +8,8 @@ from aiohttp import web
 from colla.gateway.http1 import UpstreamResponseHead
 from colla.gateway.url_rewrite import UrlRewriter
 
-BASE_URL, PHONE = "https://blog.example.org", "http://192.168.1.5:20001"
+BASE_URL = "https://blog.example.org"
+PHONE = "http://192.168.1.5:20001"
 PAGE = (
     r'<a href="{at}/a"><img srcset="{at}/1 2x, {at}/2 3x"><script>x={{"api":"{escaped}\/api",'
     r'"draft":"<a href=\"https:\/\/blog.example.org\">"}}</script><input value="https://blog.example.org">'

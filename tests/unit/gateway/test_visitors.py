@@ -49,7 +49,8 @@ async def test_a_proxy_on_a_unix_socket_reports_the_visitor(group: Any) -> None:
         return web.json_response([request.headers.getall(f"X-Forwarded-{one}") for one in ("For", "Proto")])
 
     group.locate_only(await group.add(mirror), public=True)
-    gateway, path = Gateway(group, group, Random(1)), str(group.directory / "proxy.sock")
+    gateway = Gateway(group, group, Random(1))
+    path = str(group.directory / "proxy.sock")
     await gateway.serve_proxy(socket.create_server(path, family=socket.AF_UNIX))  # type: ignore[arg-type]
     headers = {"X-Forwarded-For": "10.0.0.1, 203.0.113.7", "X-Forwarded-Proto": "https"}
     async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(path)) as client:

@@ -58,7 +58,8 @@ def test_saved_scenario_replays_like_its_seed(tmp_path: Path) -> None:
 
 
 def test_failure_is_reported_and_shrunk(tmp_path: Path) -> None:
-    file, small = tmp_path / "hasty.toml", tmp_path / "small.toml"
+    file = tmp_path / "hasty.toml"
+    small = tmp_path / "small.toml"
     file.write_text(FAILING_SCENARIO)
     failed = RUNNER.invoke(app, ["run", str(file), "--seed", "3", "--shrink", str(small)])
     assert failed.exit_code == 1

@@ -56,11 +56,13 @@ def test_same_seed_gives_same_files(tmp_path: Path) -> None:
         command += ["--quiet", "40", "--create", "0.6", "--activate", "0.6"]
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         subprocess.run(command, env=environment, check=True, capture_output=True)
-    one, two = tmp_path / "1", tmp_path / "2"
+    one = tmp_path / "1"
+    two = tmp_path / "2"
     names = sorted(path.name for path in one.iterdir())
     assert {"consistent.csv", "consistent.png", "consistent.svg", "paper.jsonl", "runs.csv"} < set(names)
     for name in names:
-        first, second = (one / name).read_bytes(), (two / name).read_bytes()
+        first = (one / name).read_bytes()
+        second = (two / name).read_bytes()
         if name == "paper.jsonl":  # The lines are in the order in which the runs finished.
             first, second = (b"\n".join(sorted(text.splitlines())) for text in (first, second))
         assert first == second, name
@@ -74,7 +76,8 @@ def test_quiet_group_is_consistent_and_crash_is_detected(election: ElectionKind)
     found = run.run_quiet_phase()
     assert found.reached in (0, 1, 2), found
     assert found.active > 0
-    group, connected = run.group, run.generator.get_connected_hosts()
+    group = run.group
+    connected = run.generator.get_connected_hosts()
     service = next(each for each in connected[0].core.catalog.services() if each.active)
     holder = next(one for one in connected if one.environment.get_replicas(service.id))
     holder.environment.crash(service.id)
@@ -85,7 +88,9 @@ def test_quiet_group_is_consistent_and_crash_is_detected(election: ElectionKind)
 def test_isolated_node_is_disconnected_until_reconnected() -> None:
     run = PaperRun(case())
     run.start_hosts()
-    people, one, other = run.generator, run.group[0], run.group[1]
+    people = run.generator
+    one = run.group[0]
+    other = run.group[1]
     people._isolated.names[one.name] = None
     run.group.network.notify_changed()
     assert one not in people.get_connected_hosts()
@@ -105,10 +110,8 @@ def test_profiles_and_elections_share_workload_seed() -> None:
 
 
 def test_profiles_configure_expected_mechanisms() -> None:
-    plain, paper = (
-        make_profile_config(PaperProfile.PLAIN, 20.0),
-        make_profile_config(PaperProfile.PAPER, 20.0),
-    )
+    plain = make_profile_config(PaperProfile.PLAIN, 20.0)
+    paper = make_profile_config(PaperProfile.PAPER, 20.0)
     for config in (plain, paper):
         assert config.iterations.length_s == 20.0
         assert not config.presence.heartbeats

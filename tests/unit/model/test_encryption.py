@@ -25,7 +25,8 @@ SEED = bytes(range(32))
 
 
 def test_wrapped_secret_is_bound_to_key_and_purpose() -> None:
-    key, other = DecryptionKey(SEED), DecryptionKey(bytes(32))
+    key = DecryptionKey(SEED)
+    other = DecryptionKey(bytes(32))
     wrapped = wrap_key(SecretKey(SEED).public, b"secret", b"purpose", bytes(EPHEMERAL_BYTES))
     assert key.unwrap(wrapped, b"purpose") == b"secret"
     for damaged in (wrapped[:-1], b"", bytes([wrapped[0] ^ 1]) + wrapped[1:], wrapped[:-1] + b"x"):
@@ -46,7 +47,8 @@ def test_derived_key_is_stable_and_hidden_in_repr() -> None:
 
 def test_segments_decrypt_only_intact_and_in_position() -> None:
     cipher = ContentCipher(bytes(CONTENT_KEY_BYTES))
-    first, last = cipher.encrypt(0, False, b"first"), cipher.encrypt(1, True, b"last")
+    first = cipher.encrypt(0, False, b"first")
+    last = cipher.encrypt(1, True, b"last")
     assert len(first) == len(b"first") + TAG_BYTES
     assert (cipher.decrypt(0, False, first), cipher.decrypt(1, True, last)) == (b"first", b"last")
     for place, is_last, sealed in (

@@ -75,7 +75,8 @@ def test_fractional_cpu_is_not_hard_limit() -> None:
 
 def test_allowed_nodes_are_listed_ones_and_those_of_owner() -> None:
     ana, ben, cleo = (MemberId(name * 32) for name in (b"a", b"b", b"c"))
-    laptop, attic = NodeId(b"l" * 32), NodeId(b"t" * 32)
+    laptop = NodeId(b"l" * 32)
+    attic = NodeId(b"t" * 32)
 
     def wiki(runs_on: AllowedNodes, adopted_by: bytes = b"") -> Service:
         said: Any = msgspec.structs.asdict(msgspec.structs.replace(WIKI, runs_on=runs_on))
@@ -88,7 +89,8 @@ def test_allowed_nodes_are_listed_ones_and_those_of_owner() -> None:
             adopted_by=MemberId(adopted_by),
         )
 
-    anybodys, named = wiki(AllowedNodes()), wiki(AllowedNodes((ben.hex(),), (attic.hex(),)))
+    anybodys = wiki(AllowedNodes())
+    named = wiki(AllowedNodes((ben.hex(),), (attic.hex(),)))
     for member in (ana, ben, cleo, None):
         assert anybodys.allows_node(laptop, member)
         assert named.allows_node(laptop, member) == (member in (ana, ben))

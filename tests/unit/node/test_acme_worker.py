@@ -46,7 +46,8 @@ async def acme() -> AsyncIterator[AcmeFixture]:
 
 
 async def test_renewal_follows_ari_resumes_an_order_and_obeys_a_refusal(acme: AcmeFixture) -> None:
-    first, orders = await acme.run(), acme.authority.orders
+    first = await acme.run()
+    orders = acme.authority.orders
     assert first.issued is not None, first.error
     resumed = await acme.run(order_url=acme.presented[0].order_url)
     assert (resumed.chain, len(orders)) == (first.chain, 1)

@@ -13,7 +13,8 @@ from colla.node.api.routes import _stream_response
 
 
 async def test_a_failed_write_closes_the_handler_without_the_garbage_collector() -> None:
-    lock, writer = asyncio.Lock(), AsyncMock(StreamWriter)
+    lock = asyncio.Lock()
+    writer = AsyncMock(StreamWriter)
     writer.write.side_effect = ConnectionResetError
 
     async def report_progress() -> AsyncIterator[int]:

@@ -75,7 +75,8 @@ async def test_a_catalog_cannot_point_to_another_server(
 
     downloaded: list[str] = []
     monkeypatch.setattr(app_icons, "_download", download)
-    cache, source = AppIconCache(tmp_path), "https://example.org/x/apps.json"
+    cache = AppIconCache(tmp_path)
+    source = "https://example.org/x/apps.json"
     for icon in ("http://10.0.0.1/a.png", "//router/a.png", "@router/a.png", "../a.png", "reboot?now=a.png"):
         await cache.fetch_data_url(make_app(source, icon))
     await cache.fetch_data_url(make_app("http://rebinding.example/apps.json", "a.png"))

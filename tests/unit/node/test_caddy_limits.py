@@ -38,7 +38,8 @@ class FrontBench:
     def __init__(self, stack: contextlib.AsyncExitStack, directory: Path) -> None:
         self.heads: list[bytes] = []
         self.sent_bytes = self.canceled_count = 0
-        self._stack, self._process = stack, caddy.CaddyProcess(directory)
+        self._stack = stack
+        self._process = caddy.CaddyProcess(directory)
 
     async def start(self, **settings: int) -> None:
         def record_canceled(address: str, count: int) -> None:
@@ -74,7 +75,8 @@ class FrontBench:
         self, source: str = "127.0.0.1", protocols: tuple[str, ...] = ("h2", "http/1.1")
     ) -> Connection:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         context.set_alpn_protocols(protocols)
         reader, writer = await asyncio.open_connection(
             *self._address, ssl=context, server_hostname=PROBE_HOST, local_addr=(source, 0)

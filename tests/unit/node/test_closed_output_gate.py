@@ -13,7 +13,8 @@ from colla.node.ingress import service_access
 
 async def test_service_call_waits_for_output_gate_to_open(monkeypatch):
     monkeypatch.setattr(service_access, "connect_replica", connect := AsyncMock())
-    core, volumes = Mock(), Mock(gate_closed_reason=Mock(side_effect=["an election is in progress", ""]))
+    core = Mock()
+    volumes = Mock(gate_closed_reason=Mock(side_effect=["an election is in progress", ""]))
     core.catalog.service.return_value = Service(b"s", Specification("notes", "process"), True, 1)
     located = Mock(locations=[Mock(node=core.identity.node, near=0.0)])
     resolver = Mock(locate=lambda _: located, locate_fresh=AsyncMock(return_value=located))

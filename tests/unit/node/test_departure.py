@@ -30,7 +30,8 @@ from colla.node.operations import ApiOperation
 from colla.node.storage.group_directory import create_group
 from colla.node.volumes.volume_replica import STORE_FILE
 
-ME, OTHER = NodeId(b"me"), NodeId(b"other")
+ME = NodeId(b"me")
+OTHER = NodeId(b"other")
 
 
 def at(term: int, number: int) -> VolumeContents:

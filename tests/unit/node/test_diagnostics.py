@@ -33,7 +33,8 @@ async def test_modified_file_stops_replica_but_added_file_does_not(
     files = (await store.put(tmp_path / "site")).object
     served = await store.materialize(files, tmp_path / "artifacts" / "static" / files.hex())
     replicas = cast(Any, ReplicaManager(tmp_path, store, told.append, lambda: False))
-    replicas._clients["static"], replicas._endpoints[REPLICA] = AsyncMock(), None
+    replicas._clients["static"] = AsyncMock()
+    replicas._endpoints[REPLICA] = None
     replicas._tracked[REPLICA] = TrackedReplica("static", ServiceId(b"s" * 16), 1, files.hex())
     verifying = asyncio.create_task(diagnostics.CorruptionMonitor(told.append).verify_periodically(replicas))
     try:

@@ -56,7 +56,8 @@ def test_gateway_is_listed_only_if_it_works_or_nothing_is_better(changes, answer
 
 
 def test_unreachable_gateway_with_more_certificates_does_not_displace_a_reachable_one() -> None:
-    hosts, closed = ["wiki.club.org", "new.club.org"], replace(A, unreached=("a",))
+    hosts = ["wiki.club.org", "new.club.org"]
+    closed = replace(A, unreached=("a",))
     behind = replace(B, expiries={"wiki.club.org": 1 << 40})
     assert choose_addresses([closed, behind], hosts, [], 9999) == ("b",)
     # Without its address in DNS, the reachable gateway could never pass its first validation.
@@ -71,7 +72,8 @@ async def test_restarted_gateway_probes_the_others_before_it_updates_the_provide
     async def update(provider: DnsProvider, secret: str, addresses: tuple[str, ...], _: object) -> None:
         written.append(addresses)
 
-    written, key = [], SecretKey(bytes(32))
+    written = []
+    key = SecretKey(bytes(32))
     provider = encrypt_secret("club.org", PROVIDER, "token", [key.public])
     domain = GroupDomain("club.org", b"", DomainSettings(dns="provider", provider=provider))
     registry = SimpleNamespace(
@@ -96,7 +98,10 @@ async def test_restarted_gateway_probes_the_others_before_it_updates_the_provide
 
 @pytest.mark.parametrize("seed", range(10))
 def test_flapping_gateways_stay_within_the_providers_limit_and_converge(seed: int) -> None:
-    rng, schedule, attempts_s, working = Random(seed), ProviderSchedule(is_limited=True), [], ("a",)
+    rng = Random(seed)
+    schedule = ProviderSchedule(is_limited=True)
+    attempts_s = []
+    working = ("a",)
     for now_s in range(4000):
         if now_s < 3000 and rng.random() < 0.05:
             working = tuple(one for one in "abc" if rng.random() < 0.6 or (one == "a" and now_s > 2000))
@@ -120,7 +125,8 @@ def test_dead_address_is_removed_at_once_and_a_refusal_is_not_repeated_soon() ->
 
 
 def test_secret_opens_only_on_its_node_and_for_its_server() -> None:
-    key, other = SecretKey(bytes(32)), SecretKey(bytes(range(32)))
+    key = SecretKey(bytes(32))
+    other = SecretKey(bytes(range(32)))
     sealed = encrypt_secret("club.org", PROVIDER, "token", [key.public])
     assert decrypt_secret("club.org", sealed, key.public, key.seed) == "token"
     assert decrypt_secret("club.org", sealed, key.public, other.seed) is None
@@ -186,7 +192,9 @@ async def test_dyndns2_sends_all_addresses_and_believes_only_a_confirmation(monk
         seen.append((dict(request.query), request.headers["Authorization"]))
         return web.Response(status=status, text=text)
 
-    seen, app, failure = [], web.Application(), ""
+    seen = []
+    app = web.Application()
+    failure = ""
     app.router.add_get("/nic/update", respond)
     monkeypatch.setattr(dns_providers, "_is_https_url", bool)
     async with TestServer(app) as server:
@@ -231,7 +239,8 @@ def test_name_server_answers_only_for_its_zone(responder, name: str, kind: str, 
 @pytest.mark.extended
 def test_name_server_amplifies_no_flood_and_survives_garbage(responder, monkeypatch) -> None:
     monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
-    query, rng = dns.message.make_query("club.org", "SOA", use_edns=0).to_wire(), Random(1)
+    query = dns.message.make_query("club.org", "SOA", use_edns=0).to_wire()
+    rng = Random(1)
     responses = [responder.respond(query, f"9.9.9.{number}") for number in range(250)]
     assert sum(len(one) > len(query) for one in responses) == name_server.RESPONSES_PER_S
     assert len(responder.respond(query, "8.8.8.8")) > len(query)

@@ -29,7 +29,8 @@ from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
 from colla.node.volumes.store import VolumeStore
 from colla.project.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
 
-OLD, NEW = 1, 99
+OLD = 1
+NEW = 99
 other_versions = pytest.mark.parametrize("version", [OLD, NEW])
 
 
@@ -141,7 +142,8 @@ def test_backup_of_another_version_is_refused(tmp_path: Path, version: int) -> N
 
 @other_versions
 def test_list_of_deployed_files_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
-    volume, deployed = tmp_path / "volume", tmp_path / "deployed"
+    volume = tmp_path / "volume"
+    deployed = tmp_path / "deployed"
     volume.mkdir()
     deployed.mkdir()
 

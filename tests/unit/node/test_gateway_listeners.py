@@ -95,7 +95,8 @@ async def get(port: int, host: str) -> tuple[int, str]:
 
 @pytest.mark.extended
 async def test_contributed_listener_follows_setting_and_hides_private_services() -> None:
-    resolver, port = FakeResolver(), free_port()
+    resolver = FakeResolver()
+    port = free_port()
     listeners = GatewayListeners(resolver, resolver, print, None, NO_TOKENS)
     try:
         await listeners.open_local(0, fixed=True)
@@ -139,10 +140,8 @@ async def test_listeners_also_bind_ipv6_loopback() -> None:
     except OSError:
         pytest.skip("this machine has no IPv6 on loopback")
     told: list[LocalEvent] = []
-    listeners, forwards = (
-        GatewayListeners(FakeResolver(), FakeResolver(), told.append, None, NO_TOKENS),
-        PortForwardManager(FakeResolver(), FakeResolver(), Random(1)),
-    )
+    listeners = GatewayListeners(FakeResolver(), FakeResolver(), told.append, None, NO_TOKENS)
+    forwards = PortForwardManager(FakeResolver(), FakeResolver(), Random(1))
     try:
         await listeners.open_local(taken.getsockname()[1], fixed=False)
         assert [one.kind for one in told] == ["gateway_moved"]
@@ -306,7 +305,8 @@ async def test_stalled_egress_connections_are_evicted(
     monkeypatch.setattr("colla.fair_pool.BULK_STALL_S", 0.0)
     monkeypatch.setattr("colla.fair_pool.SWEEP_S", 0.01)
     monkeypatch.setattr("colla.http.destinations.is_external_address", lambda address, own: True)
-    path, writers = await open_socket(EGRESS_USE, contribution=Contribution(egress=True)), []
+    path = await open_socket(EGRESS_USE, contribution=Contribution(egress=True))
+    writers = []
     with socket.create_server(("127.0.0.1", 0)) as never_reads:
         request = f"right {EGRESS_USE}\nCONNECT 127.0.0.1:{never_reads.getsockname()[1]} HTTP/1.1\r\n\r\n"
         for _ in range(3):

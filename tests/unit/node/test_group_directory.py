@@ -92,7 +92,8 @@ def test_data_directory_that_is_a_file_is_rejected(tmp_path: Path) -> None:
 
 
 def test_unfinished_directories_are_ignored_and_expire(tmp_path: Path) -> None:
-    old, new = tmp_path / ".new-old", tmp_path / ".new-now"
+    old = tmp_path / ".new-old"
+    new = tmp_path / ".new-now"
     for left in (old, new):
         left.mkdir()
         (left / "settings.toml").write_text("")

@@ -37,13 +37,16 @@ def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
 
 
 def test_unconfirmed_spare_does_not_hide_that_writes_are_on_one_disk() -> None:
-    finding, cause = warn_about_service("a", "single_disk", ""), RiskCause("spare_unconfirmed")
+    finding = warn_about_service("a", "single_disk", "")
+    cause = RiskCause("spare_unconfirmed")
     assert not is_redundant(finding, ServiceAtRisk("a", "unknown", cause))
     assert is_redundant(finding, ServiceAtRisk("a", "stops", cause))
 
 
 def test_backups_and_phones_depend_on_nodes() -> None:
-    owners, gateways, tokens = {"attic": "anna", "loft": "ben"}, {"attic": "", "loft": "lan:8642"}, []
+    owners = {"attic": "anna", "loft": "ben"}
+    gateways = {"attic": "", "loft": "lan:8642"}
+    tokens = []
 
     def find_entry(node: str) -> SimpleNamespace:
         offer = SimpleNamespace(contribution=Contribution(gateway=gateways[node]))
@@ -69,7 +72,8 @@ def test_backups_and_phones_depend_on_nodes() -> None:
 
 
 def test_read_only_dashboard_gets_nothing_about_the_owner_of_its_node() -> None:
-    public, private = Finding("warning", "nodes_offline", ""), Finding("warning", "backup_problem", "")
+    public = Finding("warning", "nodes_offline", "")
+    private = Finding("warning", "backup_problem", "")
     health = HealthResponse((public, private), dependencies=(NodeDependency("alerts", ("attic",), ""),))
     assert _redact(health) == HealthResponse((public,))
 

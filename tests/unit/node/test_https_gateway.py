@@ -146,7 +146,8 @@ async def test_the_store_keeps_keys_private_and_survives_corrupt_files(tmp_path:
 
 
 def test_a_refusal_is_obeyed_but_a_wrong_clock_does_not_stop_orders_for_good() -> None:
-    me, now_s = NodeId(b"me"), 10.0**9
+    me = NodeId(b"me")
+    now_s = 10.0**9
     history = IssuanceHistory(me, [me], {})
     refused = RenewalSchedule().begin_attempt(now_s).obey_refusal(DAY_S, now_s)
     assert find_order_time("a.org", {"a.org": refused}, history, now_s) == now_s + DAY_S
@@ -154,7 +155,8 @@ def test_a_refusal_is_obeyed_but_a_wrong_clock_does_not_stop_orders_for_good() -
 
 
 def test_a_former_gateway_cannot_use_up_the_weekly_limit_with_copies_of_a_record() -> None:
-    (host,), name = start_sim_group(1, settle_s=1.0).hosts, "wiki.club.example"
+    (host,) = start_sim_group(1, settle_s=1.0).hosts
+    name = "wiki.club.example"
     body = encode_body(CertificateBody(name, 1, (IssuedCertificate(b"", b"", 1, 1),)))
     items = [(RecordKey(KIND_CERTIFICATE, hash_name(one)), body) for one in (name, "a.org", "b.org")]
     records, _ = host.core.record_set.write(TOPIC_DOMAINS, items, Instant(0.0, 0.0))
@@ -167,7 +169,8 @@ async def test_a_witness_probes_neither_its_own_lan_nor_its_router(monkeypatch: 
         requested.append(url)
         raise ConnectionRefusedError
 
-    requested, lan = [], [ipaddress.ip_network("3ffe:2:1::/48")]
+    requested = []
+    lan = [ipaddress.ip_network("3ffe:2:1::/48")]
     monkeypatch.setattr(aiohttp.ClientSession, "get", refuse)
     monkeypatch.setattr("colla.http.destinations.list_local_networks", lambda: lan)
     links = SimpleNamespace(list_own_hosts=lambda: ["192.88.99.1"])
@@ -185,7 +188,8 @@ async def test_endless_revocations_do_not_starve_an_order(tmp_path: Path, monkey
     async def note(*job: object) -> None:
         done.append("revoke" if len(job) == 1 else "order")
 
-    done, due = [], DueRevocation(CLUB, NodeId(b"eve"), "a.club.example", IssuedCertificate(b"", b"", 1))
+    done = []
+    due = DueRevocation(CLUB, NodeId(b"eve"), "a.club.example", IssuedCertificate(b"", b"", 1))
     core = SimpleNamespace(
         domains=SimpleNamespace(list_served_here=lambda: [CLUB]), identity=SimpleNamespace(node=b"me")
     )

@@ -24,7 +24,8 @@ async def test_the_parts_add_up_to_the_file(tmp_path: Path, monkeypatch: pytest.
     bundles = SimpleNamespace(fetch=AsyncMock(return_value=bundle))
     server: Any = SimpleNamespace(_downloads=FairPool(1), _bundles=bundles)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        there, here = socket.create_connection(listener.getsockname()), listener.accept()[0]
+        there = socket.create_connection(listener.getsockname())
+        here = listener.accept()[0]
     (_, writer), (reader, client) = [await asyncio.open_connection(sock=one) for one in (here, there)]
     await installer_server.InstallerServer._send_bundle(server, bundle, writer)
     writer.close()

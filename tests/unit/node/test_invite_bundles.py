@@ -15,7 +15,9 @@ from colla.model.bundle_header import BundleHeader, format_bundle_header, name_b
 from colla.model.ids import NodeId, ObjectId
 from colla.node.install import invite_bundles
 
-PC, PI, RUNNING = "linux-x86_64", "linux-aarch64", "0.2.0"
+PC = "linux-x86_64"
+PI = "linux-aarch64"
+RUNNING = "0.2.0"
 
 
 def make_content(version: str, platform: str) -> bytes:

@@ -23,7 +23,9 @@ from colla.model.service import JobSpec
 from colla.node.replicas.jobs import job_runner
 from colla.node.replicas.jobs.report import list_job_problems
 
-ME, SERVICE, MIDNIGHT_S = NodeId(bytes(32)), b"service", 20_000 * 86400
+ME = NodeId(bytes(32))
+SERVICE = b"service"
+MIDNIGHT_S = 20_000 * 86400
 OTHER = NodeId(b"o" * 32)
 
 
@@ -31,11 +33,19 @@ class FakeJobHost:
     """A node with one replica, whose command takes `duration_s`. `events` holds (what, when)."""
 
     def __init__(self) -> None:
-        self.ledger, self.is_first_voter, self.has_quorum = JobLedger(1, 0, (ME,)), True, True
-        self.loses_responses, self.may_vote, self.missing_voters = False, True, [OTHER]
-        self.slept_s, self.changed_s = 0.0, MIDNIGHT_S - 1.0
-        self.local_replicas, self.locations = [(b"r", self)], list[object]()
-        self.duration_s, self.phase, self.replicates = 1.0, ReplicaPhase.READY, True
+        self.ledger = JobLedger(1, 0, (ME,))
+        self.is_first_voter = True
+        self.has_quorum = True
+        self.loses_responses = False
+        self.may_vote = True
+        self.missing_voters = [OTHER]
+        self.slept_s = 0.0
+        self.changed_s = MIDNIGHT_S - 1.0
+        self.local_replicas = [(b"r", self)]
+        self.locations = list[object]()
+        self.duration_s = 1.0
+        self.phase = ReplicaPhase.READY
+        self.replicates = True
         self.events: list[tuple[str, int]] = []
         self.failures: list[str] = []
         specification = SimpleNamespace(jobs={"tick": JobSpec("* * * * *", ("x",))})
@@ -155,7 +165,8 @@ async def nothing_runs_without_a_quorum(host: FakeJobHost) -> None:
 
 
 async def a_skip_is_taken_back_if_the_other_side_of_a_partition_ran_the_job(host: FakeJobHost) -> None:
-    host.service.specification.jobs["tick"], host.has_quorum = JobSpec("@daily", ("x",)), False
+    host.service.specification.jobs["tick"] = JobSpec("@daily", ("x",))
+    host.has_quorum = False
     await host.tick(400)
     for state in ("running", "succeeded"):
         host.ledger = record_run(host.ledger, "tick", JobRun(1, MIDNIGHT_S, OTHER, 0, state))
@@ -175,7 +186,8 @@ async def a_time_that_passed_while_the_node_was_off_is_reported(host: FakeJobHos
 
 
 async def a_time_before_the_service_was_started_is_not_reported(host: FakeJobHost) -> None:
-    host.service.specification.jobs["tick"], host.changed_s = JobSpec("@daily", ("x",)), MIDNIGHT_S + 1800
+    host.service.specification.jobs["tick"] = JobSpec("@daily", ("x",))
+    host.changed_s = MIDNIGHT_S + 1800
     await asyncio.sleep(3600)
     await host.tick(60)
     assert not host.states and not host.failures
@@ -202,7 +214,8 @@ async def users_are_told_why_jobs_are_or_would_be_skipped(host: FakeJobHost) -> 
     def describe() -> str:
         return " ".join(list_job_problems(host.core, host.service, MIDNIGHT_S))
 
-    host.ledger, host.missing_voters = replace(host.ledger, voters=(ME, OTHER)), []
+    host.ledger = replace(host.ledger, voters=(ME, OTHER))
+    host.missing_voters = []
     assert "would be skipped while attic is offline" in describe()
     host.ledger = replace(host.ledger, voters=(ME, OTHER, NodeId(b"3" * 32)))
     assert not describe()
@@ -210,7 +223,8 @@ async def users_are_told_why_jobs_are_or_would_be_skipped(host: FakeJobHost) -> 
         for state in ("running", "succeeded"):
             host.ledger = record_run(host.ledger, "tick", JobRun(at_s, at_s, OTHER, 0, state))
     assert "clock" in describe()
-    host.has_quorum, host.missing_voters = False, [OTHER]
+    host.has_quorum = False
+    host.missing_voters = [OTHER]
     assert "(missing: shed)" in describe() and "`colla failover it --force`" in describe()
 
 

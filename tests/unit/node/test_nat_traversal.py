@@ -10,7 +10,9 @@ from colla.core.members.join_tokens import JoinContact, JoinTokenPayload
 from colla.node.api.nat_traversal import explain_no_response
 
 KEY: Any = b"\xab" * 32
-INSIDE, FOUR, SIX = "10.0.0.2:7", "192.88.99.1:7", "[3ffe::1]:7"
+INSIDE = "10.0.0.2:7"
+FOUR = "192.88.99.1:7"
+SIX = "[3ffe::1]:7"
 
 
 @pytest.mark.parametrize(

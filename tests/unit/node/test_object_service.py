@@ -43,7 +43,8 @@ async def begun(
 
 
 async def test_identical_requests_share_one_transfer() -> None:
-    transfers, work = TransferRegistry(), BlockingWork()
+    transfers = TransferRegistry()
+    work = BlockingWork()
     first = await begun(transfers, work, "film", "first")
     second = await begun(transfers, work, "film", "second")
     other = await begun(transfers, work, "song", "other")
@@ -57,7 +58,8 @@ async def test_identical_requests_share_one_transfer() -> None:
 
 
 async def test_transfer_continues_after_caller_cancels() -> None:
-    transfers, work = TransferRegistry(), BlockingWork()
+    transfers = TransferRegistry()
+    work = BlockingWork()
     asking = await begun(transfers, work, "film")
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -69,7 +71,8 @@ async def test_transfer_continues_after_caller_cancels() -> None:
 
 
 async def test_stopping_transfer_notifies_waiters() -> None:
-    transfers, work = TransferRegistry(), BlockingWork()
+    transfers = TransferRegistry()
+    work = BlockingWork()
     asking = await begun(transfers, work, "film")
     await transfers.stop("mine")
     with pytest.raises(CollaError) as caught:
@@ -96,7 +99,8 @@ async def test_failure_reaches_all_waiters_and_clears_transfer() -> None:
 
 async def test_concurrent_transfers_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files_module, "TRANSFERS_MAX", 1)
-    transfers, work = TransferRegistry(), BlockingWork()
+    transfers = TransferRegistry()
+    work = BlockingWork()
     first = await begun(transfers, work, "film")
     with pytest.raises(CollaError) as caught:
         await transfers.run("song", make_transfer(), work)
@@ -106,7 +110,8 @@ async def test_concurrent_transfers_are_limited(monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_close_stops_all_transfers() -> None:
-    transfers, work = TransferRegistry(), BlockingWork()
+    transfers = TransferRegistry()
+    work = BlockingWork()
     tasks = [await begun(transfers, work, what) for what in ("film", "song")]
     await transfers.close()
     assert transfers.running() == []
@@ -115,7 +120,8 @@ async def test_close_stops_all_transfers() -> None:
             await task
 
 
-GROUP, OBJECT = GroupId(b"g" * 32), ObjectId(b"o" * 32)
+GROUP = GroupId(b"g" * 32)
+OBJECT = ObjectId(b"o" * 32)
 CONTENT_KEY = bytes(range(32))
 ANA, BEN, EVE = (MemberId(name * 32) for name in (b"a", b"b", b"e"))
 

@@ -45,7 +45,8 @@ class InstalledNode:
     """A node that has run version 1 of an installation."""
 
     def __init__(self, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.installation, self.directory = Installation(base / "colla-program"), base / "group"
+        self.installation = Installation(base / "colla-program")
+        self.directory = base / "group"
         self._monkeypatch = monkeypatch
         self.directory.mkdir()
         (self.directory / "settings.toml").write_text("old format")

@@ -84,7 +84,8 @@ def test_a_half_created_container_keeps_no_image(tmp_path: Path, engine: Contain
 
 async def test_only_unused_versions_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    installation, directory = Installation(tmp_path / "colla-program"), tmp_path / "club"
+    installation = Installation(tmp_path / "colla-program")
+    directory = tmp_path / "club"
     directory.mkdir()
     monkeypatch.setattr(pruning, "find_installation", lambda: installation)
     for number in range(1, 6):

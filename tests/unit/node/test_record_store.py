@@ -67,7 +67,8 @@ class CommitGate:
     """A barrier before every commit. `entered` is set when a commit waits, and `opened` releases all."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.entered, self.opened = threading.Event(), threading.Event()
+        self.entered = threading.Event()
+        self.opened = threading.Event()
         really = RecordStore._commit
 
         def commit(store: RecordStore, batch: Any) -> Any:
@@ -387,7 +388,8 @@ async def test_database_replacement_survives_kill(
     await opener.populate()
     written = opener().load()
     await opener.stores.pop().close()
-    really, left = Path.replace, 0
+    really = Path.replace
+    left = 0
 
     class Killed(BaseException):
         pass
@@ -451,7 +453,8 @@ async def test_wal_bit_flip_loses_at_most_one_page_and_is_reported(
     crashed.install()
     assert len(opener().load().records) == 40 and not opener.notices
     await opener.stores.pop().close()
-    frame, header = 24 + 4096, 32
+    frame = 24 + 4096
+    header = 32
     middle = header + len(crashed.written) // frame // 2 * frame
     # WAL header: magic number, page size, salt, checksum. Frame header: page number, salt, checksum.
     beside = [2, 10, 17, 25, *(middle + place for place in (2, 9, 17))]

@@ -54,7 +54,8 @@ async def get_error_code(node: NodeDaemon, *paths: Path) -> str:
 
 @pytest.mark.extended
 async def test_bad_files_are_not_published(node: NodeDaemon, tmp_path: Path) -> None:
-    good, other = write_failing_bundle(tmp_path / "a", "9.1"), write_failing_bundle(tmp_path / "b", "9.1")
+    good = write_failing_bundle(tmp_path / "a", "9.1")
+    other = write_failing_bundle(tmp_path / "b", "9.1")
     (text := tmp_path / "notes.txt").write_text("text")
     assert await get_error_code(node, good, text) == "not_a_bundle"
     assert await get_error_code(node, tmp_path / "missing") == "not_a_bundle"
@@ -142,7 +143,8 @@ async def test_a_bundle_cannot_overwrite_an_accepted_program(node: NodeDaemon, t
     (caddy := tmp_path / f"caddy-{get_local_platform()}").write_text("genuine")
     async with Client(node.directory) as client:
         await client.publish_release([bundle, caddy])
-    path, (body,) = await node.releases.fetch_program("caddy"), node.releases.list_running_release()
+    path = await node.releases.fetch_program("caddy")
+    (body,) = node.releases.list_running_release()
     disguised = replace(body.bundle, name="caddy")
     await node.releases.fetch_bundle(replace(body, bundle=disguised, files=(disguised,)))
     assert path.read_text() == "genuine"

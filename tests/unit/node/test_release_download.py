@@ -47,7 +47,8 @@ class ReleaseServer:
     """Serves `directory` behind a redirect, as GitHub does. It drops the connection within `cut_off`."""
 
     def __init__(self, base: Path) -> None:
-        self.directory, self.key = base / "release", base / "key"
+        self.directory = base / "release"
+        self.key = base / "key"
         self.requests: list[str] = []
         self.heads: list[str] = []
         self.cut_off = ""
@@ -78,7 +79,8 @@ class ReleaseServer:
 
 @pytest.fixture
 async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ReleaseServer]:
-    releases, app = ReleaseServer(tmp_path), web.Application()
+    releases = ReleaseServer(tmp_path)
+    app = web.Application()
     app.router.add_get("/{directory}/{name}", releases.respond)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     async with TestServer(app) as listening:
@@ -262,7 +264,8 @@ async def test_the_install_script_runs_only_its_own_bundle(
     )
     for name in (*names, *[method] * (method != "local")):
         (programs / name).symlink_to(shutil.which(name) or pytest.skip(f"{name} is not installed"))
-    script, bundle = server.directory / "install.sh", server.directory / BUNDLE
+    script = server.directory / "install.sh"
+    bundle = server.directory / BUNDLE
     ran = bundle.with_suffix(".sh.ran")
 
     async def install(text: bytes) -> subprocess.CompletedProcess[bytes]:
@@ -271,7 +274,8 @@ async def test_the_install_script_runs_only_its_own_bundle(
             subprocess.run, command, input=text, env={"PATH": str(programs)}, capture_output=True
         )
 
-    genuine, text = bundle.read_bytes(), script.read_bytes()
+    genuine = bundle.read_bytes()
+    text = script.read_bytes()
     for content in (genuine[:-5], genuine.replace(b"on purpose", b"by forgery")):
         bundle.write_bytes(content)
         done = await install(text)

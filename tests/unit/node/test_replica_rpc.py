@@ -31,8 +31,11 @@ from colla.node.api.terminals import TerminalOpening, open_terminal, serve_termi
 from colla.node.replicas import rpc as methods
 from colla.node.replicas.rpc import ReplicaRpc
 
-SERVICE, REPLICA = ServiceId(b"s" * 16), ReplicaId(b"r" * 16)
-ANNA, BEN, DORA = MemberId(b"anna"), MemberId(b"ben"), MemberId(b"dora")
+SERVICE = ServiceId(b"s" * 16)
+REPLICA = ReplicaId(b"r" * 16)
+ANNA = MemberId(b"anna")
+BEN = MemberId(b"ben")
+DORA = MemberId(b"dora")
 LETS_EXEC = Contribution(exec=True)
 
 
@@ -122,7 +125,8 @@ class FakeCluster(RpcNetwork):
         replicas: Any = SimpleNamespace(
             list_for_service=lambda service: [(REPLICA, self.programs[me])] if me in self.programs else []
         )
-        rpc, client = self.add(core), SimpleNamespace(submit=self.trace)
+        rpc = self.add(core)
+        client = SimpleNamespace(submit=self.trace)
         self.asking[name] = ReplicaRpc(
             lambda: core, links, rpc, replicas, self.trace, AsyncMock(return_value=7)
         )

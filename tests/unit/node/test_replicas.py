@@ -71,7 +71,9 @@ async def test_launch_fails_without_required_capability(
 ) -> None:
     # Any call to this environment would fail, because the fake has only `info`.
     cast(Any, replicas)._clients["x-mine"] = SimpleNamespace(info=SimpleNamespace(capabilities=("logs",)))
-    member, directory, service = MemberId(b"m" * 32), ObjectId(b"o" * 32), ServiceId(b"s" * 16)
+    member = MemberId(b"m" * 32)
+    directory = ObjectId(b"o" * 32)
+    service = ServiceId(b"s" * 16)
     specification = SignedSpecification(
         name="web",
         owner=member,
@@ -86,7 +88,8 @@ async def test_launch_fails_without_required_capability(
 
 
 async def test_stop_aborts_a_launch_that_hangs(tmp_path: Path) -> None:
-    hanging, stopped = asyncio.Event(), []
+    hanging = asyncio.Event()
+    stopped = []
 
     async def hang(*arguments: object, **options: object) -> None:
         hanging.set()
@@ -176,7 +179,8 @@ async def test_idle_environment_is_stopped_and_restarted_on_demand(
     (source := tmp_path / "site").mkdir()
     (source / "index.html").write_text("hello")
     store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None)
-    stored, told = await store.put(source), []
+    stored = await store.put(source)
+    told = []
     specification = SignedSpecification(
         name="web",
         owner=MemberId(b"m" * 32),
@@ -248,11 +252,13 @@ async def test_replicas_are_recognized_by_labels_after_restart(tmp_path: Path) -
     store = cast(ObjectStore, SimpleNamespace(remove_materialized=remove))
     replicas = ReplicaManager(tmp_path, store, lambda event: None, lambda: False, secret=b"seed")
     earlier = ReplicaManager(tmp_path, store, lambda event: None, lambda: False, secret=b"seed")
-    service, directories = ServiceId(b"s" * 16), tmp_path / "artifacts" / "process"
+    service = ServiceId(b"s" * 16)
+    directories = tmp_path / "artifacts" / "process"
     for name in ("used", "left", ".being-made"):
         (directories / name).mkdir(parents=True)
     known = TrackedReplica("process", service, 7, "used")
-    ended, nobodys = ReplicaId(b"e" * 16), ReplicaId(b"n" * 16)
+    ended = ReplicaId(b"e" * 16)
+    nobodys = ReplicaId(b"n" * 16)
     program = SurvivingEnvironment(
         status(REPLICA, known.labels),
         status(ended, known.labels, "exited"),

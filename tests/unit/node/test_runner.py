@@ -198,7 +198,8 @@ async def test_stop_drains_events_and_flush_drains_effects() -> None:
 
 
 async def test_long_sleep_is_reported_but_short_stall_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, slept_s = FakeExecutor(), 0.0
+    world = FakeExecutor()
+    slept_s = 0.0
     real = runner.boot_s
     monkeypatch.setattr(runner, "boot_s", lambda: real() + slept_s)
     agents = FakeCore(lambda event: [])

@@ -166,7 +166,8 @@ def test_corrupt_bootstrap_records_are_reported_or_restored(directory: Path, dam
             data.clear()
         case _:
             group = bytes(32)
-    sound, durable = path.read_bytes(), DurableState()
+    sound = path.read_bytes()
+    durable = DurableState()
     own = GroupId(bytes.fromhex(read_settings(directory).group))
     assert reconcile_founding_records(directory, own, durable, print), "the database is to have them too"
     path.write_bytes(data)

@@ -28,10 +28,12 @@ def test_the_header_names_only_the_verified_user(monkeypatch: pytest.MonkeyPatch
     for module in ("service_access", "single_sign_on"):
         monkeypatch.setattr(f"colla.node.ingress.{module}.now", lambda: Instant(0.0, 0.0))
     group = start_sim_group(1, settle_s=1.0)
-    host, request = group[0], group.make_create_request("wiki", group[0], 1)
+    host = group[0]
+    request = group.make_create_request("wiki", group[0], 1)
     specification = replace(request.specification, user_header="Remote-User")
     created = group.call(host, replace(request, specification=specification)).service
-    core, service = host.core, host.core.catalog.service(created)
+    core = host.core
+    service = host.core.catalog.service(created)
     member = core.member_name(service.owner)
 
     def forward(caller: Any) -> str:

@@ -17,7 +17,9 @@ SIGNAL = "/org/freedesktop/login1: org.freedesktop.login1.Manager.PrepareForSlee
 async def test_inhibitor_is_held_until_handover_and_retaken_on_wake(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lock, bus, told = tmp_path / "lock", tmp_path / "bus", []
+    lock = tmp_path / "lock"
+    bus = tmp_path / "bus"
+    told = []
     os.mkfifo(bus)
     for name, script in {
         "gdbus": f"exec cat {bus}",

@@ -18,7 +18,8 @@ from colla.model.ids import ReplicaId, ServiceId
 from colla.node.replicas import workload_api
 from colla.node.replicas.workload_api import WorkloadApiServer, build_workload_access
 
-OWN, OTHER = ServiceId(b"\1" * 16), ServiceId(b"\2" * 16)
+OWN = ServiceId(b"\1" * 16)
+OTHER = ServiceId(b"\2" * 16)
 
 
 def make_api(core: Any = None, replicas: Any = None) -> WorkloadApiServer:
@@ -50,7 +51,8 @@ async def test_pagination_lists_every_name_once(page: int, monkeypatch: pytest.M
         answer = await api._group_names(cast(Any, request), ReplicaId(b"\4" * 16), OWN)
         told = json.loads(cast(bytes, answer.body))
         found += [one["key"] for one in told["keys"]]
-        more, pages = told.get("more", False), pages + 1
+        more = told.get("more", False)
+        pages = pages + 1
     assert found == ["a.txt", "b/c.txt", "b/d.txt", "e.txt"]
     assert pages == -(-len(found) // page)
 

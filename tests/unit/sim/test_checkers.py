@@ -45,7 +45,9 @@ def checks(group: SimGroup) -> SafetyChecker:
 
 def accepts(checks: SafetyChecker, group: SimGroup, ballot: Ballot) -> None:
     """Report to the checkers that an executor accepted an offer with this ballot."""
-    service, master, executor = next(iter(group.services)), group[0], group[1]
+    service = next(iter(group.services))
+    master = group[0]
+    executor = group[1]
     offer = Offer(service, ballot, 1, ballot.term, 0, ())
     checks.before_step(executor, MessageReceived(master.node, offer))
     executor.disk._durable.local_entries[OBEYED_BALLOT_PREFIX + service.hex()] = msgspec.msgpack.encode(

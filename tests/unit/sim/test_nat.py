@@ -12,7 +12,9 @@ from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 from sim.network import NAT_MAPPING_TIMEOUT_S, NatSite, NatType
 
-KEEPING, SYMMETRIC, FORWARDING = NatType.PORT_PRESERVING, NatType.SYMMETRIC, NatType.FORWARDING
+KEEPING = NatType.PORT_PRESERVING
+SYMMETRIC = NatType.SYMMETRIC
+FORWARDING = NatType.FORWARDING
 BLOB = ObjectId(b"blob" * 8)
 RELAY = "http://203.0.113.7:3340"
 
@@ -39,7 +41,8 @@ def test_symmetric_nat_uses_new_address_per_peer() -> None:
 def link_between(one: SimHost, other: SimHost):
     """Return the link that both nodes agree on, or None."""
     assert one.links is not None and other.links is not None
-    mine, theirs = one.links.get_link(other.node), other.links.get_link(one.node)
+    mine = one.links.get_link(other.node)
+    theirs = other.links.get_link(one.node)
     return mine if mine is theirs else None
 
 
@@ -108,7 +111,8 @@ def test_relayed_link_fails_with_its_relay() -> None:
 def test_nodes_at_one_site_connect_without_public_node() -> None:
     group = SimGroup(seed=5)
     home = group.network.create_site(SYMMETRIC)
-    a, b = group.join(site=home), group.join(site=home)
+    a = group.join(site=home)
+    b = group.join(site=home)
     group.run(8.0)
     group[0].power_off()
     for one in (a, b):
@@ -122,7 +126,8 @@ def test_nodes_at_one_site_connect_without_public_node() -> None:
 def test_nodes_at_one_site_share_uplink() -> None:
     group = SimGroup(seed=6)
     home = group.network.create_site(KEEPING)
-    a, b = group.join(site=home), group.join(site=home)
+    a = group.join(site=home)
+    b = group.join(site=home)
     group.run(2.0)
     group.network.enqueue_upload(a, group[0], 5_000_000)
     assert group.network.enqueue_upload(b, group[0], 1000) > 1.9

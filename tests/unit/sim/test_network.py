@@ -34,8 +34,11 @@ class LinkHost:
     """A node that has only links, and that records their events."""
 
     def __init__(self, world: SimWorld, network: SimNetwork, name: str, line: NetworkProfile = LAN) -> None:
-        self.world, self.network = world, network
-        self.name, self.address, self.network_profile = name, f"10.0.0.1:{name}", line
+        self.world = world
+        self.network = network
+        self.name = name
+        self.address = f"10.0.0.1:{name}"
+        self.network_profile = line
         self.is_awake = True
         self.events: list[tuple[str, ...]] = []
         self.arrived: list[tuple[float, str]] = []
@@ -163,7 +166,8 @@ def test_simultaneous_dials_yield_one_link(world: SimWorld, a: LinkHost, b: Link
 
 def test_frames_stay_ordered_despite_loss(world: SimWorld, network: SimNetwork) -> None:
     rough = NetworkProfile(delay_s=0.01, jitter_s=0.02, loss=0.15)
-    a, b = LinkHost(world, network, "a", rough), LinkHost(world, network, "b", rough)
+    a = LinkHost(world, network, "a", rough)
+    b = LinkHost(world, network, "b", rough)
     a.add_peers(b)
     b.add_peers(a)
     for number in range(200):
@@ -174,7 +178,8 @@ def test_frames_stay_ordered_despite_loss(world: SimWorld, network: SimNetwork) 
 
 def test_datagrams_are_lost_and_reordered(world: SimWorld, network: SimNetwork) -> None:
     rough = NetworkProfile(delay_s=0.01, jitter_s=0.02, loss=0.15)
-    a, b = LinkHost(world, network, "a", rough), LinkHost(world, network, "b", rough)
+    a = LinkHost(world, network, "a", rough)
+    b = LinkHost(world, network, "b", rough)
     a.add_peers(b)
     b.add_peers(a)
     a.send_text(b, "first")
@@ -376,7 +381,8 @@ def linked(
     world: SimWorld, network: SimNetwork, one: NetworkProfile, other: NetworkProfile
 ) -> tuple[LinkHost, LinkHost]:
     """Return two nodes with an established, idle link."""
-    a, b = LinkHost(world, network, "a", one), LinkHost(world, network, "b", other)
+    a = LinkHost(world, network, "a", one)
+    b = LinkHost(world, network, "b", other)
     a.add_peers(b)
     b.add_peers(a)
     a.send_text(b, "hello")

@@ -24,7 +24,10 @@ class ObjectHost:
     def __init__(
         self, world: SimWorld, network: SimNetwork, name: str, hosts: dict[NodeId, ObjectHost]
     ) -> None:
-        self.name, self.address, self.network_profile, self.is_awake = name, f"10.0.0.1:{name}", LINE, True
+        self.name = name
+        self.address = f"10.0.0.1:{name}"
+        self.network_profile = LINE
+        self.is_awake = True
         self.heard: list[CoreEvent] = []
         self.progress: list[int] = []
         self.node = NodeId(name.encode())

@@ -119,7 +119,8 @@ def test_ending_faults_restores_normal_state() -> None:
         CrashAtEffect(at_s=9.9, node="n2", number=90_000),
         StarveCpu(at_s=2.0, node="n2"),
     )
-    group, stage = play.group, play.context
+    group = play.group
+    stage = play.context
     one, two, three = group.hosts
     usual = ScenarioRun(Scenario(nodes=3), seed=3)
     usual.form_group()

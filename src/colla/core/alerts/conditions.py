@@ -40,7 +40,8 @@ RECENT_INCIDENT_MS = 60_000
 UNATTENDED_SHARE, OVERDUE_SHARE = 0.75, 0.92
 """The shares of its lifetime from which a certificate is a cause: if none of its gateways works, and in any
 case. A renewal is due at two thirds, and the authority can put it off until nine tenths."""
-HOUR_S, DAY_S = 3600, 86400
+HOUR_S = 3600
+DAY_S = 86400
 
 
 def find_incident_cause(timeline: Sequence[AvailabilitySpan], now_ms: int) -> str:
@@ -172,7 +173,8 @@ class ConditionEvaluator:
 
     def evaluate(self, now: Instant) -> list[AlertCondition]:
         """Return the conditions of all active services and all nodes, and the open problems."""
-        context, config = self._context, self._config
+        context = self._context
+        config = self._config
         active = [one for one in context.catalog.services() if one.active and one.replicas]
         was_watching = now.boot_s - self._evaluated_s <= 2 * config.check_interval_s
         self._starting = {
@@ -186,9 +188,11 @@ class ConditionEvaluator:
         }
         self._first_seen_s = {one.id: self._first_seen_s.get(one.id, now.boot_s) for one in active}
         self._evaluated_s = now.boot_s
-        was_cut_off, self._is_cut_off = self._is_cut_off, self._may_be_cut_off()
+        was_cut_off = self._is_cut_off
+        self._is_cut_off = self._may_be_cut_off()
         if was_cut_off and not self._is_cut_off:
-            self._reconnected_s, self._surveyed_s = now.boot_s, NEVER
+            self._reconnected_s = now.boot_s
+            self._surveyed_s = NEVER
         if now.boot_s - self._surveyed_s > 3 * config.survey_interval_s:
             self._risks = {}
         is_due = now.boot_s - self._surveyed_s >= config.survey_interval_s or self.has_new_services(now)
@@ -214,7 +218,8 @@ class ConditionEvaluator:
 
     def _may_be_cut_off(self) -> bool:
         """Return whether so many nodes are missing that this node has probably lost its own network."""
-        context, presence = self._context, self._context.presence
+        context = self._context
+        presence = self._context.presence
         usual = [
             one.id
             for one in context.membership.nodes()
@@ -225,7 +230,8 @@ class ConditionEvaluator:
 
     def _on_surveyed(self, outcome: EffectOutcome, now: Instant) -> None:
         assert isinstance(outcome, ServicesSurveyed)
-        self._is_surveying, self._surveyed_s = False, now.boot_s
+        self._is_surveying = False
+        self._surveyed_s = now.boot_s
         self._risks = {one.service: one for one in outcome.risks}
         self._tolerant_s = {
             service: now.boot_s if risk.tolerance == "tolerant" else self._tolerant_s.get(service, NEVER)
@@ -246,11 +252,13 @@ class ConditionEvaluator:
         return service.name if service.has_short_name or owner is None else f"{service.name}--{owner.name}"
 
     def _evaluate_service(self, service: Service, now: Instant) -> Iterator[AlertCondition]:
-        config, name = self._config, self._label(service)
+        config = self._config
+        name = self._label(service)
         risk = self._risks.get(service.id, ServiceRisk(service.id))
 
         def make(cause: str, is_failing: bool | None, hold_s: float, text: str) -> AlertCondition:
-            key, members = make_alert_key(cause, service.id), (service.owner, *service.delegates)
+            key = make_alert_key(cause, service.id)
+            members = (service.owner, *service.delegates)
             return AlertCondition(key, cause, service.id, name, members, is_failing, hold_s, text)
 
         self._user.watch(service.id, now)
@@ -267,7 +275,8 @@ class ConditionEvaluator:
         )
         text = f"It cannot serve: {reason or 'no replica is ready'}. {advice}"
         if risk.missed_nodes and (risk.volume_trouble or not risk.tolerance):
-            hold_s, text = self._find_hold_s(risk.missed_nodes, now), risk.cause or text
+            hold_s = self._find_hold_s(risk.missed_nodes, now)
+            text = risk.cause or text
         yield make("down", is_failing, hold_s, text)
         if service.specification.jobs and (ledger := self._jobs.replicas.get(service.id)) is not None:
             missing = self._name_nodes(ledger.missing_voters)
@@ -292,7 +301,8 @@ class ConditionEvaluator:
 
     def _evaluate_offline_nodes(self, active: Sequence[Service], now: Instant) -> Iterator[AlertCondition]:
         """Yield for each node whether it is offline while a running service has no spare without it."""
-        context, hold_s = self._context, self._config.hold_s
+        context = self._context
+        hold_s = self._config.hold_s
         risks = [(one, self._risks.get(one.id, ServiceRisk(one.id))) for one in active]
         assessed = [
             (one, risk)
@@ -324,7 +334,8 @@ class ConditionEvaluator:
         It counts from their departure, so that all its effects share one message although they are noticed
         one after another. An effect that appears much later waits for the whole time again.
         """
-        presence, hold_s = self._context.presence, self._config.hold_s
+        presence = self._context.presence
+        hold_s = self._config.hold_s
         entries = [presence.entry(node) for node in missed if not presence.is_present(node)]
         absent_s = min((now.boot_s - one.since_s for one in entries if one), default=0.0)
         return 0.0 if hold_s <= absent_s < hold_s + self._config.survey_interval_s else hold_s
@@ -354,7 +365,9 @@ class ConditionEvaluator:
             deadline = stopped or self._problems.find_backup_deadline(service, now)
             if deadline is None or not deadline.interval_s or service.trashed_ms:
                 continue
-            late_s, name, text = now.wall_s - deadline.due_s, self._label(service), ""
+            late_s = now.wall_s - deadline.due_s
+            name = self._label(service)
+            text = ""
             is_overdue: bool | None = late_s >= deadline.grace_s
             if is_overdue and stopped:
                 text = (
@@ -370,14 +383,16 @@ class ConditionEvaluator:
                     + "The service's owner can see more with `colla backup ls`."
                 )
                 is_overdue = None if service.id in failed else True  # The failure has an alert of its own.
-            key, members = make_alert_key("overdue", service.id), (service.owner, *service.delegates)
+            key = make_alert_key("overdue", service.id)
+            members = (service.owner, *service.delegates)
             yield AlertCondition(
                 key, "overdue", service.id, name, members, is_overdue, self._config.hold_s, text
             )
 
     def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> AlertCondition:
         """Return whether a host name's newest certificate on any gateway has expired or is about to."""
-        registry, gateways = self._domains, domain.settings.gateways
+        registry = self._domains
+        gateways = domain.settings.gateways
         issued = [
             (_measure_age(one, now.wall_s), body.name, one.expires_s)
             for node in gateways
@@ -398,7 +413,8 @@ class ConditionEvaluator:
         if is_failing:
             is_attended = any(one.is_online and one.is_listening for one in registry.list_gateways(domain))
             is_failing = None if is_attended and age < OVERDUE_SHARE else True
-            left_s, offline = expires_s - now.wall_s, self._name_offline_nodes(gateways)
+            left_s = expires_s - now.wall_s
+            offline = self._name_offline_nodes(gateways)
             state = f"expires in {_format_period(left_s)}" if left_s > 0 else "has expired"
             text = (
                 f"The certificate for {host} {state}. "
@@ -406,7 +422,8 @@ class ConditionEvaluator:
                 + f"Run `colla domain check {domain.name}` for details."
             )
         members = (domain.owner, *filter(None, map(self._context.membership.owner_of, gateways)))
-        key, hold_s = make_alert_key("renewal", b"", domain.name), self._config.hold_s
+        key = make_alert_key("renewal", b"", domain.name)
+        hold_s = self._config.hold_s
         return AlertCondition(key, "renewal", ServiceId(b""), domain.name, members, is_failing, hold_s, text)
 
     def _evaluate_disks(self) -> Iterator[AlertCondition]:
@@ -425,7 +442,8 @@ class ConditionEvaluator:
         )
         if service is None:
             return None
-        name, members = self._label(service), (service.owner, *service.delegates, member)
+        name = self._label(service)
+        members = (service.owner, *service.delegates, member)
         # Any node can report this problem, so its own text is not passed on to the service's owner.
         text = str(unsent_writes_warning(name, node))
         return AlertCondition(
@@ -433,7 +451,9 @@ class ConditionEvaluator:
         )
 
     def _evaluate_problem(self, problem: ProblemBody) -> AlertCondition | None:
-        key, cause, text = problem.key, problem.cause, problem.text
+        key = problem.key
+        cause = problem.cause
+        text = problem.text
         if cause in NODE_CAUSES and (node := self._context.membership.node(NodeId(problem.subject))):
             if cause == "unsent":
                 return self._evaluate_unsent_writes(problem, node.name, node.member)
@@ -444,7 +464,8 @@ class ConditionEvaluator:
             return None
         if cause == "job" and not (service.active and problem.name in service.specification.jobs):
             return None
-        label, members = self._label(service), (service.owner, *service.delegates)
+        label = self._label(service)
+        members = (service.owner, *service.delegates)
         if cause == "job":
             if problem.is_missed:
                 text = f"Its last run was {text}. Run `colla job ls {label}` to see what to do."

@@ -138,8 +138,10 @@ def format_message(group: str, sender: str, changes: Sequence[AlertChange]) -> t
     is explained once.
     """
     changes = sorted(changes, key=lambda one: not one.entry.is_firing)
-    first, more = changes[0].entry, f" (and {len(changes) - 1} more)" * (len(changes) > 1)
-    lines, said = [], list[str]()
+    first = changes[0].entry
+    more = f" (and {len(changes) - 1} more)" * (len(changes) > 1)
+    lines = []
+    said = list[str]()
     for entry, text in changes:
         is_repeated = entry.cause in SHARED_CAUSES and text in said
         said.append(text)

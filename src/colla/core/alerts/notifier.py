@@ -274,7 +274,9 @@ class AlertNotifier:
         if gap_s >= self._config.settle_s:
             self._settled_s = now.boot_s + self._config.settle_s
             for state in self._states.values():
-                state.claim, state.progress, state.probe_s = None, {}, NEVER
+                state.claim = None
+                state.progress = {}
+                state.probe_s = NEVER
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
@@ -292,8 +294,10 @@ class AlertNotifier:
         """Publish this node's status, and send what is due."""
         if not self._timer.consume(timer.epoch):
             return
-        me, config = self._context.me, self._config
-        passed_s, self._checked_s = min(now.boot_s - self._checked_s, 2 * config.check_interval_s), now.boot_s
+        me = self._context.me
+        config = self._config
+        passed_s = min(now.boot_s - self._checked_s, 2 * config.check_interval_s)
+        self._checked_s = now.boot_s
         allowing = [one for one in self._subscriptions.list_all() if me in one.allowed]
         self._states = {
             one.id: self._states.get(one.id) or _SenderState(one.statuses.get(me, SenderStatusBody()))
@@ -301,11 +305,13 @@ class AlertNotifier:
         }
         conditions: list[AlertCondition] | None = None
         for subscription in allowing:
-            state, watchers = self._states[subscription.id], self.rank_senders(subscription)
+            state = self._states[subscription.id]
+            watchers = self.rank_senders(subscription)
             watchers = watchers[: config.watchers]
             self._probe_if_due(subscription, now)
             if me not in watchers:
-                state.claim, state.progress = None, {}
+                state.claim = None
+                state.progress = {}
             elif subscription.options.is_heartbeat:
                 if (watchers[0] == me or state.status.error) and self._is_idle(state, now):
                     self._deliver(subscription, [], now)
@@ -328,23 +334,29 @@ class AlertNotifier:
         passed_s: float,
         now: Instant,
     ) -> None:
-        state, context = self._states[subscription.id], self._context
+        state = self._states[subscription.id]
+        context = self._context
         if state.claim is not None:
             self._finish_claim_if_ready(subscription, now)
         # Only a node's owner can accept an upgrade.
         is_own_only = subscription.options.is_own_only
         own = {one.key: one for one in conditions if subscription.member in one.members}
         others = {one.key: one for one in conditions if not (is_own_only or one.cause == "upgrade")}
-        relevant, existing = own | others, {one.key for one in conditions}
+        relevant = own | others
+        existing = {one.key for one in conditions}
         self._note_tolerance(subscription, list(relevant.values()), now)
         self._queue_forgotten(subscription, now)
-        log, before, state.progress = self.read_log(subscription), state.progress, {}
+        log = self.read_log(subscription)
+        before = state.progress
+        state.progress = {}
         stagger_s = watchers.index(context.me) * self._config.stagger_s
-        statuses, due = self.get_statuses(subscription), []
+        statuses = self.get_statuses(subscription)
+        due = []
         working = [node for node in watchers if node != context.me and not statuses[node].failure]
         taken = sum(one.is_firing or one.is_queued for one in log.values())
         for key in dict.fromkeys((*relevant, *log)):
-            entry, condition = log.get(key), relevant.get(key)
+            entry = log.get(key)
+            condition = relevant.get(key)
             if (progress := self._advance(before.get(key), entry, condition, passed_s, now)) is None:
                 continue
             state.progress[key] = progress
@@ -354,7 +366,8 @@ class AlertNotifier:
                 assert condition is not None
                 if taken >= logs.FIRING_MAX * (1 if key in own else logs.OTHERS_SHARE):
                     continue
-                taken, entry = taken + 1, self._queue(entry, condition, now)
+                taken = taken + 1
+                entry = self._queue(entry, condition, now)
                 if not condition.is_doubtful and now.boot_s >= self._settled_s:
                     state.unwritten[key] = entry
             if now.boot_s < complete_s + stagger_s or (entry.is_firing and entry.node in working):
@@ -368,7 +381,8 @@ class AlertNotifier:
 
     def _queue_forgotten(self, subscription: AlertSubscription, now: Instant) -> None:
         """Queue a message where the log has reverted, because a sender is no longer allowed."""
-        state, log = self._states[subscription.id], self.read_log(subscription)
+        state = self._states[subscription.id]
+        log = self.read_log(subscription)
         for key, told in state.seen.items():
             entry = log.get(key) or replace(told, state="ok", at_ms=0, node=NodeId(b""))
             is_lost = told.node not in subscription.allowed and told.at_ms > entry.at_ms
@@ -385,12 +399,14 @@ class AlertNotifier:
         now: Instant,
     ) -> _HoldProgress | None:
         """Return an alert's progress after another `passed_s` seconds, or None if there is none."""
-        at_ms, is_firing = entry.at_ms if entry else 0, entry is not None and entry.is_firing
+        at_ms = entry.at_ms if entry else 0
+        is_firing = entry is not None and entry.is_firing
         known_ms, part, complete_s = before if before and before.known_ms == at_ms else (-1, 0.0, None)
         differs = self._differs(entry, condition)
         hold_s = self._config.resolve_hold_s if is_firing or condition is None else condition.hold_s
         if entry is not None and entry.is_queued:
-            differs, part = True, 1.0
+            differs = True
+            part = 1.0
         elif known_ms != at_ms:
             part = 0.0 if hold_s else 1.0
         elif differs:
@@ -432,7 +448,8 @@ class AlertNotifier:
             )
             at_ms = logs.TOLERANT_MS if is_tolerant else logs.EXEMPT_MS
             if entry is None or entry.at_ms < at_ms:
-                label, node = logs.clip_label(one.label), NodeId(b"")
+                label = logs.clip_label(one.label)
+                node = NodeId(b"")
                 self._states[subscription.id].unwritten[one.key] = NotificationEntry(
                     one.key, one.cause, one.service, label, "ok" if is_tolerant else "exempt", at_ms, node
                 )
@@ -441,7 +458,9 @@ class AlertNotifier:
         self, entry: NotificationEntry | None, condition: AlertCondition, now: Instant
     ) -> NotificationEntry:
         """Return the entry with an alert queued behind it. It keeps its time, so any delivery replaces it."""
-        key, cause, label = condition.key, condition.cause, logs.clip_label(condition.label)
+        key = condition.key
+        cause = condition.cause
+        label = logs.clip_label(condition.label)
         entry = entry or NotificationEntry(key, cause, condition.service, label, "ok", 0, NodeId(b""))
         return _mark_queued(replace(entry, label=label), now)
 
@@ -473,7 +492,8 @@ class AlertNotifier:
         }.get(entry.cause, False)
         text = ""
         if not entry.is_firing:
-            title, minutes = replace(entry, state="firing").title, (now.wall_ms - entry.queued_ms) // 60_000
+            title = replace(entry, state="firing").title
+            minutes = (now.wall_ms - entry.queued_ms) // 60_000
             when = f"{minutes} minutes ago" if minutes > 1 else "a moment ago"
             text = (
                 f'The alert "{title}" was due {when}, and may not have reached you. {_suggest_details(entry)}'
@@ -484,7 +504,9 @@ class AlertNotifier:
 
     def _publish(self, subscription: AlertSubscription, now: Instant) -> None:
         """Write this node's status, its new log entries and missing keys. The next check retries."""
-        state, me, items = self._states[subscription.id], self._context.me, []
+        state = self._states[subscription.id]
+        me = self._context.me
+        items = []
         if (status := self.get_statuses(subscription)[me]) != subscription.statuses.get(me):
             items.append((RecordKey(KIND_STATUS, subscription.id), encode_body(status)))
         if state.unwritten:
@@ -511,7 +533,8 @@ class AlertNotifier:
         log: dict[bytes, NotificationEntry],
         now: Instant,
     ) -> None:
-        context, state = self._context, self._states[subscription.id]
+        context = self._context
+        state = self._states[subscription.id]
         others = [node for node in subscription.statuses if node != context.me and context.can_reach(node)]
         keys = tuple(one.entry.key for one in changes)
         known_ms = {key: log[key].at_ms if key in log else 0 for key in keys}
@@ -553,7 +576,8 @@ class AlertNotifier:
         """Grant a claim unless this node is sending. Of two open claims, that of the lower node id wins."""
         if (subscription := self._find_shared(claim.subscription, peer)) is None:
             return
-        state, log = self._states[subscription.id], self.read_log(subscription)
+        state = self._states[subscription.id]
+        log = self.read_log(subscription)
         state.unwritten = logs.merge_entries([*state.unwritten.values(), *claim.queued])
         if peer < self._context.me:
             state.claim = None
@@ -589,27 +613,32 @@ class AlertNotifier:
         then: OutcomeCallback,
         is_probe: bool = False,
     ) -> None:
-        context, url = self._context, self._subscriptions.decrypt_url(subscription)
+        context = self._context
+        url = self._subscriptions.decrypt_url(subscription)
         assert url is not None
         is_own = context.membership.owner_of(context.me) == subscription.member
         severity = "heartbeat" if subscription.options.is_heartbeat else kind
-        effect_id, member = context.outbox.new_id(then), subscription.member
+        effect_id = context.outbox.new_id(then)
+        member = subscription.member
         context.outbox.put(DeliverAlert(effect_id, url, is_own, severity, title, text, member, is_probe))
 
     def _probe_if_due(self, subscription: AlertSubscription, now: Instant) -> None:
         """Check that a delivery would reach the server. Until then, this node does not count as ready."""
-        state, interval_s = self._states[subscription.id], self._config.probe_interval_s
+        state = self._states[subscription.id]
+        interval_s = self._config.probe_interval_s
 
         def on_probed(outcome: EffectOutcome, now: Instant) -> None:
             assert isinstance(outcome, AlertDeliveryEnded)
-            error, restriction = outcome.error[:REASON_CHARS_MAX], outcome.restriction
+            error = outcome.error[:REASON_CHARS_MAX]
+            restriction = outcome.restriction
             state.status = replace(state.status, probe_error=error, restriction=restriction)
             state.probe_s = now.boot_s + (state.probe_pause_s if error else interval_s)
             state.probe_pause_s = min(2 * state.probe_pause_s, interval_s) if error else RETRY_DELAYS_S[0]
             self._check_soon(now)
 
         if self._find_refusal(subscription):
-            state.status, state.probe_s = replace(state.status, probe_error=None), NEVER
+            state.status = replace(state.status, probe_error=None)
+            state.probe_s = NEVER
         # After a start or a sleep, the earlier result holds until the network has had time to come up.
         elif now.boot_s >= state.probe_s and (
             state.status.probe_error is None or now.boot_s >= self._settled_s
@@ -619,11 +648,13 @@ class AlertNotifier:
 
     def _deliver(self, subscription: AlertSubscription, changes: list[AlertChange], now: Instant) -> None:
         """Deliver a message about `changes`, or a heartbeat if there are none."""
-        context, state = self._context, self._states[subscription.id]
+        context = self._context
+        state = self._states[subscription.id]
         if self._find_refusal(subscription):
             return  # The rules have changed since the claim.
         state.is_delivering = True
-        group, name = context.membership.group_name, context.node_name(context.me)
+        group = context.membership.group_name
+        name = context.node_name(context.me)
         title, text = logs.format_message(group, name, changes) if changes else ("", "")
         firing = [one.entry.cause for one in changes if one.entry.is_firing]
         kind: AlertSeverity = "failure" if "down" in firing else "warning" if firing else "success"
@@ -648,11 +679,13 @@ class AlertNotifier:
             state.unwritten |= {one.entry.key: one.entry for one in changes}
             for one in changes:
                 self._context.outbox.notify("alert_sent", f"Sent an alert: {one.entry.title}.")
-        state.failures, state.next_s = state.failures + 1 if outcome.error else 0, now.boot_s + pause_s
+        state.failures = state.failures + 1 if outcome.error else 0
+        state.next_s = now.boot_s + pause_s
         self._set_error(subscription_id, state, outcome.error, now)
 
     def _set_error(self, subscription_id: bytes, state: _SenderState, error: str, now: Instant) -> None:
-        before, probe_error = state.status.error, state.status.probe_error if error else ""
+        before = state.status.error
+        probe_error = state.status.probe_error if error else ""
         state.status = replace(state.status, error=error[:REASON_CHARS_MAX], probe_error=probe_error)
         subscription = self._subscriptions.get(subscription_id)
         if subscription is not None and self._states.get(subscription_id) is state:
@@ -672,7 +705,8 @@ class AlertNotifier:
     @handles(AlertTestOrder)
     def on_test_order(self, peer: NodeId, order: AlertTestOrder, now: Instant) -> None:
         """Deliver a test message for the subscriber, under the same rules as an alert."""
-        context, subscription = self._context, self._find_shared(order.subscription, peer)
+        context = self._context
+        subscription = self._find_shared(order.subscription, peer)
         if subscription is None or context.membership.owner_of(peer) != subscription.member:
             context.outbox.send(peer, AlertTestReply(order.nonce, "it does not know the subscription yet"))
             return

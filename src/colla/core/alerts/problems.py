@@ -44,7 +44,8 @@ from colla.model.record import TOPIC_ALERTS, Record, RecordKey, encode_body
 from colla.model.service import Service
 from colla.model.volume import Count
 
-KIND_PROBLEM, KIND_BACKUP_DEADLINE = "problem", "deadline"
+KIND_PROBLEM = "problem"
+KIND_BACKUP_DEADLINE = "deadline"
 NODE_CAUSES = ("disk", "certificate", "upgrade", "unsent")
 SERVICE_CAUSES = ("job", "backup")
 ALERT_KEY_BYTES = 16
@@ -110,7 +111,8 @@ class ProblemRegistry:
 
     def list_open(self) -> list[ProblemBody]:
         """Return the problems of current nodes and services that are not resolved."""
-        found, counts = [], dict[NodeId, int]()
+        found = []
+        counts = dict[NodeId, int]()
         for key in self._list_failure_keys():
             body, author = self._read(key)
             if body is not None and body.text and counts.get(author, 0) < PROBLEMS_PER_NODE_MAX:
@@ -133,7 +135,8 @@ class ProblemRegistry:
         return found if found and found.interval_s else None
 
     def _read_deadline(self, service: Service, now: Instant, *, by_owner: bool) -> BackupDeadlineBody | None:
-        context, key = self._context, RecordKey(KIND_BACKUP_DEADLINE, service.id)
+        context = self._context
+        key = RecordKey(KIND_BACKUP_DEADLINE, service.id)
         records = [
             one
             for one in context.records.versions(TOPIC_ALERTS, key)
@@ -163,7 +166,8 @@ class ProblemRegistry:
         return (decode_bodies(current, ProblemBody)[0], current[0].log.node) if valid else (None, NodeId(b""))
 
     def _is_authorized(self, record: Record, body: ProblemBody) -> bool:
-        author, node = self._context.membership.author_of(record), record.log.node
+        author = self._context.membership.author_of(record)
+        node = record.log.node
         if author is None:
             return False
         if body.cause in NODE_CAUSES:
@@ -195,7 +199,8 @@ class ProblemRegistry:
         self, service: ServiceId, plan_ms: int, due_s: int, interval_s: int, grace_s: int, now: Instant
     ) -> None:
         """Publish the schedule of a backup, unless the group knows the same or a later one."""
-        context, body = self._context, BackupDeadlineBody(plan_ms, due_s, interval_s, grace_s)
+        context = self._context
+        body = BackupDeadlineBody(plan_ms, due_s, interval_s, grace_s)
         known = context.catalog.service(service)
         if known is None or known.owner != context.membership.owner_of(context.me):
             return

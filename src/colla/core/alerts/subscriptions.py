@@ -42,7 +42,10 @@ from colla.model.ids import KEY_BYTES, MemberId, NodeId, check_name, is_valid_na
 from colla.model.record import TOPIC_ALERTS, Record, RecordKey, encode_body
 from colla.model.service import AllowedNodes, SecretText, WrappedKey
 
-KIND_SUBSCRIPTION, KIND_REMOVAL, KIND_KEYS, KIND_STATUS = "subscription", "removal", "keys", "status"
+KIND_SUBSCRIPTION = "subscription"
+KIND_REMOVAL = "removal"
+KIND_KEYS = "keys"
+KIND_STATUS = "status"
 SUBJECTS_MAX = 4096
 """The most subscriptions and problems that one node may write records about, including former ones."""
 SUBSCRIPTIONS_PER_MEMBER_MAX = 8
@@ -289,7 +292,8 @@ class SubscriptionRegistry:
         return b"colla alert url 1" + self._context.identity.group + subscription
 
     def _wrap(self, subscription: bytes, key: bytes, nodes: Sequence[NodeId]) -> tuple[WrappedKey, ...]:
-        wrapped, info = [], self._make_info(subscription)
+        wrapped = []
+        info = self._make_info(subscription)
         for node in nodes:
             with contextlib.suppress(ValueError):  # A malicious node's id may not be a usable key.
                 ephemeral = self._context.rng.randbytes(EPHEMERAL_BYTES)
@@ -314,14 +318,16 @@ class SubscriptionRegistry:
         """Forget what was derived from the records that have changed."""
         kinds = [one.key.kind for one in changes if one.topic == TOPIC_ALERTS]
         if KIND_SUBSCRIPTION in kinds or KIND_REMOVAL in kinds or KIND_KEYS in kinds:
-            self._cached, self._content_keys = None, {}
+            self._cached = None
+            self._content_keys = {}
         elif KIND_STATUS in kinds:
             self._cached = None
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> None:
         """Forget the subscriptions, because the membership decides which nodes are allowed."""
-        self._cached, self._content_keys = None, {}
+        self._cached = None
+        self._content_keys = {}
 
     @handles(AddSubscription)
     def add(self, request_id: int, request: AddSubscription, now: Instant) -> None:
@@ -330,7 +336,9 @@ class SubscriptionRegistry:
         Raises:
             CollaError: `not_a_member`, `bad_name`, `name_taken`, `bad_alert_url` or `too_many_subscriptions`.
         """
-        member, rng, own = self._context.require_member(), self._context.rng, self.list_own()
+        member = self._context.require_member()
+        rng = self._context.rng
+        own = self.list_own()
         if len(request.url.text.encode()) > URL_BYTES_MAX:
             message = f"The URL is longer than {URL_BYTES_MAX} bytes."
             raise CollaError("bad_alert_url", message, "Check that you pasted only the URL.")

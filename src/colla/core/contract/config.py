@@ -43,7 +43,8 @@ class IterationConfig(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         """Raise `ValueError` if the length is negative or an aligned offset lies outside the iteration."""
-        early, late = (self.presence_at_s, self.sessions_at_s), (self.orphans_at_s, self.access_at_s)
+        early = (self.presence_at_s, self.sessions_at_s)
+        late = (self.orphans_at_s, self.access_at_s)
         moments = (*early, self.supervision_at_s, *late)
         if self.length_s < 0.0:
             raise ValueError("the iteration length must not be negative")

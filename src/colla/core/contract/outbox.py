@@ -122,7 +122,8 @@ class Outbox:
 
     def drain(self) -> list[Effect]:
         """Remove and return, in order, all queued actions (messages, disk writes, timers) for the runtime."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
 

@@ -25,7 +25,9 @@ SETTLE_S: Final = 20.0
 """How long a change that no failure has caused must last before a provider is told."""
 DYNDNS_UPDATES_MAX, DYNDNS_WINDOW_S = 2, 120.0
 """The limit of deSEC, which is the strictest that we know."""
-RETRY_FIRST_S, RETRY_MAX_S, REFUSED_RETRY_S = 5.0, 300.0, 3600.0
+RETRY_FIRST_S = 5.0
+RETRY_MAX_S = 300.0
+REFUSED_RETRY_S = 3600.0
 REFRESH_S: Final = 86400.0
 
 
@@ -92,7 +94,8 @@ class ProviderSchedule:
     def is_due(self, wanted: tuple[str, ...], working: Collection[str], now_s: float) -> bool:
         """Return whether to send `wanted` now. `working` has the addresses of the gateways that are up."""
         if wanted != self._wanted:
-            self._wanted, self._wanted_since_s = wanted, now_s
+            self._wanted = wanted
+            self._wanted_since_s = now_s
         recent = [at_s for at_s in self._attempts_s if now_s - at_s < DYNDNS_WINDOW_S]
         if not wanted or now_s < self._retry_s or (self.is_limited and len(recent) >= DYNDNS_UPDATES_MAX):
             return False
@@ -108,7 +111,9 @@ class ProviderSchedule:
     def record_success(self, addresses: tuple[str, ...], now_s: float) -> None:
         """Note that the provider has accepted `addresses`."""
         self._attempts_s = [*self._attempts_s, now_s][-DYNDNS_UPDATES_MAX:]
-        self.written, self.failing_since_s, self._pause_s = addresses, None, 0.0
+        self.written = addresses
+        self.failing_since_s = None
+        self._pause_s = 0.0
 
     def record_failure(self, now_s: float, *, is_refused: bool) -> None:
         """Note a failed update. A provider that has refused may block a client that repeats it soon."""

@@ -51,7 +51,10 @@ from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.record import TOPIC_DOMAINS, Record, RecordKey, encode_body
 from colla.model.service import Service
 
-KIND_OWNER, KIND_SETTINGS, KIND_GATEWAY, KIND_CERTIFICATE = "owner", "settings", "gateway", "certificate"
+KIND_OWNER = "owner"
+KIND_SETTINGS = "settings"
+KIND_GATEWAY = "gateway"
+KIND_CERTIFICATE = "certificate"
 BODY_BYTES_MAX = 48 * 1024
 ADDRESSES_MAX = 4
 ISSUED_MAX = 4
@@ -240,7 +243,8 @@ class DomainRegistry:
 
         Outside the group's domains, that is the service that holds the name in the catalog.
         """
-        domain, holder = self.find(host), self._catalog.by_domain(host)
+        domain = self.find(host)
+        holder = self._catalog.by_domain(host)
         if domain is None:
             return holder
         if host == domain.login_host:
@@ -390,7 +394,8 @@ class DomainRegistry:
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
         """Forget what was derived from the records, if any record about domains has changed."""
         if any(one.topic == TOPIC_DOMAINS for one in changes):
-            self._cached_domains, self._cached_certificates = None, {}
+            self._cached_domains = None
+            self._cached_certificates = {}
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> None:
@@ -404,8 +409,10 @@ class DomainRegistry:
         Raises:
             CollaError: `bad_domain`, `not_allowed` or `not_a_member`.
         """
-        domain, before = request.domain, self._by_name().get(request.domain.name)
-        subject, items = hash_name(domain.name), []
+        domain = request.domain
+        before = self._by_name().get(request.domain.name)
+        subject = hash_name(domain.name)
+        items = []
         if before is None or before.owner != domain.owner:
             self._require_administrator("add a domain or change its owner")
             items.append(
@@ -423,7 +430,8 @@ class DomainRegistry:
         self._writes.submit_for_request(request_id, TOPIC_DOMAINS, items, int, now)
 
     def _check_domain(self, domain: GroupDomain, before: GroupDomain | None) -> None:
-        settings, owner = domain.settings, self._membership.member(domain.owner)
+        settings = domain.settings
+        owner = self._membership.member(domain.owner)
         if canonicalize_domain(domain.login_host) != domain.login_host or "_" in domain.name:
             hint = "Use only letters, digits and hyphens, as in club.example."
             raise CollaError("bad_domain", f"No certificate can be issued for {domain.name!r}.", hint)

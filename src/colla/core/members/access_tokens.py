@@ -36,7 +36,8 @@ from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, dig
 from colla.model.keys import SecretKey, verify
 from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
 
-KIND_ISSUED, KIND_REVOKED = "issued", "revoked"
+KIND_ISSUED = "issued"
+KIND_REVOKED = "revoked"
 NAME_CHARS_MAX = 64
 SERVICES_MAX = 32
 BODY_BYTES_MAX = 2048
@@ -323,7 +324,8 @@ class AccessTokens:
         Raises:
             CollaError: `not_allowed` unless the member is the issuer or an administrator, or `not_a_member`.
         """
-        member, role = self._context.require_member(), self._membership.role_of(self._context.me)
+        member = self._context.require_member()
+        role = self._membership.role_of(self._context.me)
         is_admin = role is not None and role.has_permission(Permission.ADMINISTER)
         if not any(is_admin or one.member == member for one in self._find_by_id(request.id, now)):
             raise CollaError(

@@ -560,7 +560,8 @@ class AdmissionController:
                 f"{'the refusing node' if is_newer else 'your node'}, which has the older one."
             )
             return self._reject_link(peer, "other_version", text)
-        before, link.hello = link.hello, hello
+        before = link.hello
+        link.hello = hello
         if hello.wants_reply and (before is not None or link.hello_sent_s < now.boot_s):
             self._send_hello(peer, now, wants_reply=False)
         if self._attempt is not None:
@@ -588,7 +589,8 @@ class AdmissionController:
             return self._reject_link(peer, error_code, "The membership proof is invalid or too long.")
         if not last:
             return []
-        proof_records, link.proof = link.proof.records, None
+        proof_records = link.proof.records
+        link.proof = None
         if not self._store_if_valid((peer,), proof_records):
             return self._reject_non_member(peer)
         return [MembershipChanged(), *self._accept(peer, link), *self.on_membership_changed(now)]
@@ -705,7 +707,8 @@ class AdmissionController:
             return
         node = attempt.next_node()
         if node is not None:
-            attempt.current_peer, attempt.requested_s = node, now.boot_s
+            attempt.current_peer = node
+            attempt.requested_s = now.boot_s
             attempt.received = ProofCollector(self._identity.group, self._config)
             self._outbox.send(node, JoinRequest(attempt.claim))
 
@@ -714,7 +717,8 @@ class AdmissionController:
         if attempt is None or peer not in attempt.candidates:
             return []
         if code == JOIN_TOKEN_EXPIRED:
-            code, text = CLOCKS_DIFFER, CLOCKS_DIFFER_TEXT
+            code = CLOCKS_DIFFER
+            text = CLOCKS_DIFFER_TEXT
         if code in FINAL_CODES:
             return self._abort_join(code, text[: self._config.refusal_chars_max])
         attempt.record_rejection(peer, code, text[: self._config.refusal_chars_max])
@@ -776,7 +780,9 @@ class AdmissionController:
         self._outbox.send(peer, hello)
 
     def _accept(self, peer: NodeId, link: HandshakeState) -> list[InternalEvent]:
-        link.accepted, link.proof, self._refusal = True, None, None
+        link.accepted = True
+        link.proof = None
+        self._refusal = None
         start = link.hello.start_number if link.hello else 0
         self._outbox.put(AcceptPeer(peer))
         return [PeerAccepted(peer, start)]

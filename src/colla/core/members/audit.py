@@ -55,7 +55,8 @@ def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
             )
     for index in iter_indexes(roster.roles.valid):
         fact = roster.facts[index]
-        who, body = owner_name(fact.author), fact.body
+        who = owner_name(fact.author)
+        body = fact.body
         why = (
             f": {body.reason}"
             if isinstance(body, MemberRemovalBody | NodeRemovalBody) and body.reason

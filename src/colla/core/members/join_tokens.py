@@ -301,7 +301,8 @@ def decode_join_token(text: str) -> JoinTokenPayload:
     whole = HEADER_BYTES + length + CHECKSUM_BYTES
     if len(data) < whole:
         raise _truncated_error()
-    payload, checksum = data[HEADER_BYTES : HEADER_BYTES + length], data[HEADER_BYTES + length :]
+    payload = data[HEADER_BYTES : HEADER_BYTES + length]
+    checksum = data[HEADER_BYTES + length :]
     # Encoding again detects what the decoder tolerates: extra bits or characters at the end.
     canonical = base64.b32encode(data).decode().rstrip("=").translate(_TO_TEXT) == characters
     if len(data) > whole or digest(payload)[:CHECKSUM_BYTES] != checksum or not canonical:
@@ -331,7 +332,8 @@ def _pack_address(text: str) -> str | bytes:
 def _unpack_address(packed: object) -> object:
     if not isinstance(packed, bytes):
         return packed
-    ip, port = ipaddress.ip_address(packed[:-2]), int.from_bytes(packed[-2:])
+    ip = ipaddress.ip_address(packed[:-2])
+    port = int.from_bytes(packed[-2:])
     return f"{ip}:{port}" if ip.version == 4 else f"[{ip}]:{port}"
 
 

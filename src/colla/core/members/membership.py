@@ -472,7 +472,8 @@ class NewMemberTracker:
         """
         long_ago_s = now.wall_s - self._config.arrival_skew_max_s
         established = self._membership.admitted_s(self._context.me) < long_ago_s
-        self._membership.new_member_inviters, self._next_s = {}, math.inf
+        self._membership.new_member_inviters = {}
+        self._next_s = math.inf
         for member, (inviter, at_s) in self._membership.invitations().items():
             if member not in self._since_s and established and at_s < long_ago_s:
                 first_seen_s = self._since_s[member] = max(0, int(now.wall_s))

@@ -49,7 +49,8 @@ class NewNodeTracker:
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> None:
         """Note the nodes that have appeared, and report those that concern this node's owner."""
-        context, membership = self._context, self._membership
+        context = self._context
+        membership = self._membership
         for ownership, evidence in membership.roster.roles.all_evidence:
             node = ownership[0]
             if ownership in self._known or membership.roster.roles.ownership_of(node) != ownership:
@@ -79,8 +80,10 @@ class NewNodeTracker:
         roster = self._membership.roster
         if (ownership := roster.roles.ownership_of(node)) is None:
             return None
-        names, member = roster.unique_names, ownership[1]
-        me, added_by = self._context.me, roster.roles.evidence_by_ownership[ownership].added_by
+        names = roster.unique_names
+        member = ownership[1]
+        me = self._context.me
+        added_by = roster.roles.evidence_by_ownership[ownership].added_by
         if administrator := roster.recovered_by(node):
             code = "node_recovered"
             text = (
@@ -90,7 +93,8 @@ class NewNodeTracker:
             )
         elif added_by and node != me and member == self._membership.owner_of(me):
             origin = " and ".join(names[one] for one in added_by)
-            code, text = "own_node_added", f"The node {names[node]} was added to your nodes by {origin}."
+            code = "own_node_added"
+            text = f"The node {names[node]} was added to your nodes by {origin}."
         else:
             return None
         hint = "If that was intended, there is nothing to do."

@@ -23,7 +23,8 @@ def build_proof(
         extra_actions: Indexes into `roster.facts` of further records to include together with the proof of
             their authors' membership, such as a removal.
     """
-    roles, facts = roster.roles, roster.facts
+    roles = roster.roles
+    facts = roster.facts
     indexes = {fact.record.digest: index for index, fact in enumerate(facts)}
     reached: dict[NodeOwnership, None] = {}
     admin_actions: ActionSet = 0
@@ -74,7 +75,8 @@ def paginate_proof(
         full = len(page) >= config.proof_page_records_max
         if page and (full or size + record.size > config.proof_page_bytes_max):
             yield tuple(page), False
-            page, size = [], 0
+            page = []
+            size = 0
         page.append(record.signed)
         size += record.size
     yield tuple(page), True

@@ -33,7 +33,8 @@ from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, digest
 from colla.model.record import TOPIC_RELEASES, Record, RecordKey, encode_body
 from colla.model.versions import is_newer, is_version, version_key
 
-KIND_RELEASE, KIND_WITHDRAWN = "release", "withdrawn"
+KIND_RELEASE = "release"
+KIND_WITHDRAWN = "withdrawn"
 VERSIONS_KEPT = 3
 """The group stores the files of this many versions, for nodes that have not accepted the newest one."""
 PLATFORMS_MAX = 16
@@ -251,7 +252,8 @@ class ReleaseRegistry:
     def withdraw(self, request_id: int, request: WithdrawRelease, now: Instant) -> None:
         """Write the record that withdraws a version. Raises `not_allowed`, `no_change` or `not_found`."""
         self.require_administrator("withdraw", "Ask one.")
-        context, version = self._context, request.version
+        context = self._context
+        version = request.version
         hint = "Run `colla group audit` to see the group's releases."
         if self.is_withdrawn(version):
             raise CollaError("no_change", f"colla {version} is already withdrawn.", hint)

@@ -46,7 +46,8 @@ def trace_removal(
         keep: Further nodes that stay, unless they or their member are removed by name or as invited.
         with_invited: Whether the members whom the removed nodes invited are removed too.
     """
-    roles, members = roster.roles, list(start.members)
+    roles = roster.roles
+    members = list(start.members)
     own_member = roster.nodes[me].member
     while True:
         named = [*start.nodes, *(node for member in members for node in roles.nodes_of(member))]
@@ -83,14 +84,16 @@ def _find_staying_nodes(
 
     With `keeps_invited`, a node that joined as a new member owes that to nobody.
     """
-    roles, staying = roster.roles, {node: None for node in kept if node not in removed}
+    roles = roster.roles
+    staying = {node: None for node in kept if node not in removed}
     justified: dict[NodeOwnership, None] = {}
     count = -1
     while count < len(justified):
         count = len(justified)
         for ownership, evidence in roles.all_evidence:
             if (keeps_invited and evidence.role) or all(one in staying for one in evidence.added_by):
-                justified[ownership], node = None, ownership[0]
+                justified[ownership] = None
+                node = ownership[0]
                 if node not in removed and all(one in justified for one in roles.list_ownerships(node)):
                     staying[node] = None
     return staying

@@ -306,7 +306,8 @@ class MemberRequests:
         Raises:
             CollaError: `bad_role`, or an error of `MembershipAdmin.check_may_invite` or `make_invitation`.
         """
-        me, presence = self._context.me, self._presence
+        me = self._context.me
+        presence = self._presence
         role = _parse_role(request.role)
         own_node = request.own_node or bool(request.member)
         self._admin.check_may_invite(role, own_node, request.member)
@@ -331,7 +332,8 @@ class MemberRequests:
         Raises:
             CollaError: `not_allowed` if the owner is not an administrator, or an error of `make_invitation`.
         """
-        context, presence = self._context, self._presence
+        context = self._context
+        presence = self._presence
         if self._membership.role(context.require_member()) is not Role.ADMINISTRATOR:
             raise CollaError(
                 "not_allowed",
@@ -386,19 +388,19 @@ class MemberRequests:
             CollaError: An error of `MembershipAdmin.remove_member` or `remove_node` for any part of the
                 removal, or `bad_request` if a node cannot be kept.
         """
-        admin, reason = self._admin, request.reason
+        admin = self._admin
+        reason = request.reason
         first: MembershipBody
         if isinstance(request, RemoveMember):
-            first, start = (
-                admin.remove_member(request.member, reason, now),
-                RemovalScope((request.member,), ()),
-            )
+            first = admin.remove_member(request.member, reason, now)
+            start = RemovalScope((request.member,), ())
         else:
             first = admin.remove_node(request.node, reason, now, retire=request.retire)
             start = RemovalScope((), (request.node,))
             if request.retire:
                 return start, [first]
-        roster, me = self._membership.roster, self._context.me
+        roster = self._membership.roster
+        me = self._context.me
         scope = trace_removal(roster, start, me, request.keep, with_invited=request.with_invited)
         if any(one in scope.nodes for one in request.keep):
             text = "A node cannot be kept if it is the one to remove, or if its member is removed."

@@ -313,7 +313,8 @@ def _collect_cutoffs(roster: Roster, resolver: MembershipResolver) -> None:
 
 def _collect_members_and_nodes(roster: Roster, resolver: MembershipResolver) -> None:
     """Fill in the roster's members and nodes with their names, most senior first."""
-    roles, valid = resolver.roles, resolver.roles.valid
+    roles = resolver.roles
+    valid = resolver.roles.valid
     roster.acting_admin = roles.acting_admin(valid)
     members, nodes = _name_claims(roster, resolver)
     roster.requested_names = {subject: claim.name for subject, claim in (*members.items(), *nodes.items())}
@@ -350,7 +351,8 @@ def _name_claims(
     roster: Roster, resolver: MembershipResolver
 ) -> tuple[dict[MemberId, _NameClaim], dict[NodeId, _NameClaim]]:
     """Return the name that each current or former member and node requested last, by rename or admission."""
-    roles, renamed = resolver.roles, _latest_renames(roster, resolver)
+    roles = resolver.roles
+    renamed = _latest_renames(roster, resolver)
     current = [one for one in roles.members() if not roles.member_removals(one, roles.valid)]
     trusted = {one for one in current if roles.role_at(one, roles.valid) is Role.ADMINISTRATOR}
     # Any member can write another admission record for the same claim, with different details.
@@ -360,12 +362,11 @@ def _name_claims(
             admissions.setdefault(fact.body.claim, []).append(fact)
 
     def claim_from_fact(fact: MembershipFact, subject: bytes, of_node: bool) -> _NameClaim:
-        body, suffixed = fact.body, False
+        body = fact.body
+        suffixed = False
         if isinstance(body, AdmissionBody):
-            name, suffixed = (
-                (body.claim.member_name, body.claim.node_name)[of_node],
-                body.name_conflicts[of_node],
-            )
+            name = (body.claim.member_name, body.claim.node_name)[of_node]
+            suffixed = body.name_conflicts[of_node]
         else:
             assert isinstance(body, BootstrapBody | RenameBody)
             name = body.name if isinstance(body, RenameBody) else (body.member_name, body.node_name)[of_node]
@@ -396,7 +397,8 @@ def _latest_renames(roster: Roster, resolver: MembershipResolver) -> dict[bytes,
     best: dict[bytes, tuple[int, MembershipFact]] = {}
     for index, fact in enumerate(resolver.facts):
         if isinstance(fact.body, RenameBody):
-            subject, revision = fact.body.subject, fact.body.revision
+            subject = fact.body.subject
+            revision = fact.body.revision
             roster.name_revisions[subject] = max(revision, roster.name_revisions.get(subject, 0))
             if resolver.verdicts[index] and (subject not in best or revision >= best[subject][0]):
                 # The facts are sorted, so the last of several equal revisions wins.
@@ -613,7 +615,8 @@ class MembershipResolver:
         Args:
             needs: The nodes, members and minimum roles whose authority the record relies on.
         """
-        fact, known = self.facts[index], self.causal_graph.past_of(index)
+        fact = self.facts[index]
+        known = self.causal_graph.past_of(index)
         for requirement in needs:
             admin_actions = [
                 *self._member_removals.get(requirement.member, ()),
@@ -767,7 +770,8 @@ class MembershipResolver:
 
     def _requirements(self, index: int) -> list[RoleRequirement]:
         """Return the roles that the fact requires. Raises `_UndecidedError` or `_InvalidFactError`."""
-        fact, past = self.facts[index], self.causal_graph.past_of(index)
+        fact = self.facts[index]
+        past = self.causal_graph.past_of(index)
         body = fact.body
         if isinstance(body, BootstrapBody):
             return []
@@ -888,7 +892,8 @@ class MembershipResolver:
         A node whose own admission knew all those removals came later or concurrently, and does not count.
         Otherwise a recovered node would invalidate its own admission, or be invalidated by the nodes it adds.
         """
-        past, removals = self._past_of_admission(index), 0
+        past = self._past_of_admission(index)
+        removals = 0
         for node, actions in self._node_removals.items():
             known = sum(1 << one for one in actions if past >> one & 1 and self.verdicts[one])
             if known and _owner(self.roles, node) == member:
@@ -946,7 +951,8 @@ class MembershipResolver:
             return bool(is_past) or len(self.facts[action].past) == HEADS_MAX
         if not isinstance(fact.body, AdmissionBody):
             return True
-        claim, preserved = fact.body.claim, self._preserved[action]
+        claim = fact.body.claim
+        preserved = self._preserved[action]
         return len(preserved) == PRESERVED_ADMISSIONS_MAX or any(
             isinstance(other.body, AdmissionBody)
             and other.body.claim == claim
@@ -984,7 +990,8 @@ class MembershipResolver:
             self._record_admission(index, fact.body)
 
     def _record_admission(self, index: int, admitted: AdmissionBody) -> None:
-        fact, claim = self.facts[index], admitted.claim
+        fact = self.facts[index]
+        claim = admitted.claim
         token_fact = self.facts[self._find_token_fact(admitted, wait=False)]
         join_token = token_fact.body
         assert isinstance(join_token, JoinTokenBody)

@@ -80,7 +80,8 @@ from colla.model.record import (
     encode_body,
 )
 
-KIND_PUBLISHED, KIND_GROUP_EVENT = "published", "event"
+KIND_PUBLISHED = "published"
+KIND_GROUP_EVENT = "event"
 GROUP_TOPIC = "group"
 """The topic name under which subscribers receive the group's own events. Applications may not use it."""
 TOPIC_PATTERN = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?")
@@ -108,7 +109,8 @@ GROUP_EVENT_KINDS = {
 """Maps the kinds of node events that concern the whole group to the kinds of the resulting group events."""
 AUDITED_KINDS = ("secret_keys_shared", "exec")
 """Event kinds that belong to the audit log and are never rate-limited."""
-WENT_OFFLINE, RETURNED = "node_went_offline", "node_returned"
+WENT_OFFLINE = "node_went_offline"
+RETURNED = "node_returned"
 DEPARTURE_STAGGER_S = 2.0
 """A node waits this long for each online node with a lower id to report that another one went offline."""
 DEPARTURE_FRESH_S = 30.0
@@ -314,7 +316,8 @@ class GroupEvents:
         self._context = context
         self._record_set = record_set
         self._writes = writes
-        outbox, durable = context.outbox, context.durable
+        outbox = context.outbox
+        durable = context.durable
         self._config = context.config.group_events
         self.subscribers = SubscriberCursors(self._config.subscribers_max, outbox, durable)
         self.journal = StreamJournal(
@@ -470,7 +473,8 @@ class GroupEvents:
         )
 
     def _decode(self, position: int, record: Record) -> ListedEvent | None:
-        event, member = decode_event(record), author_of(self._context.membership, record)
+        event = decode_event(record)
+        member = author_of(self._context.membership, record)
         if event is None or member is None:
             return None
         published = (
@@ -576,8 +580,10 @@ class GroupEvents:
     @handles(DepartureReportDue)
     def on_departure_report_due(self, timer: DepartureReportDue, late_s: float, now: Instant) -> None:
         """Publish that a node went offline. The text names this node, which may be the one cut off."""
-        context, node = self._context, timer.node
-        phase, member = self._unreported_departures.pop(node, None), context.membership.owner_of(node)
+        context = self._context
+        node = timer.node
+        phase = self._unreported_departures.pop(node, None)
+        member = context.membership.owner_of(node)
         if phase is None or member is None:
             return
         # A node that has lost its own network would otherwise report all others.
@@ -589,7 +595,8 @@ class GroupEvents:
 
     def _note_presence_events(self, added: Sequence[tuple[int, Record]], now: Instant) -> None:
         """Drop this node's reports that another has made, and respond to a report about this node."""
-        context, is_reported_offline = self._context, False
+        context = self._context
+        is_reported_offline = False
         for position, record in added:
             one = self._try_decode(position, record) if record.log.topic == TOPIC_GROUP_EVENTS else None
             if one is not None and one.kind == RETURNED:
@@ -787,7 +794,8 @@ class LocalAuditLog:
 
     def append(self, audit_record: AuditRecord) -> None:
         """Persist an audit record, and drop the oldest of its kind beyond the limit."""
-        event, number = audit_record.event, max(self._records, default=0) + 1
+        event = audit_record.event
+        number = max(self._records, default=0) + 1
         self._records[number] = audit_record = replace(
             audit_record, event=replace(event, text=event.text[: self._config.audit_entry_chars_max])
         )
@@ -954,7 +962,8 @@ def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) ->
     """
     # A node event that names no node is about this node.
     about = node_event.node or context.me
-    node, service = context.node_name(about), _service_name(context, node_event.service)
+    node = context.node_name(about)
+    service = _service_name(context, node_event.service)
     owner = context.membership.owner_of(about)
     match kind:
         case "joined":

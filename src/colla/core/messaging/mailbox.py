@@ -43,7 +43,9 @@ from colla.model.record import TOPIC_MESSAGES, TOPIC_RECEIPTS, Record, RecordKey
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.service import WrappedKey
 
-KIND_ENVELOPE, KIND_DELIVERED, KIND_READ = "message", "delivered", "read"
+KIND_ENVELOPE = "message"
+KIND_DELIVERED = "delivered"
+KIND_READ = "read"
 READ_PREFIX = "messages/read/"
 RECEIPTED_ENTRY = "messages/receipted"
 POSITION_BYTES = 8
@@ -188,7 +190,8 @@ class Mailbox:
         )
         limits = context.config.group_events
         self._long_polls: LongPolls[ListMessages] = LongPolls(limits, context.outbox, MessagePollTimeout)
-        self._found_max, self._found_bytes_max = limits.results_max, limits.result_bytes_max
+        self._found_max = limits.results_max
+        self._found_bytes_max = limits.result_bytes_max
         self._key = DecryptionKey(context.identity.secret.seed)
         self._me: MemberId | None = None
         self._inbox: dict[int, _MailboxEntry] = {}
@@ -265,7 +268,8 @@ class Mailbox:
             CollaError: `empty_message`, `too_large`, `too_many_recipients`, or `not_found` for an unknown
                 member.
         """
-        context, me = self._context, self._context.require_member()
+        context = self._context
+        me = self._context.require_member()
         to = tuple(dict.fromkeys(request.to))
         self._validate(to, request.text)
         nodes = self._recipient_nodes(to, me)
@@ -422,7 +426,9 @@ class Mailbox:
         me = self._membership.owner_of(self._context.me)
         if me != self._me:
             self._me = me
-            self._inbox, self._sent, self._positions = {}, {}, {}
+            self._inbox = {}
+            self._sent = {}
+            self._positions = {}
             for position, record in self.journal.after(0):
                 self._try_index(position, record)
 
@@ -540,7 +546,8 @@ class Mailbox:
 
     def _rank(self) -> int:
         """Return this node's rendezvous rank among its member's online nodes."""
-        me, owner_of = self._context.me, self._membership.owner_of
+        me = self._context.me
+        owner_of = self._membership.owner_of
         owner = owner_of(me)
         if owner is None:
             return 0
@@ -589,7 +596,8 @@ class Mailbox:
         )
 
     def _describe(self, position: int, entry: _MailboxEntry) -> ListedMessage:
-        envelope, record = decode_envelope(entry.record.body), entry.record
+        envelope = decode_envelope(entry.record.body)
+        record = entry.record
         return ListedMessage(
             position=position,
             id=entry.message,
@@ -609,7 +617,8 @@ class Mailbox:
         )
 
     def _decrypt(self, entry: _MailboxEntry) -> MessageContent | None:
-        envelope, author = decode_envelope(entry.record.body), entry.record.log.node
+        envelope = decode_envelope(entry.record.body)
+        author = entry.record.log.node
         return decrypt_envelope(self._context.identity.group, author, envelope, self._context.me, self._key)
 
 

@@ -872,7 +872,8 @@ class CopyRepair:
         wanted = min(self._config.copies, len(one.ranked))
         candidates = [node for node in one.ranked if node not in holders]
         if is_spreading := len(holders) >= wanted and bool(one.at_other_sites):
-            wanted, candidates = len(holders) + 1, list(one.at_other_sites)
+            wanted = len(holders) + 1
+            candidates = list(one.at_other_sites)
         if len(holders) >= wanted or (holders and holders[0] != self._me):
             self._under_replicated_since_s.pop(one.object, None)
             return

@@ -309,7 +309,8 @@ class ObjectNames:
         """
         other: dict[ServiceId, None] = {}
         for service in services:
-            before, known = self._authorization_inputs.pop(service, ()), self._catalog.service(service)
+            before = self._authorization_inputs.pop(service, ())
+            known = self._catalog.service(service)
             if known is not None:
                 self._authorization_inputs[service] = (
                     known.owner,
@@ -487,7 +488,8 @@ class ObjectNames:
         return [record for record in self._records.versions(topic_of(key), key) if self._is_valid(record)]
 
     def _is_from_allowed_node(self, record: Record) -> bool:
-        known, writer = self._catalog.service(_service_of_key(record.key)), self._membership.author_of(record)
+        known = self._catalog.service(_service_of_key(record.key))
+        writer = self._membership.author_of(record)
         return known is not None and writer is not None and known.allows_node(record.log.node, writer.member)
 
     def _invalidate_services(self, services: Collection[ServiceId]) -> list[RecordKey]:

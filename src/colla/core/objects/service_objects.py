@@ -117,7 +117,8 @@ class ServiceObjects:
     def _is_over_quota(self, service: Service) -> bool:
         """Return whether the services of this service's creator have no quota left on this member's nodes."""
         context = self._context
-        sharer, member = context.quota_member(service.specification.owner), context.require_member()
+        sharer = context.quota_member(service.specification.owner)
+        member = context.require_member()
         theirs = [
             one.id
             for one in context.catalog.services()
@@ -288,7 +289,8 @@ class ServiceObjects:
     def _share_keys(self, service: ServiceId, now: Instant) -> None:
         known = self._context.catalog.service(service)
         assert known is not None
-        readers, items = self._allowed_nodes(known), []
+        readers = self._allowed_nodes(known)
+        items = []
         for key_id in self._names.keys_used(service):
             record_key = RecordKey(KIND_KEY, service + key_id)
             mine, key_holders = self._key_grants(known, record_key)

@@ -109,7 +109,8 @@ class ClockSkewDetector:
         context = self._context
         near = [node for node in context.online_peers() if context.presence.is_neighbor(node)]
         self._samples = {node: self._samples[node] for node in near if node in self._samples}
-        before, self._reported = self._reported, self.find_skewed(now)
+        before = self._reported
+        self._reported = self.find_skewed(now)
         for node, text in self._reported.items():
             if node not in before:
                 context.outbox.notify("clock_skew", f"{text} {CLOCK_HINT}", node=node)
@@ -191,7 +192,8 @@ class DuplicateKeyDetector:
         runs = self._runs.setdefault(node, _RunHistory())
         if started_ms in runs.started_ms[:-1]:
             recent = now.boot_s - runs.reappeared_s < self._config.duplicate_node_window_s
-            runs.reappearances, runs.reappeared_s = runs.reappearances + 1 if recent else 1, now.boot_s
+            runs.reappearances = runs.reappearances + 1 if recent else 1
+            runs.reappeared_s = now.boot_s
             if runs.reappearances == self._config.duplicate_node_flips:
                 self._outbox.notify("duplicate_node_key", str(self._describe(node)), node=node)
         earlier = [one for one in runs.started_ms if one != started_ms]

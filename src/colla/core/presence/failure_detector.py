@@ -299,7 +299,8 @@ class FailureDetector:
             return 0.0
         bad = 0
         for node in monitored:
-            entry, peer_state = self._table.entry(node), self._heartbeats.get(node)
+            entry = self._table.entry(node)
+            peer_state = self._heartbeats.get(node)
             suspected = entry is not None and entry.phase is PresencePhase.SUSPECTED
             bad += suspected or (peer_state is not None and peer_state.silence_s(now_s) >= self._late_s())
         return bad / len(monitored) if bad > 1 else 0.0
@@ -310,7 +311,10 @@ class FailureDetector:
         An overdue node is probed, or dialed if there is no link. If it stays silent, this node tells the
         other nodes that monitor it. It is returned once enough of them agree or fail to respond.
         """
-        now_s, config, silent, longest_s = now.boot_s, self._config, False, -1.0
+        now_s = now.boot_s
+        config = self._config
+        silent = False
+        longest_s = -1.0
         late_after_s = config.late_after_s - TIMER_TOLERANCE_S
         for node in self._monitored():
             peer_state = self._heartbeats.track(node, now_s)
@@ -400,7 +404,8 @@ class FailureDetector:
         ignored if that node is already offline, is not tracked here, or has restarted since.
         """
         subject = message.subject
-        row, peer_state = self._table.row(subject), self._heartbeats.get(subject)
+        row = self._table.row(subject)
+        peer_state = self._heartbeats.get(subject)
         # A delayed report about an earlier run would count against a node that has restarted.
         if row is None or not row.is_online or row.version[0] != message.start or peer_state is None:
             return
@@ -789,7 +794,8 @@ class MonitoringRings:
             for number, position in enumerate(self._positions.get(watcher)):
                 # Each subject picks the next eligible node that it has not picked yet, so none farther back
                 # reaches this one.
-                eligible, subjects = self._eligible[number], self._subjects[number]
+                eligible = self._eligible[number]
+                subjects = self._subjects[number]
                 end = bisect_left(eligible, (position, watcher))
                 begin = bisect_left(subjects, eligible[end - reach])
                 end = bisect_left(subjects, (position, watcher))
@@ -802,7 +808,8 @@ class MonitoringRings:
     def _order(self, nodes: tuple[NodeId, ...], before: tuple[tuple[NodeId, ...], list[Ring]]) -> list[Ring]:
         """Return `nodes` in the order of each ring, updating the previous rings if few nodes changed."""
         old, rings = before
-        now, then = dict.fromkeys(nodes), dict.fromkeys(old)
+        now = dict.fromkeys(nodes)
+        then = dict.fromkeys(old)
         added = [node for node in nodes if node not in then]
         gone = [node for node in old if node not in now]
         if not rings or (len(added) + len(gone)) * RESORT_SHARE > len(nodes):
@@ -1123,7 +1130,8 @@ class HolePunchCoordinator:
         the target. Requests that are implausible, name unknown nodes or exceed the rate limit are dropped
         silently.
         """
-        node, caller = message.node, message.caller
+        node = message.node
+        caller = message.caller
         # Only the caller itself may send the full hop count, since forwarding uses up a hop.
         plausible = caller == peer or message.hops < DIAL_BACK_HOPS
         known = self._membership.node(node) is not None and self._membership.node(caller) is not None

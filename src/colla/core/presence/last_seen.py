@@ -84,7 +84,8 @@ class GroupAgent:
 
     def _update_stability(self) -> list[InternalEvent]:
         own = self._context.own
-        before, own.stable = own.stable, self.uptime.is_stable
+        before = own.stable
+        own.stable = self.uptime.is_stable
         return [] if own.stable == before else [ContributionChanged()]
 
     @handles(StopRequested)
@@ -158,7 +159,8 @@ class UptimeTracker:
 
         An unusually long gap since the last call counts as downtime.
         """
-        passed_s, self._boot_s = now.boot_s - self._boot_s, now.boot_s
+        passed_s = now.boot_s - self._boot_s
+        self._boot_s = now.boot_s
         self._age_s += passed_s
         usual_s = self._config.presence.seen_interval_s
         if passed_s > 2 * usual_s:

@@ -76,7 +76,8 @@ class EchoTracker:
         intervals_ago = (self._nonce(interval) - proof.echo) % NONCE_MAX
         fresh = proof.echo and intervals_ago * self._config.nonce_interval_s <= self._config.echo_s
         if fresh and interval - intervals_ago > echo.echoed_interval:
-            echo.echoed_interval, echo.echoed_s = interval - intervals_ago, now.boot_s
+            echo.echoed_interval = interval - intervals_ago
+            echo.echoed_s = now.boot_s
 
     def age_s(self, peer: NodeId, now_s: float) -> float:
         """Return the seconds since `peer` last proved receipt of this node's frames (infinity if never)."""

@@ -86,7 +86,8 @@ from colla.core.presence.unreachable_peers import ReachabilityTracker
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId
 
-STAGE_CONFIRM, STAGE_LAPSE = 0, 1
+STAGE_CONFIRM = 0
+STAGE_LAPSE = 1
 CORRECTION_INTERVAL_MIN_S = 1.0
 REACHABILITY_PURPOSE = "reachability"
 
@@ -234,7 +235,8 @@ class Presence:
         Returns:
             The event that reports this node as online.
         """
-        self._started_s, self._started_ms = now.boot_s, now.wall_ms
+        self._started_s = now.boot_s
+        self._started_ms = now.wall_ms
         self._announce(now)
         self._links.dial_all([node.id for node in self._membership.nodes()], now)
         if self._rhythm.is_enabled:
@@ -513,7 +515,8 @@ class Presence:
         except ValueError:
             self.rejected += 1
             return
-        node, version = announcement.node, (announcement.start, announcement.revision)
+        node = announcement.node
+        version = (announcement.start, announcement.revision)
         row = self._table.row(node)
         conflicting = row is not None and version == row.version and signed != row.signed
         if node == self._identity.node:
@@ -664,7 +667,8 @@ class Presence:
 
     def _check_reachability(self, now: Instant) -> None:
         tracker = self._reachability
-        unreachable, kept_peers = tracker.unreachable, tracker.kept_peers
+        unreachable = tracker.unreachable
+        kept_peers = tracker.kept_peers
         tracker.record_silence(self._detector.late_nodes(now.boot_s), now)
         tracker.check_peers(now)
         if tracker.kept_peers != kept_peers:
@@ -722,5 +726,6 @@ class Presence:
     def _flush_changes(self, now: Instant) -> list[PresenceChanged]:
         self._detector.update_rings(now)
         self._gossip.flush(now)
-        changes, self._changes = self._changes, []
+        changes = self._changes
+        self._changes = []
         return [PresenceChanged(tuple(changes))] if changes else []

@@ -156,7 +156,9 @@ class PresenceTable:
             row.entry = replace(
                 row.entry, phase=PresencePhase.ONLINE, since_s=since_s, announcement=announcement
             )
-            row.signed, row.offered, row.goodbye = signed, offered, b""
+            row.signed = signed
+            row.offered = offered
+            row.goodbye = b""
         self._online[node] = None
         self._digest = None
         if not same:
@@ -193,7 +195,8 @@ class PresenceTable:
         Suspecting it starts the timeout of the suspicion. Going offline is added to its history of absences.
         """
         row = self._rows[node]
-        absences, was_online = row.entry.absences, row.is_online
+        absences = row.entry.absences
+        was_online = row.is_online
         if was_online and phase not in ONLINE_PHASES:
             absences = (*absences, now_s)[-self._config.absences_kept_max :]
         if phase is PresencePhase.SUSPECTED:

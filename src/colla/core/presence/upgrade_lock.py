@@ -62,9 +62,11 @@ class UpgradeLock:
     def on_request(self, request_id: int, request: WantUpgradeLock, now: Instant) -> list[InternalEvent]:
         events: list[InternalEvent] = []
         if request.wanted != self._is_wanted:
-            self._is_wanted, self._is_held = request.wanted, False
+            self._is_wanted = request.wanted
+            self._is_held = False
             self._serial += 1
-            self._delays_s, self.waiting_for = {}, ()
+            self._delays_s = {}
+            self.waiting_for = ()
             events = self._advance(now) if request.wanted else self._set_bit(False)
         self._context.outbox.put(Respond(request_id, self._is_held))
         return events
@@ -91,9 +93,11 @@ class UpgradeLock:
         return self._set_bit(not rivals or (context.own.upgrading and context.me < min(rivals)))
 
     def _list_rivals(self, now: Instant) -> tuple[NodeId, ...]:
-        context, rivals = self._context, []
+        context = self._context
+        rivals = []
         for node in (info.id for info in context.membership.nodes() if info.id != context.me):
-            entry, role = context.presence.entry(node), context.membership.role_of(node)
+            entry = context.presence.entry(node)
+            role = context.membership.role_of(node)
             # A guest's node serves nobody else, so its restart needs no lock.
             if not (
                 entry and entry.announcement.upgrading and role and role.has_permission(Permission.OFFER)
@@ -107,5 +111,6 @@ class UpgradeLock:
         return tuple(rivals)
 
     def _set_bit(self, value: bool) -> list[InternalEvent]:
-        changed, self._context.own.upgrading = value != self._context.own.upgrading, value
+        changed = value != self._context.own.upgrading
+        self._context.own.upgrading = value
         return [ContributionChanged()] if changed else []

@@ -616,7 +616,8 @@ class RecordPull:
             if not self._page_ends_log and self._record_set.hash_of(log.log) != log.hash:
                 return InventoryRequest(self._session, log.log, self._after)
             del self._unequal[0]
-            self._after, self._page_ends_log = 0, False
+            self._after = 0
+            self._page_ends_log = False
         return None
 
     def _merge(self, message: RecordsDelta, segments: Sequence[LogSegment]) -> RecordMergeResult:
@@ -746,7 +747,8 @@ class AntiEntropyScheduler:
         returned = [node for node in self._pending_peers if node in candidates]
         first = self._rng.sample(returned, min(count, len(returned)))
         rest = [node for node in candidates if node not in first]
-        self._recent_peers, self._pending_peers = self._pending_peers, {}
+        self._recent_peers = self._pending_peers
+        self._pending_peers = {}
         return first + self._rng.sample(rest, min(count - len(first), len(rest)))
 
     @handles(PresenceChanged)

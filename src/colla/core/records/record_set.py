@@ -396,7 +396,8 @@ class RecordSet:
 
         Existing subjects are exempt from the subject limit, since all of this node's subjects fit in one log.
         """
-        held, me = self._topic(topic), self.identity.node
+        held = self._topic(topic)
+        me = self.identity.node
         new = held.count_new_subjects(me, [key.subject for key, _ in items])
         size = sum(len(body) + ENVELOPE_BYTES_MAX for _, body in items)
         own = self._own.current(topic)
@@ -482,7 +483,8 @@ class RecordSet:
 
     def take_changes(self) -> tuple[RecordChange, ...]:
         """Return and clear the list of keys that were written or merged since the last call."""
-        changes, self._changes = self._changes, []
+        changes = self._changes
+        self._changes = []
         return tuple(changes)
 
     def _admit(
@@ -1005,7 +1007,8 @@ class RecordByteQuotas:
 
         `nodes_of_member` returns all nodes that share a quota with the given node.
         """
-        self._nodes_of_member, self._member_bytes_max = nodes_of_member, bytes_max
+        self._nodes_of_member = nodes_of_member
+        self._member_bytes_max = bytes_max
 
     @property
     def reserve_bytes(self) -> int:

@@ -72,7 +72,9 @@ class ServiceRecords:
         self, store: RecordsView, membership: MembershipView, service: ServiceId, creator: MemberId
     ) -> None:
         """Follow the service's transfers, from an administrator's latest one or else from its creator."""
-        self.service, self.membership, self._store = service, membership, store
+        self.service = service
+        self.membership = membership
+        self._store = store
         records = self.versions(KIND_ADOPTED)
         official = list(filter(self._is_by_administrator, records))
         replaced = {old for one in official for old in decode_transfer(one.body).confirms or ()}
@@ -88,7 +90,8 @@ class ServiceRecords:
             chain.append(undominated(onward)[0])
             owners.append(decode_transfer(chain[-1].body).owner)
         self.transfer = chain[-1] if chain else None
-        self.owner, self.editors = owners[-1], tuple(owners)
+        self.owner = owners[-1]
+        self.editors = tuple(owners)
         self._accepted = frozenset(found for one in chain for found in decode_transfer(one.body).accepted)
         """The digests of further valid records, which former owners and their delegates wrote."""
         self._spent = frozenset(one.digest for one in chain) | replaced

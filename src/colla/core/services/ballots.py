@@ -163,7 +163,8 @@ class ServiceReactivator:
 
     def __init__(self, context: Context, editor: CatalogEditor, writes: RecordWriter) -> None:
         self._context = context
-        self._catalog, self._editor = editor.catalog, editor
+        self._catalog = editor.catalog
+        self._editor = editor
         self._writes = writes
         self._tried_s: dict[ServiceId, float] = {}
 
@@ -175,7 +176,8 @@ class ServiceReactivator:
         is outdated or not credible, if this node's member may not change the service, or if this node tried
         within `reactivate_interval_s`. The reporter repeats it until it takes effect.
         """
-        context, ballot = self._context, message.ballot
+        context = self._context
+        ballot = message.ballot
         service = self._catalog.service(message.service)
         since_s = now.boot_s - context.config.election.reactivate_interval_s
         if (

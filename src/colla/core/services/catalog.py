@@ -142,7 +142,8 @@ class ServiceCatalog:
 
     def list_rollback_targets(self, service: ServiceId) -> list[SignedSpecification]:
         """Return the specifications that a rollback needs, whether or not a pending release passes."""
-        entry, bodies = self._entries[service], [self.find_previous(service)]
+        entry = self._entries[service]
+        bodies = [self.find_previous(service)]
         if entry.service.release.state in ("pending", "starting"):
             if bodies[0] and bodies[0].earlier:
                 bodies.append(decode_spec(bodies[0].earlier))
@@ -349,7 +350,8 @@ class ServiceCatalog:
 
     def _describe_claim(self, service: ServiceId) -> ServiceClaim:
         entry = self._entries[service]
-        writer, creator = self._membership.author_of(entry.record), entry.service.specification.owner
+        writer = self._membership.author_of(entry.record)
+        creator = entry.service.specification.owner
         is_trusted = (
             writer is not None
             and writer.role.has_permission(Permission.ADMINISTER)

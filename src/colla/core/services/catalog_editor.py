@@ -208,9 +208,12 @@ class CatalogEditor:
         Raises:
             CollaError: Any error of `modify`, `set_allowed_nodes` or `scale`.
         """
-        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
-        existing, before = entry.service, entry.service.specification
-        after, origins = replace(wanted.specification, version=before.version), wanted.origins
+        entry = self._require_changeable_entry(service, author)
+        replace = msgspec.structs.replace
+        existing = entry.service
+        before = entry.service.specification
+        after = replace(wanted.specification, version=before.version)
+        origins = wanted.origins
         items: RecordItems = []
         if after.runs_on != before.runs_on:
             items += self.set_allowed_nodes(service, after.runs_on, author, origins.runs_on)
@@ -251,8 +254,10 @@ class CatalogEditor:
         self, service: ServiceId, saved: SpecificationBody, after: SignedSpecification, release_id: int
     ) -> tuple[RecordKey, bytes]:
         """Return the `before` record of an update to `after`, with the present target of a rollback in it."""
-        key, replace = RecordKey(KIND_BEFORE, service), msgspec.structs.replace
-        saved, earlier = replace(saved, release_id=release_id), self.catalog.find_previous(service)
+        key = RecordKey(KIND_BEFORE, service)
+        replace = msgspec.structs.replace
+        saved = replace(saved, release_id=release_id)
+        earlier = self.catalog.find_previous(service)
         if earlier and not has_same_program(saved.specification, after):
             body = encode_body(replace(saved, earlier=encode_body(replace(earlier, earlier=b""))))
             if len(body) <= RecordConfig().body_bytes_max:
@@ -268,18 +273,19 @@ class CatalogEditor:
             as_confirmation: Keep the deployment's mark, so that later deployments on the same base stay
                 valid. Otherwise the record is a member's own change, which voids them.
         """
-        entry, replace = self.catalog.entry(service), msgspec.structs.replace
+        entry = self.catalog.entry(service)
+        replace = msgspec.structs.replace
         items: RecordItems = []
-        existing, keyed, body = entry.service, entry.keyed, decode_spec(entry.record.body)
+        existing = entry.service
+        keyed = entry.keyed
+        body = decode_spec(entry.record.body)
         if (pending := keyed.pending) is not None:
             body = apply_deployment(
                 SpecificationBody(entry.nonce, None, body.specification, keyed.target.origins), pending
             )
         if pending is not None and (previous := keyed.previous) is not None:
-            runs_on, revisions = (
-                existing.specification.runs_on,
-                existing.specification.version - entry.version,
-            )
+            runs_on = existing.specification.runs_on
+            revisions = existing.specification.version - entry.version
             before = replace(
                 previous.specification, runs_on=runs_on, version=previous.specification.version + revisions
             )
@@ -301,7 +307,8 @@ class CatalogEditor:
         Raises:
             CollaError: Any error of `modify`.
         """
-        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
+        entry = self._require_changeable_entry(service, author)
+        replace = msgspec.structs.replace
         resized = with_setting(entry.service.specification, VOLUME_SIZE, size_bytes)
         resized = replace(resized, version=entry.version, runs_on=AllowedNodes())
         self._check_change(resized, author, service)
@@ -318,8 +325,10 @@ class CatalogEditor:
         Raises:
             CollaError: `bad_job`, or any error of `modify`.
         """
-        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
-        before, origins = entry.service.specification, entry.service.origins
+        entry = self._require_changeable_entry(service, author)
+        replace = msgspec.structs.replace
+        before = entry.service.specification
+        origins = entry.service.origins
         jobs = {key: one for key, one in (before.jobs | {name: job}).items() if one is not None}
         after = replace(before, jobs=jobs, runs_on=AllowedNodes())
         flags = [one for one in origins.flags if one != JOB_PREFIX + name] + [JOB_PREFIX + name] * bool(job)

@@ -116,7 +116,8 @@ class MergedService(msgspec.Struct, frozen=True):
 
         A change to a version that is still starting ends the phase instead, because a fallback would undo it.
         """
-        current, phase = self.service.specification, self.service.release
+        current = self.service.specification
+        phase = self.service.release
         claimed = self.claimed if specification.name == current.name else None
         body = SpecificationBody(self.nonce, claimed, specification, origins)
         replace = msgspec.structs.replace
@@ -144,7 +145,8 @@ def merge_service(
         secret_keys: The keys of its `secret` records.
     """
     adopted = decode_transfer(records.transfer.body) if records.transfer else None
-    service, owner = records.service, records.owner
+    service = records.service
+    owner = records.owner
     valid = records.valid(KIND_SPEC)
     if not valid:
         return None
@@ -203,7 +205,8 @@ def _merge_specification(
     records: ServiceRecords, deploy_keys: DeployKeyReader, record: Record, allowed: AllowedNodesBody
 ) -> tuple[SpecificationBody, ReleasePhase, KeyedSpecification]:
     """Return the specification in effect and its release phase, given the `spec` record that counts."""
-    replace, stored = msgspec.structs.replace, decode_spec(record.body)
+    replace = msgspec.structs.replace
+    stored = decode_spec(record.body)
     body, phase = _merge_release(records, deploy_keys, stored, allowed)
     target = DeployTarget(
         records.service,
@@ -220,7 +223,8 @@ def _merge_specification(
             _is_by_allowed_node(records, one, body, allowed) or bool(records.filter_authorized([one]))
         ),
     )
-    pending, passed = found.latest, found.passed
+    pending = found.latest
+    passed = found.passed
     if pending is None:
         return body, phase, KeyedSpecification(target, record.stamp)
     if passed is not None or phase.is_proven:
@@ -246,7 +250,8 @@ def _merge_release(
     fallback: SpecificationBody | None = None,
 ) -> tuple[SpecificationBody, ReleasePhase]:
     """Return the specification in effect, which is the fallback after a failure, and the phase."""
-    replace, latest = msgspec.structs.replace, body.specification
+    replace = msgspec.structs.replace
+    latest = body.specification
     if not body.release_id:
         return body, ReleasePhase()
     reports = (*records.versions(KIND_RELEASE), *deploy_keys.list_kept_reports(records.service))
@@ -319,7 +324,8 @@ def _merge_secrets(
         winner = undominated(versions)[0]
         body = decode_secret(winner.body)
         if body.ciphertext and len(found) < SECRETS_MAX:
-            name, set_ms = parse_secret_key(key)[1], winner.stamp.wall_ms
+            name = parse_secret_key(key)[1]
+            set_ms = winner.stamp.wall_ms
             by_command += [name] if body.by_command else []
             found.append(
                 EncryptedSecret(

@@ -280,7 +280,8 @@ def secret_key(service: ServiceId, name: str) -> RecordKey:
 
 def parse_secret_key(key: RecordKey) -> tuple[ServiceId, str]:
     """Return the service id and secret name in a record key. Raises `ValueError` if the key is malformed."""
-    service, name = key.subject[:RANDOM_ID_BYTES], key.subject[RANDOM_ID_BYTES:].decode()
+    service = key.subject[:RANDOM_ID_BYTES]
+    name = key.subject[RANDOM_ID_BYTES:].decode()
     try:
         return ServiceId(service), check_secret_name(name)
     except CollaError as error:
@@ -289,7 +290,9 @@ def parse_secret_key(key: RecordKey) -> tuple[ServiceId, str]:
 
 def check_record(record: Record) -> None:
     """Validate a catalog record. Raises `ValueError` if it has a known kind and an invalid body."""
-    kind, subject, body = record.key.kind, record.key.subject, record.body
+    kind = record.key.kind
+    subject = record.key.subject
+    body = record.body
     if kind == KIND_SECRET:
         check_secret(record)
     if kind not in KINDS:

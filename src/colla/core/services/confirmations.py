@@ -83,7 +83,8 @@ class ConfirmationWriter:
 
         A review never causes another, so no combination of forged records can make this node write forever.
         """
-        own, self._written_keys = self._written_keys, []
+        own = self._written_keys
+        self._written_keys = []
         if any(one.topic == TOPIC_CATALOG and one.key not in own for one in changes):
             self.review(now)
 
@@ -128,7 +129,8 @@ class ConfirmationWriter:
     def _observe(
         self, name: str, claims: Sequence[ServiceClaim], is_caught_up: bool, now: Instant
     ) -> _Sighting:
-        sighting, only = self._sightings.get(name), claims[0] if len(claims) == 1 else None
+        sighting = self._sightings.get(name)
+        only = claims[0] if len(claims) == 1 else None
         if only is not None and (sighting is None or sighting.first != only.service.id):
             is_new = abs(now.wall_ms - only.written_ms) <= self._config.confirm_after_s * 1000
             return _Sighting(only.service.id, now.boot_s, is_new and is_caught_up)
@@ -145,7 +147,8 @@ class ConfirmationWriter:
         added: dict[RecordKey, list[NameBinding]] = {}
         for name, found in claims.items():
             if due := self._find_due(name, found, is_administrator, now):
-                kind, service = due[0], due[1].service
+                kind = due[0]
+                service = due[1].service
                 binding = NameBinding(hash_name(name), service.id, service.specification.version, now.wall_ms)
                 added.setdefault(RecordKey(kind, service.specification.owner), []).append(binding)
         kinds = (KIND_WITNESSED, KIND_CONFIRMED) if is_administrator else (KIND_WITNESSED,)
@@ -175,7 +178,8 @@ class ConfirmationWriter:
         self, name: str, claims: Sequence[ServiceClaim], is_administrator: bool, now: Instant
     ) -> tuple[str, ServiceClaim] | None:
         """Return the kind of record in which to vouch for a claim to `name` now, and that claim."""
-        evidence, sighting = self._catalog.name_evidence, self._sightings[name]
+        evidence = self._catalog.name_evidence
+        sighting = self._sightings[name]
         if any(evidence.find_confirmation_ms(name, one) is not None for one in claims):
             return None
         waited_s = now.boot_s - sighting.since_s

@@ -29,7 +29,9 @@ def choose_next_master(context: Context, mastership: Mastership, preferred: Node
     `missing_link_wait_s` picks a random dispatcher instead, so that the mastership reaches every part of the
     group in time.
     """
-    presence, service, me = context.presence, mastership.service, context.me
+    presence = context.presence
+    service = mastership.service
+    me = context.me
     if not presence.missing_links():
         return preferred
     own_count = count_missing_links(context, service, me)

@@ -73,7 +73,8 @@ class FailedStarts:
         """
         node = replica.node
         self._recent_versions = [*self._recent_versions, replica.version][-CRASH_LOOP_STARTS:]
-        stalled, before = idle_s >= config.launch_timeout_s / 2, self.by_node.get(node)
+        stalled = idle_s >= config.launch_timeout_s / 2
+        before = self.by_node.get(node)
         pause_s = config.launch_timeout_s if stalled else config.move_backoff_first_s
         if before is not None:
             pause_s = max(pause_s, before.pause_s * (1 if self.is_paused(node, now_s) else 2))

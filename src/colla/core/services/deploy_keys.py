@@ -185,7 +185,8 @@ class DeployKeyReader:
 
     def require_key(self, target: DeployTarget, key: bytes) -> DeployKeyState:
         """Return the key if it may deploy the service now. Raises `CollaError` (`bad_deploy_key`)."""
-        state, owner = self._read_key(target, key), self._membership.member(target.owner)
+        state = self._read_key(target, key)
+        owner = self._membership.member(target.owner)
         if state is None or state.is_revoked or owner is None or not owner.has_permission(Permission.OFFER):
             raise invalid_key_error()
         return state
@@ -270,10 +271,12 @@ class DeployKeyReader:
             CollaError: `bad_deployment`, `bad_deploy_key`, `deployment_outdated`, `not_allowed` if it changes
                 a fixed setting, `too_large`, or an error for an invalid specification.
         """
-        content, stored = parse_deployment(data), target.specification
+        content = parse_deployment(data)
+        stored = target.specification
         if content is None or content.service != target.service:
             raise _bad_deployment_error("it is malformed, too large, or meant for another service")
-        wanted, flags = content.specification, target.origins.flags
+        wanted = content.specification
+        flags = target.origins.flags
         if (
             content.base != target.mark.base
             or content.signed_ms <= target.mark.signed_ms

@@ -234,7 +234,8 @@ class LocationServer:
         self, mastership: Mastership, node: NodeId, verdict: PlacementVerdict | None, now: Instant
     ) -> PlacementReason:
         reported = mastership.replicas[node]
-        score, phase = verdict.score if verdict is not None else 0.0, reported.replica.phase.value
+        score = verdict.score if verdict is not None else 0.0
+        phase = reported.replica.phase.value
         verb = "running" if reported.replica.phase in SERVING else phase
         if self._supervisor.executors.is_suspect(node, now):
             text = f"{verb}, but its node has not responded recently"
@@ -569,7 +570,8 @@ class UserAgent:
 
         These are the nodes with full disks and, while any link is missing, all reachable executors.
         """
-        known, context = self._known.get(service), self._context
+        known = self._known.get(service)
+        context = self._context
         if known is None:
             return
         if self._has_usable_locations(service, known, now):

@@ -292,7 +292,8 @@ class Dispatcher:
 
     def _track_service(self, service: ServiceId, now: Instant) -> None:
         """Track the service's master if the service is active and this node is allowed to master it."""
-        existing, me = self._context.catalog.service(service), self._context.me
+        existing = self._context.catalog.service(service)
+        me = self._context.me
         if existing is not None and existing.active and self._context.is_allowed_node(service, me):
             listen_s = max(0.0, self._candidacies.listen_until_s - now.boot_s)
             activated = service not in self._synced_services
@@ -386,10 +387,8 @@ class Dispatcher:
     @handles(MoveQuery)
     def on_move_query(self, peer: NodeId, query: MoveQuery, now: Instant) -> None:
         """Begin or continue a move and report its state, if this node is the service's acting master."""
-        mastership, service = (
-            self._masterships.mine.get(query.service),
-            self._context.catalog.service(query.service),
-        )
+        mastership = self._masterships.mine.get(query.service)
+        service = self._context.catalog.service(query.service)
         if mastership is not None and service is not None and mastership.phase is MastershipPhase.ACTING:
             response = self._supervisor.moves.on_query(peer, query, mastership, service, now)
             self._context.outbox.send(peer, response)
@@ -409,7 +408,8 @@ class Dispatcher:
     def _forward_stray_replicas(self, report: ReplicaReport, now: Instant) -> None:
         """Tell the current master about replicas that still follow a ballot that this node has given up."""
         for entry in report.entries:
-            service, me = entry.replica.service, self._context.me
+            service = entry.replica.service
+            me = self._context.me
             if entry.ballot.node == me and service not in self._masterships.mine:
                 master = self._masterships.master(service, now)
                 self._protocol.send_handoff_hint(service, master, (entry.replica.node,), now)
@@ -599,7 +599,8 @@ class Dispatcher:
         self._supervisor.tracker.on_interval(now)
         self._location_server.expire(now)
         for mastership in self._masterships.all():
-            service, ballot = mastership.service, mastership.ballot
+            service = mastership.service
+            ballot = mastership.ballot
             report_excessive_ballot(self._context, service, ballot)
             if is_void(self._context, service, ballot):
                 self._masterships.end(service)

@@ -342,10 +342,8 @@ class MasterCandidacies:
             mastership.become_observer()
             if mastership.known_master is not None and mastership.known_master.claimed_s == -inf:
                 # Extend the trust in a master that is known only from other nodes' reports.
-                mastership.known_master.learned_s, mastership.known_master.confirmation_requested = (
-                    now.boot_s,
-                    False,
-                )
+                mastership.known_master.learned_s = now.boot_s
+                mastership.known_master.confirmation_requested = False
             mastership.hold_until_s = now.boot_s + hold_s + MARGIN_S
             return mastership.hold_until_s
         if is_new and self._masterships.vacancy(mastership, now) is None:
@@ -377,7 +375,8 @@ class MasterCandidacies:
 
     def _claim(self, mastership: Mastership) -> None:
         named = mastership.survey.highest_ballot() if mastership.survey is not None else mastership.ballot
-        mastership.phase, mastership.contending = MastershipPhase.CLAIMING, None
+        mastership.phase = MastershipPhase.CLAIMING
+        mastership.contending = None
         # Executors refuse the orders of a master whose ballot is below one that they have obeyed.
         if not self.claim_above(mastership, max(mastership.ballot, named)):
             mastership.become_observer()
@@ -392,7 +391,8 @@ class MasterCandidacies:
             False if a malicious node has used a term too high to exceed. No election can then succeed until
             the service is reactivated.
         """
-        service, me = mastership.service, self._context.me
+        service = mastership.service
+        me = self._context.me
         self._floors.discard_from(service, mastership.next_epoch_ballot)
         highest = max(self._floors.promised(service), mastership.ballot, above)
         # A malicious node could otherwise drive the term to its limit, after which no ballot is higher.
@@ -494,7 +494,8 @@ class MasterCandidacies:
 
         Any entry blocks a claim.
         """
-        seen_masters, vacancy = [], survey.vacancy
+        seen_masters = []
+        vacancy = survey.vacancy
         for contact_age_s, ballot in survey.master_contacts():
             asked = ballot.node in survey.unanswered() and ballot.node in survey.dispatchers
             if asked and now.boot_s < survey.began_s + self._config.witness_s:
@@ -531,7 +532,8 @@ class MasterCandidacies:
             MastershipPhase.CONTENDING,
             ContentionState(wait_s, now.boot_s + wait_s),
         )
-        present, knowledge = self._context.dispatchers_for(mastership.service), mastership.master_state
+        present = self._context.dispatchers_for(mastership.service)
+        knowledge = mastership.master_state
         among = knowledge.secondaries if vacancy.secondary and knowledge is not None else present
         for node in among:
             if node in present and node not in (self._context.me, vacancy.master):
@@ -558,7 +560,8 @@ class MasterCandidacies:
     ) -> bool:
         """Return whether the other candidate has priority. If not, send it this node's delay."""
         # A delayed bid of a dead rival would make this node withdraw, and leave no candidate.
-        is_valid, mine = self._context.has_liveness_proof(peer, now), mastership.contending
+        is_valid = self._context.has_liveness_proof(peer, now)
+        mine = mastership.contending
         if mine is None:
             return is_valid and mastership.phase is not MastershipPhase.CLAIMING
         if is_valid and (message.wait_s, peer) < (mine.wait_s, self._context.me):

@@ -238,7 +238,8 @@ class OrderHandler:
         claimed = self._claimed.get(service)
         if claimed is None or claimed.ballot.node == asker:
             return -1.0
-        master, age_s = claimed.ballot.node, now.boot_s - claimed.at_s
+        master = claimed.ballot.node
+        age_s = now.boot_s - claimed.at_s
         if self._context.start_number_of(master) > claimed.start:
             return -1.0
         contact_age_s = self._context.presence.last_contact_age_s(master, now.boot_s)
@@ -410,7 +411,8 @@ class OrderHandler:
             )
         if versions := self._context.own.standby_versions:
             self._context.outbox.send(peer, StandbyReport(versions))
-        ready, capacity = self._lifecycle.surveyed, self._lifecycle.capacity()
+        ready = self._lifecycle.surveyed
+        capacity = self._lifecycle.capacity()
         self._context.outbox.send(peer, ReplicaInventory(tuple(entries), capacity, ready))
 
     def _order_refusal_code(self, peer: NodeId, service: ServiceId, ballot: Ballot, now: Instant) -> str:
@@ -676,7 +678,8 @@ class SecretKeyFetcher:
                 local.keys_requested_s = None
                 self._lifecycle.on_keys_received(local, now)
             elif local.keys_requested_s is None:
-                local.keys_requested_s, local.key_requests = now.boot_s, 0
+                local.keys_requested_s = now.boot_s
+                local.key_requests = 0
                 self._send_query(local, missing, now)
 
     def on_keys_response(self, peer: NodeId, answer: KeysResponse, now: Instant) -> None:
@@ -824,7 +827,8 @@ class Executor:
 
     def is_trusted(self, service: ServiceId) -> bool:
         """Return whether a service now belongs to this node's owner or to one of its allowed members."""
-        policy, found = self._owner_policy(), self._context.catalog.service(service)
+        policy = self._owner_policy()
+        found = self._context.catalog.service(service)
         return found is not None and (
             found.owner == policy.member or found.owner.hex() in policy.contribution.allowed_members
         )
@@ -834,7 +838,8 @@ class Executor:
 
         A refusal that is only temporary, as after a restart, does not count.
         """
-        lifecycle, found = self._lifecycle, []
+        lifecycle = self._lifecycle
+        found = []
         for one in self._context.catalog.services():
             wanted = one.specification
             is_chosen = lifecycle.holds(wanted.object) or lifecycle.hinted.get(one.id) == wanted.version
@@ -853,7 +858,8 @@ class Executor:
 
     def take_served_versions(self) -> dict[ServiceId, int]:
         """Return the version of each service whose local replica has been ready since the last call."""
-        served, self._served = self._served, self._list_ready_versions()
+        served = self._served
+        self._served = self._list_ready_versions()
         return served
 
     def _list_ready_versions(self) -> dict[ServiceId, int]:
@@ -867,11 +873,13 @@ class Executor:
 
     def report_readiness(self, now: Instant) -> ReadinessReport:
         """Return this node's free capacity, and whether it runs or could take over each active service."""
-        lifecycle, entries = self._lifecycle, []
+        lifecycle = self._lifecycle
+        entries = []
         for service in [one for one in self._context.catalog.services() if one.active][
             :SERVICES_REPORTED_MAX
         ]:
-            wanted, local = service.specification, lifecycle.table.get(service.id)
+            wanted = service.specification
+            local = lifecycle.table.get(service.id)
             has_replica = local is not None and not local.is_stopping
             refusal = None if has_replica else lifecycle.check_admission(service.id, wanted, now)
             is_temporary = refusal is not None and refusal.code in TEMPORARY_REFUSALS

@@ -146,13 +146,15 @@ def forecast_failure(context: Context, observed: GroupObservation, *failed: Node
         if one.id in forecasts
         for name in one.specification.services_used
     ]
-    not_running, is_settled = ServiceForecast(ServiceId(b""), "unknown", blocked_by="not_running"), False
+    not_running = ServiceForecast(ServiceId(b""), "unknown", blocked_by="not_running")
+    is_settled = False
     while not is_settled:  # Each change makes an outcome worse, so this also ends for a cycle.
         is_settled = True
         for user, name, used in uses:
             cause = forecasts.get(used.id, not_running) if used else not_running
             if OUTCOMES.index(cause.outcome) > OUTCOMES.index(forecasts[user].outcome):
-                is_settled, root = False, cause.dependency or name
+                is_settled = False
+                root = cause.dependency or name
                 forecasts[user] = ServiceForecast(
                     user, cause.outcome, blocked_by=cause.blocked_by, dependency=root
                 )
@@ -173,7 +175,8 @@ def forecast_ignoring_uses(
     ]
     forecasts = []
     for service in running:
-        sure, hoped = certain.evaluate(service), best[service.id]
+        sure = certain.evaluate(service)
+        hoped = best[service.id]
         contended = bool(sure.candidates) and certain.is_contended(service, sure.candidates, moving)
         if hoped.outage:
             forecast = ServiceForecast(service.id, "stops", hoped.remaining, blocked_by=hoped.outage)
@@ -286,10 +289,12 @@ def _list_offers(context: Context, service: Service) -> list[NodeAnnouncement]:
 
 def find_refusal(context: Context, service: Service, node: NodeId) -> PolicyRefusal | None:
     """Return why what the node last announced rules out the service, or None if it does not or is unknown."""
-    entry, member = context.presence.entry(node), context.membership.owner_of(node)
+    entry = context.presence.entry(node)
+    member = context.membership.owner_of(node)
     if entry is None or member is None:
         return None
-    offer, owner = entry.announcement, context.membership.member(service.owner)
+    offer = entry.announcement
+    owner = context.membership.member(service.owner)
     candidate = PlacementCandidate(
         node, member, offer.contribution, offer.environments, None, True, 0, platform=offer.platform
     )
@@ -304,7 +309,8 @@ def list_missed_nodes(
     Args:
         blocker: What keeps the service from surviving a failure, or "" if it is down now.
     """
-    presence, volume = context.presence, observed.volumes.get(service.id)
+    presence = context.presence
+    volume = observed.volumes.get(service.id)
     offline = [one.id for one in context.membership.nodes() if not presence.is_present(one.id)]
     if blocker in ("gateway", "name_server", "dns"):
         domains = observed.domains.get(service.id, ())
@@ -458,7 +464,8 @@ class _SurvivingGroup:
         Args:
             any_host: Whether one reachable host is enough, which it is not if the master picks one of them.
         """
-        presence, current = self._context.presence, self._observed.locations[service.id]
+        presence = self._context.presence
+        current = self._observed.locations[service.id]
 
         def has_access(node: NodeId) -> bool:
             return (any if any_host else all)(self._is_linked(node, host) for host in hosts)
@@ -515,7 +522,8 @@ class _SurvivingGroup:
 
     def _count_disk_bytes(self, service: Service, node: NodeId) -> int:
         """Return the disk space that a replica of the service would newly take on `node`."""
-        report, volume = self._report(node, service), self._volumes.get(service.id)
+        report = self._report(node, service)
+        volume = self._volumes.get(service.id)
         needed = 0 if report is not None and report.has_object else service.specification.object_bytes
         if volume is None or any(one.node == node and one.role == "voter" for one in volume.replicas):
             return needed
@@ -524,11 +532,13 @@ class _SurvivingGroup:
     def _is_fit(self, service: Service, node: NodeId) -> bool:
         """Return whether the node's announced contribution permits the service, whatever its platform."""
         context = self._context
-        entry, member = context.presence.entry(node), context.membership.owner_of(node)
+        entry = context.presence.entry(node)
+        member = context.membership.owner_of(node)
         if entry is None or member is None:
             return False
         # The master applies constraints that the executor does not check, such as labels.
-        offer, owner = entry.announcement, context.membership.member(service.owner)
+        offer = entry.announcement
+        owner = context.membership.member(service.owner)
         contribution = replace(offer.contribution, runtimes=msgspec.UNSET)
         candidate = PlacementCandidate(node, member, contribution, offer.environments, None, True, 0)
         return not unfit_reason(candidate, service.specification, owner.name if owner else "")
@@ -537,7 +547,8 @@ class _SurvivingGroup:
         return bool(self._platform(node).find_mismatch(service.specification.platforms))
 
     def _has_runtimes(self, service: Service, node: NodeId) -> bool:
-        installed, required = self._contribution(node).runtimes, service.specification.runtimes or {}
+        installed = self._contribution(node).runtimes
+        required = service.specification.runtimes or {}
         return not describe_missing_runtimes((installed or ()) if self._strict else installed, required)
 
     def _frees_capacity(self, node: NodeId) -> bool:
@@ -552,7 +563,8 @@ class _SurvivingGroup:
             return not self._strict
         if not self._strict:
             return report.accepts or report.is_doubtful or self._frees_capacity(node)
-        needed, volume = self._count_disk_bytes(service, node), self._volumes.get(service.id)
+        needed = self._count_disk_bytes(service, node)
+        volume = self._volumes.get(service.id)
         needs_copy = volume and not any(one.node == node and one.role == "voter" for one in volume.replicas)
         if needs_copy and (not report.accepts_volume or self._contribution(node).share is not None):
             return False
@@ -560,7 +572,8 @@ class _SurvivingGroup:
         return report.accepts and not report.is_doubtful and fits
 
     def _is_compatible(self, service: Service, node: NodeId) -> bool:
-        environment, reports = service.specification.environment, self._observed.reports
+        environment = service.specification.environment
+        reports = self._observed.reports
         proven = [reports[one].platform for one in self._observed.locations[service.id] if one in reports]
         if environment in PORTABLE_ENVIRONMENTS or (node in reports and reports[node].platform in proven):
             return True
@@ -604,7 +617,8 @@ class _SurvivingGroup:
 
     def _find_candidates(self, service: Service, hosts: list[NodeId]) -> tuple[tuple[NodeId, ...], Blocker]:
         """Return those of `hosts` that could start a replica, or else the first check that none passes."""
-        executors, volume = self._context.executors_for(service.id), self._volumes.get(service.id)
+        executors = self._context.executors_for(service.id)
+        volume = self._volumes.get(service.id)
         if volume is not None:
             blockers = {node: self._find_volume_blocker(volume, node) for node in hosts}
             hosts = [node for node in hosts if not blockers[node]]
@@ -631,7 +645,8 @@ class _SurvivingGroup:
 
     def evaluate(self, service: Service) -> _Recovery:
         """Return where the service would run after the failure, or what would prevent that."""
-        current, volume = self._observed.locations[service.id], self._volumes.get(service.id)
+        current = self._observed.locations[service.id]
+        volume = self._volumes.get(service.id)
         if service.volume_replicas and self._strict and (volume is None or volume.trouble):
             return _Recovery((), outage="unverified")
         if service.volume_replicas and self._strict and volume and (volume.primary,) != current:
@@ -701,7 +716,8 @@ class _SurvivingGroup:
 
     def _count_rivals_to_fill(self, service: Service, host: NodeId, rivals: list[Service]) -> int | None:
         """Return the fewest rivals that could leave `host` no room for the service, or None if all fit."""
-        capacity, report = self._observed.reports[host].capacity, self._report(host, service)
+        capacity = self._observed.reports[host].capacity
+        report = self._report(host, service)
         if not rivals or (report is not None and report.has_replica):
             return None
         if self._contribution(host).share is not None:

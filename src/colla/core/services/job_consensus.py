@@ -51,7 +51,8 @@ REVIEW_INTERVAL_S: Final = 10.0
 """How often voters compare their versions, replace offline voters and look for lost runs."""
 ROUND_S, ROUND_S_MAX = 1.0, 4.0
 """The bounds of the backoff after which a proposal is repeated. Up to the same time is added at random."""
-RECORD_TIMEOUT_S, FETCH_TIMEOUT_S = 8.0, 2.0
+RECORD_TIMEOUT_S = 8.0
+FETCH_TIMEOUT_S = 2.0
 LEDGER_REQUESTS_MAX: Final = 64
 """The most requests that wait for one service's ledger."""
 PEERS_ASKED: Final = 3
@@ -194,7 +195,10 @@ class JobLedgerReplica:
         stored: StoredJobVoter,
         now: Instant,
     ) -> None:
-        self._context, self._list_local, self.service, self._stored = context, list_local, service, stored
+        self._context = context
+        self._list_local = list_local
+        self.service = service
+        self._stored = stored
         self._running_voters: list[NodeId] = []
         """The other voters that have last said that they run the service."""
         self.is_leaving = False
@@ -202,7 +206,9 @@ class JobLedgerReplica:
         """Whether this node should propose other voters and lost runs, even though no request needs it."""
         self._waiting: dict[int, WaitingLedgerRequest] = {}
         self._proposal: LedgerProposal | None = None
-        self._term, self._retry_s, self._pause_s = 0, NEVER, ROUND_S
+        self._term = 0
+        self._retry_s = NEVER
+        self._pause_s = ROUND_S
         self._seen_s: dict[tuple[int, int], float] = {}
         """(token, renewals) of each running run -> when this node first saw it, on the boot clock."""
         self._note_running_runs(now)
@@ -262,7 +268,10 @@ class JobLedgerReplica:
     def store(self, stored: StoredJobVoter, now: Instant) -> None:
         """Replace the durable state. Later messages and responses wait until it is on disk."""
         if stored.ledger != self.ledger:
-            self._proposal, self._term, self._retry_s, self._pause_s = None, 0, NEVER, ROUND_S
+            self._proposal = None
+            self._term = 0
+            self._retry_s = NEVER
+            self._pause_s = ROUND_S
             self.wants_review = False
         self._stored = stored
         entry = StoreLocalEntry(LEDGER_ENTRY_PREFIX + self.service.hex(), msgspec.msgpack.encode(stored))
@@ -290,7 +299,8 @@ class JobLedgerReplica:
 
     def review(self) -> None:
         """Compare versions with other nodes, and let the first voter propose what has become necessary."""
-        me, voters = self._context.me, self.ledger.voters
+        me = self._context.me
+        voters = self.ledger.voters
         asked = [node for node in voters if node != me and (me in voters or not self.ledger.number)]
         if not self.has_quorum:
             peers = self._context.online_peers()
@@ -332,7 +342,8 @@ class JobLedgerReplica:
         now: Instant,
     ) -> None:
         self._term = max(self._term, message.ballot.term)
-        is_voter, proposal = self._context.me in self.ledger.voters, self._proposal
+        is_voter = self._context.me in self.ledger.voters
+        proposal = self._proposal
         is_for_proposal = proposal and proposal.ballot == message.ballot and peer in self.ledger.voters
         match message:
             case JobLedgerPrepare(ballot=ballot):
@@ -385,7 +396,8 @@ class JobLedgerReplica:
         return ledger
 
     def _build_wanted(self, now: Instant) -> JobLedger:
-        ledger, runs_here = self._mark_lost_runs(now), False
+        ledger = self._mark_lost_runs(now)
+        runs_here = False
         for request, _, _ in self._waiting.values():
             if isinstance(request, RecordJobRun):
                 ledger = record_run(ledger, request.job, request.run)
@@ -394,7 +406,8 @@ class JobLedgerReplica:
 
     def _choose_voters(self, runs_here: bool = False) -> tuple[NodeId, ...]:
         """Choose among the nodes that will probably stay online. One that runs the service breaks a tie."""
-        context, current = self._context, self.ledger.voters
+        context = self._context
+        current = self.ledger.voters
         stays = not (self.is_leaving or context.own.leaving)
         stable: dict[NodeId, bool] = {}
         for node in rank_nodes_by_hash(self.service, [*[context.me] * stays, *self._context.online_peers()]):
@@ -436,7 +449,8 @@ class JobLedgerReplica:
 
     def advance(self, now: Instant) -> list[float]:
         """Answer the requests that are settled or late, propose if needed, and return the next deadlines."""
-        current, soon_s = self._mark_lost_runs(now), now.boot_s + TIMER_SLACK_S
+        current = self._mark_lost_runs(now)
+        soon_s = now.boot_s + TIMER_SLACK_S
         for request_id, (request, deadline_s, unanswered) in list(self._waiting.items()):
             result: JobLedger | RequestRefusal | None = None
             if isinstance(request, FetchJobLedger):
@@ -478,7 +492,8 @@ class JobLedgers:
     """The subsystem that holds this node's copies of the ledgers of all services that have had a job."""
 
     def __init__(self, context: Context, list_local: Callable[[], Sequence[Replica]]) -> None:
-        self._context, self._list_local = context, list_local
+        self._context = context
+        self._list_local = list_local
         self.replicas: dict[ServiceId, JobLedgerReplica] = {}
         self._timer = DeadlineTimer(context.outbox, JobLedgersDue)
         self._review_s = NEVER
@@ -495,7 +510,8 @@ class JobLedgers:
                 stored = None
             if stored is None or stored.format_version != LEDGER_FORMAT_VERSION:
                 # This node has forgotten its votes, so it must learn a version from others before it votes.
-                known, never = self._context.catalog.service(service), VolumeBallot(COUNT_MAX)
+                known = self._context.catalog.service(service)
+                never = VolumeBallot(COUNT_MAX)
                 origin = known.job_origin if known and known.job_origin.epoch else None
                 first = (origin.epoch, 0, (origin.bootstrap_node,)) if origin else (0, 0, (self._context.me,))
                 stored = StoredJobVoter(JobLedger(*first), never)
@@ -508,12 +524,14 @@ class JobLedgers:
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
         """Begin a ledger for each new job origin, and drop the ledgers of removed services."""
         for service in services:
-            known, replica = self._context.catalog.service(service), self.replicas.get(service)
+            known = self._context.catalog.service(service)
+            replica = self.replicas.get(service)
             if replica and self._context.catalog.is_removed(service):
                 self.replicas.pop(service).refuse_all()
                 self._context.outbox.persist(DropLocalEntry(LEDGER_ENTRY_PREFIX + service.hex()))
             elif known and known.job_origin.epoch not in (0, replica.ledger.epoch if replica else 0):
-                origin, jobs = known.job_origin, replica.ledger.jobs if replica else ()
+                origin = known.job_origin
+                jobs = replica.ledger.jobs if replica else ()
                 stored = StoredJobVoter(JobLedger(origin.epoch, 0, (origin.bootstrap_node,), jobs))
                 if jobs and origin.bootstrap_node == self._context.me:
                     # Each node fills version 0 from its own copy, which may be old. This node has fetched the

@@ -87,7 +87,8 @@ class KeyDeployments:
 
     def __init__(self, context: Context, editor: CatalogEditor, writes: RecordWriter) -> None:
         self._context = context
-        self._catalog, self._editor = editor.catalog, editor
+        self._catalog = editor.catalog
+        self._editor = editor
         self._writes = writes
         self._attempts: dict[ServiceId, tuple[DeploymentMark, RecordItems]] = {}
         """What this node last wrote, and over which stored state, so that it never repeats a futile write."""
@@ -154,7 +155,8 @@ class KeyDeployments:
         Raises:
             CollaError: An error of `DeployKeyReader.verify`, `bad_clock`, `in_trash` or `release_running`.
         """
-        keyed, known = self._require_keyed(service), self._context.catalog.service(service)
+        keyed = self._require_keyed(service)
+        known = self._context.catalog.service(service)
         deployment = self._catalog.deploy_keys.verify(keyed.target, data)
         new = deployment.content
         if (
@@ -202,11 +204,13 @@ class KeyDeployments:
     @handles(MembershipChanged)
     def review(self, now: Instant) -> None:
         """Copy each unconfirmed deployment, and confirm it if this node's member may."""
-        context, self._is_review_due = self._context, False
+        context = self._context
+        self._is_review_due = False
         me = context.membership.owner_of(context.me)
         if me is None or not context.records.keys(TOPIC_CATALOG, KIND_DEPLOY_KEY):
             return
-        attempts, self._attempts = self._attempts, {}
+        attempts = self._attempts
+        self._attempts = {}
         for service in self._catalog.services():
             keyed = self._require_keyed(service.id)
             if keyed.pending is None:
@@ -229,7 +233,8 @@ class KeyDeployments:
         if (stored_phase := keyed.stored_phase).id and stored_phase.state != "pending":
             report = ReleaseReportBody(stored_phase.id, stored_phase.state, 0, NodeId(b""))
             wanted.append((deployment_key(KIND_KEPT_REPORT, service.id), encode_body(report)))
-        records, me = self._context.records, self._context.me
+        records = self._context.records
+        me = self._context.me
         return [
             (key, body)
             for key, body in wanted

@@ -387,7 +387,8 @@ class MasterProtocol:
         wants: list[ServiceId] = []
         for entry in self._authorized_entries(peer, message.entries):
             service = entry.service
-            mine, known = self._masterships.mine.get(service), self._ballot(service)
+            mine = self._masterships.mine.get(service)
+            known = self._ballot(service)
             if entry.ballot < known:
                 better.append(MastershipEntry(service, known))
                 if mine is not None and message.mine:
@@ -416,7 +417,8 @@ class MasterProtocol:
     def _record_entry(self, peer: NodeId, message: MasterDelta, entry: MastershipEntry, now: Instant) -> bool:
         if message.mine and entry.ballot.node == peer:
             return self._masterships.record_claim(entry.service, entry.ballot, now)
-        service, vacant = entry.service, self._masterships.master(entry.service, now) == NO_NODE
+        service = entry.service
+        vacant = self._masterships.master(entry.service, now) == NO_NODE
         is_new = vacant and self._masterships.record_unconfirmed(service, entry.ballot, now)
         if is_new or NO_BALLOT < self._ballot(service) < entry.ballot:
             self._request_confirmation(service, entry.ballot.node)
@@ -529,11 +531,13 @@ class MasterProtocol:
         return entries
 
     def _hand_over(self, successor: NodeId, mastership: Mastership, fingerprint: bytes, now: Instant) -> None:
-        mastership.handed_to, mastership.handed_s = successor, now.boot_s
+        mastership.handed_to = successor
+        mastership.handed_s = now.boot_s
         self._send(successor, HandoverRequest(mastership.service, mastership.ballot, fingerprint))
 
     def _send_own_masterships(self, node: NodeId, now: Instant) -> None:
-        may_master, mine = self._context.may_master, self._masterships.mine.values()
+        may_master = self._context.may_master
+        mine = self._masterships.mine.values()
         entries = [_entry(mastership) for mastership in mine if may_master(mastership.service, node)]
         step = self._config.entries_per_message_max
         for first in range(0, len(entries), step):

@@ -186,7 +186,9 @@ class Mastership(msgspec.Struct):
 
     def become_observer(self) -> None:
         """Abandon this node's candidacy to become the service's master, and go back to following others."""
-        self.phase, self.survey, self.contending = MastershipPhase.FOLLOWING, None, None
+        self.phase = MastershipPhase.FOLLOWING
+        self.survey = None
+        self.contending = None
 
     def ready_count(self) -> int:
         """Return how many of the service's replicas are serving requests."""
@@ -508,7 +510,8 @@ class MastershipTable:
 
         It begins in the inventory phase, in which it finds out which replicas run before it starts any.
         """
-        mastership.phase, mastership.contending = MastershipPhase.INVENTORY, None
+        mastership.phase = MastershipPhase.INVENTORY
+        mastership.contending = None
         self.mine[mastership.service] = mastership
 
     def step_down(self, mastership: Mastership, why: str, now: Instant) -> None:
@@ -516,9 +519,11 @@ class MastershipTable:
 
         This node forgets what it knew about the replicas, but they keep running.
         """
-        service, known = mastership.service, mastership.known_master
+        service = mastership.service
+        known = mastership.known_master
         if known is not None and known.ballot.node == self._context.me:
-            known, self._partners = None, None
+            known = None
+            self._partners = None
         del self.mine[service]
         self._all[service] = Mastership(service, now.boot_s, ballot=mastership.ballot, known_master=known)
         text = f"stepped down as master: {why}"
@@ -665,7 +670,8 @@ class MastershipTable:
             fresh = mastership.activated and known is None
             kind = VacancyKind.ACTIVATED if fresh else VacancyKind.UNKNOWN
             return MasterVacancy(kind, mastership.since_s, NO_NODE, False)
-        master, secondary = known.ballot.node, self.is_secondary(mastership)
+        master = known.ballot.node
+        secondary = self.is_secondary(mastership)
         lost = self._loss_kind(known, now)
         if lost is not None:
             if known.gone_s is None:

@@ -32,14 +32,17 @@ class MoveCoordinator:
         selector: NodeSelector,
         offer: Callable[[Mastership, Service, NodeId, Instant], None],
     ) -> None:
-        self._context, self._selector, self._offer = context, selector, offer
+        self._context = context
+        self._selector = selector
+        self._offer = offer
         self._config = context.config.supervision
 
     def on_query(
         self, peer: NodeId, query: MoveQuery, mastership: Mastership, service: Service, now: Instant
     ) -> MoveResponse:
         """Begin the move or renew its lease, and return its state. `advance` must follow."""
-        context, move = self._context, mastership.move
+        context = self._context
+        move = mastership.move
         member = context.membership.owner_of(peer)
         is_editor = member is not None and may_change(
             context.membership, member, service.owner, *service.delegates
@@ -94,7 +97,8 @@ class MoveCoordinator:
 
     def _pursue(self, mastership: Mastership, move: PlannedMove, service: Service, now: Instant) -> str:
         """Return why the move has failed, or "" after offering a replica to the target if that is due."""
-        context, target = self._context, move.target
+        context = self._context
+        target = move.target
         if service.specification.version != move.version or service.release.is_unresolved:
             return "the service is being updated"
         if not (context.presence.is_present(target) and context.can_reach(target)):
@@ -116,7 +120,9 @@ class MoveCoordinator:
     def _offer_when_settled(
         self, mastership: Mastership, move: PlannedMove, service: Service, now: Instant
     ) -> str:
-        context, target, refusal = self._context, move.target, mastership.refusals.get(move.target)
+        context = self._context
+        target = move.target
+        refusal = mastership.refusals.get(move.target)
         verdict = next(
             (one for one in self._selector.verdicts(mastership, service, now) if one.node == target), None
         )

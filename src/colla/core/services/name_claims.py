@@ -157,7 +157,8 @@ class NameEvidence:
         return None
 
     def _list_witnesses(self, name: str, service: Service) -> list[MemberId]:
-        wanted, found = (hash_name(name), service.id), []
+        wanted = (hash_name(name), service.id)
+        found = []
         key = RecordKey(KIND_WITNESSED, service.specification.owner)
         for record in self._records.versions(TOPIC_CATALOG, key):
             writer = self._membership.author_of(record)

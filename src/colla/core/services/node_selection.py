@@ -192,14 +192,16 @@ class NodeSelector:
 
     def _list_prepared(self, service: Service, verdicts: list[PlacementVerdict]) -> list[PlacementVerdict]:
         """Return the `verdicts` of the standbys that have the packages or images of the current version."""
-        known, version = self._executors.standby_versions, service.specification.version
+        known = self._executors.standby_versions
+        version = service.specification.version
         return [one for one in verdicts if known.get(one.node, {}).get(service.id) == version]
 
     def _without_failed(
         self, mastership: Mastership, verdicts: list[PlacementVerdict], *, stalled_only: bool = False
     ) -> list[PlacementVerdict]:
         """Return the `verdicts` of the nodes on which no start has failed since replicas went missing."""
-        since_s, failed_s = mastership.short_since_s or inf, mastership.failed_starts.failed_s
+        since_s = mastership.short_since_s or inf
+        failed_s = mastership.failed_starts.failed_s
         return [one for one in verdicts if failed_s(one.node, since_s, stalled_only=stalled_only) == -inf]
 
     def offer_blocker(self, mastership: Mastership, node: NodeId, now: Instant) -> str:
@@ -256,7 +258,8 @@ class NodeSelector:
 
     def choose_vacated_node(self, mastership: Mastership, service: Service, now: Instant) -> NodeId | None:
         """Return the node whose replica should move to a hub, so that every gateway reaches a replica."""
-        context, replicas = self._context, mastership.replicas
+        context = self._context
+        replicas = mastership.replicas
         serving = [node for node, one in replicas.items() if one.replica.phase in SERVING]
         if not serving or not all(count_missing_links(context, service.id, node) for node in serving):
             mastership.off_hub_since_s = inf
@@ -283,10 +286,8 @@ class NodeSelector:
         mastership = self._mine.get(service.id)
         if mastership is None or mastership.phase is MastershipPhase.INVENTORY:
             return []
-        owner, verdicts = (
-            self._context.membership.member(service.owner),
-            self.verdicts(mastership, service, now),
-        )
+        owner = self._context.membership.member(service.owner)
+        verdicts = self.verdicts(mastership, service, now)
         ranked = [one.node for one in verdicts if one.fit]
         for node in (*mastership.replicas, service.release.node):
             if node not in ranked and node in self._context.executors_for(service.id):

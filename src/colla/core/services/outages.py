@@ -162,7 +162,9 @@ class OutageObserver:
             state.new_failures = 0
             return
         if abs(now.wall_s - state.observed.wall_s - passed_s) > CLOCK_STEP_S:
-            state.verified_ms, state.spans, state.last_outage = now.wall_ms, [], None
+            state.verified_ms = now.wall_ms
+            state.spans = []
+            state.last_outage = None
             state.inherited_ms = None
             if state.outage is not None:
                 state.outage.since_ms = state.outage.start_ms = now.wall_ms
@@ -183,7 +185,8 @@ class OutageObserver:
     def _observe_up(
         self, state: AvailabilityState, serving: tuple[Replica, ...], contact_ms: int, now: Instant
     ) -> None:
-        outage, state.outage = state.outage, None
+        outage = state.outage
+        state.outage = None
         ids = [one.id for one in serving]
         if outage is not None:
             if (
@@ -211,10 +214,8 @@ class OutageObserver:
             outage.failures += state.new_failures
             reason = state.failure.detail
             if not outage.first_cause:
-                outage.first_cause, outage.first_reason = (
-                    _describe_failure(self.context, state.failure),
-                    reason,
-                )
+                outage.first_cause = _describe_failure(self.context, state.failure)
+                outage.first_reason = reason
             is_same = reason == outage.first_reason
             outage.latest_cause = "" if is_same else _describe_failure(self.context, state.failure)
         if not outage.first_cause:
@@ -329,7 +330,8 @@ class OutageObserver:
         return f"no replica was running after {self._describe_departure(state.previous_master) or replaced}"
 
     def _explain_lost_replica(self, mastership: Mastership, lost: Replica) -> str:
-        name, reported = self.context.node_name(lost.node), mastership.replicas.get(lost.node)
+        name = self.context.node_name(lost.node)
+        reported = mastership.replicas.get(lost.node)
         if departure := self._describe_departure(lost.node):
             return departure
         if not self.context.is_allowed_node(lost.service, lost.node):

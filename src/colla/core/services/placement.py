@@ -151,7 +151,8 @@ def plan_replicas(situation: ReconcileInput) -> ReconcilePlan:
     suspect_count = len(staying) - len(reachable)
     healthy = [item for item in reachable if item.ready and item.acknowledged]
     still_serving = [item for item in outgoing if item.serving and not item.suspect]
-    wanted, coming = situation.wanted, len(reachable) + situation.offers
+    wanted = situation.wanted
+    coming = len(reachable) + situation.offers
 
     absent = max(0, wanted - coming - suspect_count - len(still_serving))
     replacements = _replacements(
@@ -325,7 +326,8 @@ def unfit_reason(
 
     `owner_name` is the name of the service's owner, which is checked against the executor's deny list.
     """
-    contribution, limits = candidate.contribution, specification.limits
+    contribution = candidate.contribution
+    limits = specification.limits
     labels = [
         f"{key}={value}" for key, value in specification.labels.items() if contribution.label(key) != value
     ]

@@ -87,9 +87,13 @@ class ReleasePhaseCoordinator:
         check_admission: Callable[[Service], AdmissionRefusal | None],
         get_replica: Callable[[ServiceId], LocalReplica | None],
     ) -> None:
-        self._context, self._writes, self._secrets, self._rank_nodes = context, writes, secrets, rank_nodes
+        self._context = context
+        self._writes = writes
+        self._secrets = secrets
+        self._rank_nodes = rank_nodes
         self._timer = DeadlineTimer(context.outbox, ReleaseReviewDue)
-        self._check_admission, self._get_replica = check_admission, get_replica
+        self._check_admission = check_admission
+        self._get_replica = get_replica
         self._start_reports: dict[ServiceId, ReleaseReportBody] = {}
         """What this node has seen of each starting version, and has not been able to record yet."""
         self._key_requests = 0
@@ -194,7 +198,8 @@ class ReleasePhaseCoordinator:
         self, service: Service, local: LocalReplica, now: Instant, *, has_crashed: bool
     ) -> None:
         """Prepare the report that a replica of a starting version has served or crashed, if it has."""
-        phase, specification = service.release, service.specification
+        phase = service.release
+        specification = service.specification
         if (local.service, local.version) != (service.id, specification.version):
             return
         unrecorded = self._start_reports.get(service.id)
@@ -204,7 +209,8 @@ class ReleasePhaseCoordinator:
         if now.boot_s + TIMER_SLACK_S >= served_s:
             self._start_reports[service.id] = report
         elif has_crashed and known.state == "starting" and known.crashes < CRASHES_MAX:
-            me, report = self._context.me, replace(report, state="starting", crashes=known.crashes + 1)
+            me = self._context.me
+            report = replace(report, state="starting", crashes=known.crashes + 1)
             # The cause may lie with this node, such as a missing executable, so the others try first.
             is_alone = all(node == me for node in self._context.executors_for(service.id))
             if phase.has_fallback and (is_alone or report.crashes == CRASHES_MAX):
@@ -221,7 +227,8 @@ class ReleasePhaseCoordinator:
 
     def _choose_assignment(self, service: Service, now: Instant) -> ReleaseReportBody | None:
         """As the master, return a new assignment if one is needed, or a failure if all nodes decline."""
-        phase, ranked = service.release, self._rank_nodes(service, now)
+        phase = service.release
+        ranked = self._rank_nodes(service, now)
         declined = self._declined[service.id, phase.id]
         if not ranked or (phase.node in ranked and not phase.reason):
             return None
@@ -234,7 +241,8 @@ class ReleasePhaseCoordinator:
         return ReleaseReportBody(phase.id, "failed", attempt, NodeId(b""), reason[:REASON_CHARS_MAX])
 
     def _run_here(self, service: Service, now: Instant) -> None:
-        phase, me = service.release, self._context.me
+        phase = service.release
+        me = self._context.me
         if self._admitted.get((service.id, phase.id)) != phase.attempt:
             # The master cannot know all of an owner's rules, such as those about isolation.
             if (refusal := self._check_admission(service)) is not None:

@@ -84,7 +84,8 @@ class ReplicaTracker:
         mastership.short_since_s = began_s
         service = self._context.catalog.service(mastership.service)
         is_new = mastership.survey is not None and mastership.survey.vacancy.kind is VacancyKind.ACTIVATED
-        mastership.reached, mastership.needs_repair = 0 if is_new or not service else service.replicas, False
+        mastership.reached = 0 if is_new or not service else service.replicas
+        mastership.needs_repair = False
         self._outages.begin(mastership, now)
         for replica in mastership.master_state.replicas if mastership.master_state is not None else ():
             if (
@@ -225,7 +226,8 @@ class ReplicaTracker:
         elif replica.progress > reported.replica.progress:
             reported.extended_s += now.boot_s - reported.phase_since_s
             reported.phase_since_s = now.boot_s
-        reported.replica, reported.ballot = replica, ballot
+        reported.replica = replica
+        reported.ballot = ballot
 
     def _record_failed_start(self, mastership: Mastership, reported: ReportedReplica, now: Instant) -> None:
         """Remember the node of a replica that is ending, if the replica has never become ready."""

@@ -512,7 +512,8 @@ class ReplicaLifecycle:
             return AdmissionRefusal("backing_off", text, pause_s)
         if specification.volume is not None and (why := self._volumes().placement_refusal(service, now)):
             return AdmissionRefusal("no_volume_replica", why, SHORT_RETRY_S)
-        name, holds = self._member_name(specification), self.holds(specification.object)
+        name = self._member_name(specification)
+        holds = self.holds(specification.object)
         owner = self._owner()
         if self._volumes().may_resume(service, now):
             contribution = msgspec.structs.replace(owner.contribution, draining=False)
@@ -526,7 +527,8 @@ class ReplicaLifecycle:
         if not self.surveyed:
             return AdmissionRefusal("not_ready", "this node is still recovering its replicas", SHORT_RETRY_S)
         wanted = service.specification
-        name, holds = self._member_name(wanted), self.holds(wanted.object)
+        name = self._member_name(wanted)
+        holds = self.holds(wanted.object)
         refusal = check_capacity(self._owner(), wanted, name, capacity, holds)
         refusal = refusal or check_transfer(self._owner(), service)
         return refusal or self._check_member_share(service.id, wanted)
@@ -588,7 +590,9 @@ class ReplicaLifecycle:
         """
         replica = ReplicaId(random_id(self._context.rng))
         local = self.table.add(replica, service, specification, ReplicaStage.RESERVING)
-        local.live_replicas, local.holders, local.pending = live_replicas, holders, True
+        local.live_replicas = live_replicas
+        local.holders = holders
+        local.pending = True
 
         def durable(outcome: EffectOutcome, now: Instant) -> None:
             here = self.table.get(service) is local
@@ -742,7 +746,8 @@ class ReplicaLifecycle:
             local.slot_until_s = local.slot_until_s or now.boot_s + self._config.start_slot_s
             self._fill_slots(now)
         if now.boot_s - local.reported_s >= self._config.progress_report_s:
-            local.progress, local.reported_s = local.progress + 1, now.boot_s
+            local.progress = local.progress + 1
+            local.reported_s = now.boot_s
             self._mark_changed(local.service)
 
     def check_deadlines(self, now: Instant) -> None:
@@ -753,7 +758,8 @@ class ReplicaLifecycle:
         """
         for local in self.table.all():
             if local.timed_stage is not local.stage:
-                local.timed_stage, local.progress_s = local.stage, now.boot_s
+                local.timed_stage = local.stage
+                local.progress_s = now.boot_s
             if local.stage is ReplicaStage.LEAVING and local.pending and local.stop_due:
                 self._limit_pending_launch(local, now)
             if local.stage not in IN_SLOT:
@@ -790,7 +796,9 @@ class ReplicaLifecycle:
     def _fail_and_stop(self, local: LocalReplica, why: str, now: Instant) -> None:
         self._report_failure(local, why, now)
         # The launch may never end, so the stop must not wait for it. `StopReplica` aborts it.
-        local.stage, local.why, local.pending = ReplicaStage.LEAVING, why, False
+        local.stage = ReplicaStage.LEAVING
+        local.why = why
+        local.pending = False
         self._stop_now(local)
         self._fill_slots(now)
 
@@ -805,7 +813,8 @@ class ReplicaLifecycle:
         """
         if not self.surveyed:
             return
-        owner, self._enforcing = self._owner(), True
+        owner = self._owner()
+        self._enforcing = True
         for local in self.table.all():
             if local.is_stopping:
                 continue
@@ -842,7 +851,8 @@ class ReplicaLifecycle:
 
         The caller reports them to the services' schedulers.
         """
-        changes, self._changes = self._changes, ReplicaChanges()
+        changes = self._changes
+        self._changes = ReplicaChanges()
         return changes
 
     # Effect outcomes and replica events.
@@ -892,7 +902,8 @@ class ReplicaLifecycle:
         Nothing happens unless the replica was waiting for their keys.
         """
         if local.stage is ReplicaStage.AWAITING_KEYS:
-            local.stage, local.detail = ReplicaStage.QUEUED, ""
+            local.stage = ReplicaStage.QUEUED
+            local.detail = ""
             self._fill_slots(now)
 
     def on_keys_unavailable(self, local: LocalReplica, why: str, now: Instant) -> None:
@@ -921,14 +932,16 @@ class ReplicaLifecycle:
             why = f"it could not be started: {outcome.why}"
             self._fail(local, why, now, is_crash=outcome.is_crash, code=outcome.code)
         elif local.stage is ReplicaStage.LAUNCHING:
-            local.stage, local.slot_until_s = ReplicaStage.STARTING, now.boot_s + self._config.start_slot_s
+            local.stage = ReplicaStage.STARTING
+            local.slot_until_s = now.boot_s + self._config.start_slot_s
             self._context.outbox.wake_in(self._config.start_slot_s, StartSlotDue(local.id), now)
 
     def on_ready(self, replica: ReplicaId, now: Instant) -> None:
         local = self.table.by_id(replica)
         if local is None or local.is_stopping or local.stage is ReplicaStage.READY:
             return
-        local.stage, local.detail = ReplicaStage.READY, ""
+        local.stage = ReplicaStage.READY
+        local.detail = ""
         if local.ready_since_s is None:
             local.ready_since_s = now.boot_s
             self._notify("replica_ready", "a replica is ready", local)
@@ -938,7 +951,8 @@ class ReplicaLifecycle:
     def on_unhealthy(self, replica: ReplicaId, why: str, now: Instant) -> None:
         local = self.table.by_id(replica)
         if local is not None and not local.is_stopping:
-            local.stage, local.detail = ReplicaStage.UNHEALTHY, why
+            local.stage = ReplicaStage.UNHEALTHY
+            local.detail = why
             self._mark_changed(local.service)
             self._fill_slots(now)
 
@@ -1150,10 +1164,8 @@ class ReplicaLifecycle:
             local.stage = ReplicaStage.AWAITING_PRIMARY
             return
         local.stage, local.materializing = ReplicaStage.LAUNCHING, local.specification.volume is not None
-        request, secrets = (
-            self._new_effect_id(local, self._on_launched),
-            self._secrets.decrypt_all(local.service),
-        )
+        request = self._new_effect_id(local, self._on_launched)
+        secrets = self._secrets.decrypt_all(local.service)
         launch = LaunchReplica(request, local.id, local.service, local.specification, secrets)
         self._context.outbox.put(launch)
 
@@ -1399,7 +1411,8 @@ def over_limit(owner: OwnerPolicy, running: Sequence[SignedSpecification]) -> li
     `running` must be sorted oldest first, because older replicas have priority.
     """
     contribution = owner.contribution
-    memory_bytes, kept = 0, 0
+    memory_bytes = 0
+    kept = 0
     excess = []
     for place, specification in enumerate(running):
         limits = specification.limits

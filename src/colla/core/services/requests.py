@@ -221,7 +221,8 @@ class ServiceRequests:
 
     def __init__(self, context: Context, editor: CatalogEditor, writes: RecordWriter) -> None:
         self._context = context
-        self._catalog, self._editor = editor.catalog, editor
+        self._catalog = editor.catalog
+        self._editor = editor
         self._secrets = SecretWriter(context, editor.catalog)
         self._writes = writes
 
@@ -260,7 +261,8 @@ class ServiceRequests:
         The request is answered with `ServiceWritten` once the records are durable. A `CollaError` is raised
         if the change is invalid or this node's member may not make it.
         """
-        items, known = list(self._items(request, now)), self._catalog.service(request.service)
+        items = list(self._items(request, now))
+        known = self._catalog.service(request.service)
         bodies = [decode_spec(body) for key, body in items if key.kind == KIND_SPEC]
         if known and bodies:
             self._refuse_during_release(known, bodies[0])
@@ -270,7 +272,8 @@ class ServiceRequests:
 
     def _refuse_during_release(self, service: Service, body: SpecificationBody) -> None:
         """Raise `CollaError` (`busy`) for a change that a failure of the pending release would undo."""
-        phase, current = service.release, service.specification
+        phase = service.release
+        current = service.specification
         if phase.state != "pending" or body.release_id != phase.id:
             return
         wanted = msgspec.structs.replace(body.specification, version=current.version, runs_on=current.runs_on)
@@ -291,7 +294,8 @@ class ServiceRequests:
         return [(RecordKey(KIND_JOB_ORIGIN, service), encode_body(VolumeOrigin(epoch, self._context.me)))]
 
     def _items(self, request: ServiceChangeRequest, now: Instant) -> Sequence[tuple[RecordKey, bytes]]:
-        me, service = self._context.require_member(), request.service
+        me = self._context.require_member()
+        service = request.service
         match request:
             case ModifyService(specification=specification, origins=origins):
                 specification, origin = self._apply_volume_defaults(
@@ -360,7 +364,8 @@ class ServiceRequests:
         self, specification: SignedSpecification, before: Service | None
     ) -> tuple[SignedSpecification, VolumeOrigin | None]:
         """Fill in a volume's consistency mode if unset, and choose a bootstrap node for a new volume."""
-        volume, replace = specification.volume, msgspec.structs.replace
+        volume = specification.volume
+        replace = msgspec.structs.replace
         if volume is None:
             return specification, None
         after = Service(ServiceId(b""), specification, True, 1)

@@ -431,7 +431,8 @@ class KeyDistributor:
             self._context.outbox.send(order.node, KeysResponse(order.service, sealed))
 
     def _audit(self, service: Service, order: KeyDeliveryOrder, master: NodeId) -> None:
-        lacking, name = self._keyring.missing_secrets(service.id), self._context.node_name
+        lacking = self._keyring.missing_secrets(service.id)
+        name = self._context.node_name
         given = [one for one in service.secrets if one.id in order.secrets and one not in lacking]
         new = [one for one in given if (one.id, order.node) not in self._audited]
         if not new:

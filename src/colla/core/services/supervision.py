@@ -249,7 +249,8 @@ class ReplicaSupervisor:
         self, mastership: Mastership, node: NodeId, service: Service, now: Instant
     ) -> ObservedReplica:
         """Return the replica on `node` in the form that `plan_replicas` takes."""
-        reported, entry = mastership.replicas[node], self._context.presence.entry(node)
+        reported = mastership.replicas[node]
+        entry = self._context.presence.entry(node)
         phase = reported.replica.phase
         leaving = entry is not None and entry.announcement.contribution.draining
         return ObservedReplica(
@@ -267,7 +268,8 @@ class ReplicaSupervisor:
 
     def _phase_timeout_s(self, replica: Replica) -> float:
         """Return how many seconds the replica may stay in its phase without progress."""
-        phase, service = replica.phase, self._context.catalog.service(replica.service)
+        phase = replica.phase
+        service = self._context.catalog.service(replica.service)
         if phase is ReplicaPhase.STARTING and service is not None:
             return start_deadline_s(self._config, service.specification) + self._config.deadline_margin_s
         if phase is ReplicaPhase.STOPPING and service is not None and service.specification.volume:
@@ -332,7 +334,8 @@ class ReplicaSupervisor:
         survey = mastership.survey
         if not (survey is None or survey.is_complete() or now.boot_s >= self._inventory_until_s(mastership)):
             return False
-        mastership.phase, mastership.survey = MastershipPhase.ACTING, None
+        mastership.phase = MastershipPhase.ACTING
+        mastership.survey = None
         running = mastership.ready_count()
         mastership.add_history(self._config, f"became master with {running} running")
         text = f"elected master in term {mastership.ballot.term}, with {running} replicas running"
@@ -343,10 +346,12 @@ class ReplicaSupervisor:
         self, mastership: Mastership, service: Service, decision: ReconcilePlan, started: int, now: Instant
     ) -> None:
         """Publish an event when replicas are missing, and when the desired number is restored."""
-        outbox, short_s = self._context.outbox, mastership.short_since_s
+        outbox = self._context.outbox
+        short_s = mastership.short_since_s
         if not decision.missing:
             is_repaired = mastership.needs_repair or mastership.reported_missing[0] > 0
-            mastership.reported_missing, mastership.needs_repair = (0, False), False
+            mastership.reported_missing = (0, False)
+            mastership.needs_repair = False
             mastership.reached = mastership.wanted
             if short_s is not None:
                 mastership.short_since_s = None
@@ -400,7 +405,8 @@ class ReplicaSupervisor:
         holders = [one for one in mastership.replicas if one != node]
         holders += [one for one, holds in mastership.holders.items() if holds and one not in holders]
         sources = tuple(holders[: self._config.holders_max])
-        offer, version = self._context.outbox.new_id(), service.specification.version
+        offer = self._context.outbox.new_id()
+        version = service.specification.version
         mastership.offers[node] = PendingOffer(offer, version, due_s, sources, spare=spare)
         self.executors.record_query(node, now.boot_s)
         self._send_offer(mastership, node, now)
@@ -426,7 +432,8 @@ class ReplicaSupervisor:
     def _stop(self, mastership: Mastership, node: NodeId, why: str, now: Instant) -> None:
         """Order the replica on `node` to drain and stop."""
         reported = mastership.replicas[node]
-        reported.stop_ordered_s, reported.why = now.boot_s, why
+        reported.stop_ordered_s = now.boot_s
+        reported.why = why
         mastership.add_history(self._config, f"stopping on {self._context.node_name(node)}: {why}")
         self._send_stop(mastership, node, now)
 
@@ -475,9 +482,11 @@ class ReplicaSupervisor:
         self._context.outbox.send(node, offer)
 
     def _send_stop(self, mastership: Mastership, node: NodeId, now: Instant) -> None:
-        reported, drain_s = mastership.replicas[node], self._config.drain_s
+        reported = mastership.replicas[node]
+        drain_s = self._config.drain_s
         reported.resend_s = now.boot_s + self._config.order_retry_s + drain_s
-        replica, why = reported.replica.id, reported.why
+        replica = reported.replica.id
+        why = reported.why
         self._context.outbox.send(
             node, StopOrder(mastership.service, replica, mastership.ballot, drain_s, why)
         )

@@ -75,7 +75,9 @@ class MoveRequester:
         self, context: Context, catalog: ServiceCatalog, user: UserAgent, executor: Executor
     ) -> None:
         self._catalog = catalog
-        self._context, self._user, self._executor = context, user, executor
+        self._context = context
+        self._user = user
+        self._executor = executor
         self._config = context.config.supervision
         self._timer = DeadlineTimer(context.outbox, ReturnCheckDue)
         self._moves: dict[int, RequestedMove] = {}
@@ -105,7 +107,8 @@ class MoveRequester:
     def on_move_response(self, peer: NodeId, response: MoveResponse, now: Instant) -> None:
         move = self._moves.get(response.move)
         if move is not None and move.master == peer and move.response.state == "pending":
-            move.response, move.heard_s = response, now.boot_s
+            move.response = response
+            move.heard_s = now.boot_s
 
     def _poll(self, query: MoveQuery, now: Instant) -> MoveResponse:
         move = self._moves.get(query.move) or RequestedMove(MoveResponse(query.move, "pending"), now.boot_s)
@@ -138,7 +141,8 @@ class MoveRequester:
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> None:
-        self._stable_since_s, self._returning = dict.fromkeys(self._stable_since_s, inf), {}
+        self._stable_since_s = dict.fromkeys(self._stable_since_s, inf)
+        self._returning = {}
 
     @handles(ReturnCheckDue)
     def on_timer(self, timer: ReturnCheckDue, late_s: float, now: Instant) -> None:
@@ -148,7 +152,9 @@ class MoveRequester:
                 self._timer.set(now.boot_s + RETURN_CHECK_S, now)
 
     def _advance_return(self, service: Service, now: Instant) -> None:
-        context, key, version = self._context, service.id, service.specification.version
+        context = self._context
+        key = service.id
+        version = service.specification.version
         if (move := self._returning.get(key)) is not None:
             response = self._poll(MoveQuery(key, move, context.me), now)
             if response.state == "failed":
@@ -166,14 +172,16 @@ class MoveRequester:
         counted_version, count = self._returns.get(key, (version, 0))
         count = count if counted_version == version else 0
         if now.boot_s - since_s >= self._config.return_after_s * RETURN_BACKOFF_FACTOR**count:
-            self._returns[key], self._stable_since_s[key] = (version, count + 1), inf
+            self._returns[key] = (version, count + 1)
+            self._stable_since_s[key] = inf
             stored = msgspec.msgpack.encode(self._returns[key])
             context.outbox.persist(StoreLocalEntry(RETURNS_PREFIX + key.hex(), stored))
             self._returning[key] = context.rng.getrandbits(63)
 
     def _could_take_over(self, service: Service, now: Instant) -> bool:
         """Return whether this node is ready for the service, and reaches it where it runs."""
-        own, version = self._context.own, service.specification.version
+        own = self._context.own
+        version = service.specification.version
         if not service.active or own.disk_full or not self._executor.would_accept(service, now):
             return False
         self._user.watch(service.id, now)

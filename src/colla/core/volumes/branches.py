@@ -39,7 +39,8 @@ def diverging_ranges(lineage: Lineage, other: Lineage) -> list[BallotRange]:
     theirs = {ballot_range.ballot: ballot_range for ballot_range in other}
     found = []
     for index in reversed(range(len(lineage))):
-        ballot_range, shared = lineage[index], theirs.get(lineage[index].ballot)
+        ballot_range = lineage[index]
+        shared = theirs.get(lineage[index].ballot)
         since = shared.number if shared else lineage[index - 1].number if index else 0
         if ballot_range.number > since:
             # Response counts travel in lease renewals, out of step with the segments, so cap them by the
@@ -63,7 +64,8 @@ def outweighs(lineage: Lineage, other: Lineage) -> bool:
         return bool(lineage)
     if lineage[-1].ballot.epoch != other[-1].ballot.epoch:
         return lineage[-1].ballot.epoch > other[-1].ballot.epoch
-    mine, theirs = diverging_ranges(lineage, other), diverging_ranges(other, lineage)
+    mine = diverging_ranges(lineage, other)
+    theirs = diverging_ranges(other, lineage)
     if not mine or not theirs:
         return bool(mine)
     if _predates_lineage(lineage, other) or _predates_lineage(other, lineage):
@@ -126,7 +128,8 @@ def describe_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool = False)
     lost = diverging_ranges(lineage, winner)
     if not lost:
         return None
-    answers, consistent = sum(one.answers for one in lost), all(one.consistent for one in lost)
+    answers = sum(one.answers for one in lost)
+    consistent = all(one.consistent for one in lost)
     if not winner or lineage[-1].ballot.epoch != winner[-1].ballot.epoch:
         return BranchReason("a failover to another node was forced", answers, True)
     if is_unsent:

@@ -242,7 +242,8 @@ class VolumeController:
                 and self._is_willing_to_hand_over(peer, now)
             ):
                 self.primary_state.needs_replan |= self.primary_state.successor is None
-                self.primary_state.successor, self._successor_seen_s = peer, now.boot_s
+                self.primary_state.successor = peer
+                self._successor_seen_s = now.boot_s
         elif prepare.ballot is not None and not self._is_writing(now):
             self.voter.on_prepare(prepare.ballot, now)
         if not self.voter.surveyed or (prepare.ballot == self.voter.state.promised and self.voter.busy):
@@ -299,7 +300,8 @@ class VolumeController:
         This is the last resort when no node reaches both primaries. The delay leaves time for such a node to
         compare their data. The local data stay as they are, and are compared when a link exists.
         """
-        service, state = self.hosted_service(), self.primary_state
+        service = self.hosted_service()
+        state = self.primary_state
         is_outranked = (
             service is not None
             and state is not None
@@ -315,7 +317,8 @@ class VolumeController:
         if self.primary_state is not None:
             self.primary_state.step_down(now)
             self._successor = self.primary_state.successor
-            self.primary_state, self.suspended_until_s = None, NEVER
+            self.primary_state = None
+            self.suspended_until_s = NEVER
             self._idle_since_s = self._drained_since_s = inf
             if not self._is_writing(now):
                 self.voter.fence()
@@ -351,7 +354,8 @@ class VolumeController:
 
     def _advance_handover(self, primary_state: PrimaryState, now: Instant) -> None:
         """Advance a planned handover: stop the program, replicate its writes, reconfigure, and step down."""
-        config, program = self._config, self._programs.program_phase(self.service)
+        config = self._config
+        program = self._programs.program_phase(self.service)
         if primary_state.successor is not None and (
             now.boot_s - self._successor_seen_s > config.lease_s
             or not self._is_willing_to_hand_over(primary_state.successor, now)
@@ -393,7 +397,8 @@ class VolumeController:
 
     def _track_last_writes(self, primary_state: PrimaryState, now: Instant) -> None:
         """Keep on disk how much of a stopped program's writes has been sent, in case this node stops next."""
-        voter, sent = self.voter, primary_state.sent_segment
+        voter = self.voter
+        sent = primary_state.sent_segment
         if self._programs.program_phase(self.service) is ProgramPhase.STOPPING:
             if sent != voter.state.sent_segment:
                 voter.store(replace(voter.state, sent_segment=sent), now)
@@ -424,7 +429,8 @@ class VolumeController:
         It must wait while it is the primary, and while its vote may be needed by the current primary or by
         the node that is taking over from it.
         """
-        configuration, me = self.voter.state.configuration, self._context.me
+        configuration = self.voter.state.configuration
+        me = self._context.me
         if self.primary_state is not None:
             return True
         if configuration is None or me not in configuration.voting or self.hosted_service() is None:
@@ -455,7 +461,8 @@ class VolumeController:
         """
         if self._subsystem.controllers.get(self.service) is not self:
             return
-        voter, service = self.voter, self.hosted_service()
+        voter = self.voter
+        service = self.hosted_service()
         if self._programs.program_phase(self.service) not in LAUNCHED:
             self._final_writes_until_s = NEVER
         if service is None:
@@ -485,14 +492,16 @@ class VolumeController:
         self._subsystem.finish_handover_if_done()
 
     def _report_unsent_writes(self) -> None:
-        context, is_unsent = self._context, self.voter.has_unsent_writes and self.primary_state is None
+        context = self._context
+        is_unsent = self.voter.has_unsent_writes and self.primary_state is None
         if is_unsent and not self._has_reported_unsent and (known := context.catalog.service(self.service)):
             text = str(unsent_writes_warning(known.name, context.node_name(context.me)))
             context.outbox.notify("unsent_writes", text, service=self.service, node=context.me)
         self._has_reported_unsent = is_unsent
 
     def _reconcile(self, service: Service, now: Instant) -> None:
-        voter, me = self.voter, self._context.me
+        voter = self.voter
+        me = self._context.me
         if voter.state.trashed_ms:
             voter.store(replace(voter.state, trashed_ms=0), now)
         if self.primary_state is not None and self.primary_state.ballot.epoch != service.origin.epoch:
@@ -543,7 +552,8 @@ class VolumeController:
 
     def _check_deadlines(self, service: Service, now: Instant) -> None:
         """Make way for another node if taking over or stopping the program has made no progress."""
-        program, config = self._programs.program_phase(self.service), self._config
+        program = self._programs.program_phase(self.service)
+        config = self._config
         if not (self._context.own.contribution.draining and service.active):
             self.drained_s = NEVER
         elif program is ProgramPhase.RUNNING or (self.drained_s > NEVER and self.is_sending_last_writes(now)):
@@ -561,7 +571,9 @@ class VolumeController:
         self.taking_over_s = min(self.taking_over_s, now.boot_s) if taking_over else inf
         if now.boot_s - self.taking_over_s >= config.stall_timeout_s:
             why = f"taking over its volume made no progress for {config.stall_timeout_s:.0f} s"
-            self.election, self.taking_over_s, self._quiet_since_s = None, inf, now.boot_s
+            self.election = None
+            self.taking_over_s = inf
+            self._quiet_since_s = now.boot_s
             self.backoff = (why, now.boot_s + config.disk_failure_backoff_s)
             self.relinquish(why, now)
             self._programs.stop_program(self.service, why, now)
@@ -576,7 +588,8 @@ class VolumeController:
         return overdue_s >= (2 * self._config.stall_timeout_s if is_capturing else 0)
 
     def _should_campaign(self, service: Service, program: ProgramPhase, now: Instant) -> bool:
-        voter, me = self.voter, self._context.me
+        voter = self.voter
+        me = self._context.me
         if self._is_stop_overdue(service, now):
             return False
         if self._context.own.leaving or voter.recent_failure(now) or program is ProgramPhase.UNKNOWN:
@@ -600,7 +613,8 @@ class VolumeController:
         )
 
     def _run_election(self, service: Service, now: Instant) -> None:
-        program, config = self._programs.program_phase(self.service), self._config
+        program = self._programs.program_phase(self.service)
+        config = self._config
         if not self._should_campaign(service, program, now):
             self.election = None
             return
@@ -623,7 +637,8 @@ class VolumeController:
             and not self.voter.busy
             and self._evict_if_over_quota(service, grant.configuration, grant.status.contents.size_bytes, now)
         ):
-            self.election, self._quiet_since_s = None, now.boot_s
+            self.election = None
+            self._quiet_since_s = now.boot_s
             return
         if election.result is not None and (
             program not in LAUNCHED or (runs and election.continues_own_state(election.result))
@@ -645,7 +660,8 @@ class VolumeController:
             )
             self.relinquish(why, now)
             self._programs.stop_program(self.service, why, now)
-            self.election, self._quiet_since_s = None, now.boot_s
+            self.election = None
+            self._quiet_since_s = now.boot_s
             self.backoff = (why, now.boot_s + config.lease_s)
         elif runs and now.boot_s - election.began_s > 2 * config.abandon_after_s:
             self.relinquish(election.wait_reason, now)
@@ -675,7 +691,8 @@ class VolumeController:
         return bool(why)
 
     def _advance_primary(self, service: Service, primary_state: PrimaryState, now: Instant) -> None:
-        config, program = self._config, self._programs.program_phase(self.service)
+        config = self._config
+        program = self._programs.program_phase(self.service)
         unwilling = partial(self._subsystem.storage_refusal, service, self.voter.contents.size_bytes)
         next_renewal_s = primary_state.advance(
             service, unwilling, self._context.own.leaving, program is not ProgramPhase.NONE, now
@@ -715,7 +732,8 @@ class VolumeController:
 
         This applies if the service was removed, has no volume anymore, or may not be stored on this node.
         """
-        context, voter = self._context, self.voter
+        context = self._context
+        voter = self.voter
         why = (
             "this node's disk is full"
             if context.own.disk_full
@@ -764,7 +782,8 @@ class VolumeController:
 
     @property
     def _is_disallowed(self) -> bool:
-        context, known = self._context, self._context.catalog.service(self.service)
+        context = self._context
+        known = self._context.catalog.service(self.service)
         has_volume = known is not None and known.specification.volume is not None
         return has_volume and not quorum.is_eligible_voter(context, self.service, context.me)
 
@@ -775,7 +794,8 @@ class VolumeController:
         A copy that is no longer needed is kept for a retention period first, unless its service was removed
         for good.
         """
-        stored, config = self.voter.state, self._config
+        stored = self.voter.state
+        config = self._config
         if self._context.catalog.is_removed(self.service):
             return stored.trashed_ms  # A removed service has already spent its time in the trash.
         if self.voter.has_unsent_writes and self._is_disallowed:
@@ -877,7 +897,8 @@ class VolumeSubsystem:
 
         The result is None otherwise, and also while this node's disk is full.
         """
-        context, known = self._context, self._context.catalog.service(service)
+        context = self._context
+        known = self._context.catalog.service(service)
         if known is None or known.specification.volume is None or context.own.disk_full:
             return None
         return known if quorum.is_eligible_voter(context, service, context.me) else None
@@ -909,7 +930,8 @@ class VolumeSubsystem:
         disk space or the member's share of it would be exceeded. `as_voter` asks for a voter that awaits its
         replacement, for which a drain or a shutdown is no reason.
         """
-        context, contribution = self._context, self._context.own.contribution
+        context = self._context
+        contribution = self._context.own.contribution
         if self._context.own.leaving and not as_voter:
             return LEAVING_REASON
         me = placement.describe_candidate(context, service, context.me)
@@ -923,7 +945,8 @@ class VolumeSubsystem:
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)
         if self._objects_bytes() + sum(taken.values()) > contribution.disk_bytes:
             return "not enough contributed disk space is free"
-        share, quota_member = contribution.share, context.quota_member(service.specification.owner)
+        share = contribution.share
+        quota_member = context.quota_member(service.specification.owner)
         if share is not None and quota_member is not None:
             known = filter(None, map(context.catalog.service, taken))
             if (
@@ -954,7 +977,8 @@ class VolumeSubsystem:
 
         A drain ends only when another node has taken over, so the node stays the last resort until then.
         """
-        controller, own = self.controllers.get(service), self._context.own
+        controller = self.controllers.get(service)
+        own = self._context.own
         if controller is None or own.leaving or not own.contribution.draining:
             return False
         return now.boot_s - controller.drained_s < self._context.config.volumes.resume_within_s
@@ -1041,10 +1065,8 @@ class VolumeSubsystem:
         names rival primaries, it contacts them, so that one of them steps down. A node without a copy sends
         an empty status.
         """
-        controller, answer = (
-            self.controllers.get(query.service),
-            VolumeStatusReply(query.service, query.nonce),
-        )
+        controller = self.controllers.get(query.service)
+        answer = VolumeStatusReply(query.service, query.nonce)
         if controller is not None:
             status = replace(controller.voter_status(now), lineage=())
             trouble = controller.voter.recent_failure(now) or controller.voter.replacement_reason
@@ -1054,10 +1076,8 @@ class VolumeSubsystem:
             answer = replace(answer, is_storing=is_storing)
             answer = replace(answer, former_replicas=controller.voter.state.former_replicas)
         if controller is not None and (primary_state := controller.primary_state) is not None:
-            confirmed, closed = (
-                VolumePosition(primary_state.ballot, max(0, primary_state.confirmed)),
-                controller.gate.closed_reason(now.boot_s),
-            )
+            confirmed = VolumePosition(primary_state.ballot, max(0, primary_state.confirmed))
+            closed = controller.gate.closed_reason(now.boot_s)
             answer = replace(answer, confirmed=confirmed, closed=closed, lags=primary_state.lags(now))
             answer = replace(answer, is_storing=True, is_single_disk=primary_state.is_single_disk(now))
             answer = replace(answer, switch_blocker=primary_state.switch.blocker[:REASON_CHARS_MAX])
@@ -1112,7 +1132,8 @@ class VolumeSubsystem:
         controller = self.controllers.get(service)
         if controller is None:
             return
-        voter, controller.election = controller.voter, None
+        voter = controller.voter
+        controller.election = None
         if corrupted:
             voter.raise_watermarks([VoterWatermark(self._context.me, NO_POSITION, voter.contents.position)])
             voter.store(voter.state, now)
@@ -1152,7 +1173,8 @@ class VolumeSubsystem:
         return self._announce_primaries()
 
     def _announce_primaries(self) -> list[InternalEvent]:
-        own, lacks_links = self._context.own, self._context.presence.unlinked_from(self._context.me)
+        own = self._context.own
+        lacks_links = self._context.presence.unlinked_from(self._context.me)
         primaries = tuple(
             (service, state.ballot)
             for service, controller in (self.controllers.items() if lacks_links else ())
@@ -1160,7 +1182,8 @@ class VolumeSubsystem:
             and not state.configuration.consistent
             and self.programs.program_phase(service) is ProgramPhase.RUNNING
         )[:ANNOUNCED_PRIMARIES_MAX]
-        changed, own.primaries = primaries != own.primaries, primaries
+        changed = primaries != own.primaries
+        own.primaries = primaries
         return [ContributionChanged()] if changed else []
 
     # Requests.
@@ -1194,7 +1217,8 @@ class VolumeSubsystem:
         cancels the handover instead. The returned event makes the other subsystems react to the change.
         """
         own = self._context.own
-        own.leaving, own.must_hurry = request.leaving, request.leaving and not request.can_wait
+        own.leaving = request.leaving
+        own.must_hurry = request.leaving and not request.can_wait
         self._handover_requests.append(request_id)
         self.finish_handover_if_done()
         return [ContributionChanged()]
@@ -1229,12 +1253,14 @@ class VolumeSubsystem:
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> list[InternalEvent]:
-        own, self.awake_s = self._context.own, now.boot_s
+        own = self._context.own
+        self.awake_s = now.boot_s
         # A handover that can wait is not for a sleep, so a stall or a sleep does not cancel it.
         if left := own.must_hurry:
             own.leaving = own.must_hurry = False
         for controller in self.controllers.values():
-            controller.election, controller.taking_over_s = None, inf
+            controller.election = None
+            controller.taking_over_s = inf
         self.reconcile_all(now)
         return [ContributionChanged()] if left else []
 

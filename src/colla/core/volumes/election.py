@@ -74,7 +74,8 @@ class PrimaryElection:
         self._config = context.config.volumes
         self._voter = voter
         self._awake_s = awake_s
-        self.began_s, self._began_bytes = now.boot_s, voter.contents.disk_bytes
+        self.began_s = now.boot_s
+        self._began_bytes = voter.contents.disk_bytes
         self.wait_reason = ELECTING_REASON
         """What the election is waiting for, as text for users."""
         self.last_blocked_s = now.boot_s
@@ -119,7 +120,8 @@ class PrimaryElection:
 
         The next call to `advance` sends them.
         """
-        self.next_s, self._last_broadcast_s = now.boot_s, NEVER
+        self.next_s = now.boot_s
+        self._last_broadcast_s = NEVER
 
     def advance(self, service: Service, now: Instant, *, urgent: bool, runs: bool) -> None:
         """Send the vote requests that are due and evaluate the responses. This sets `result` once the
@@ -168,7 +170,8 @@ class PrimaryElection:
         ]
         if self.ballot is None and now.boot_s - self._last_broadcast_s >= config.abandon_after_s:
             # This node's configuration may be stale, so ask every eligible node.
-            self._last_broadcast_s, self._recipients = now.boot_s, online
+            self._last_broadcast_s = now.boot_s
+            self._recipients = online
         if self.ballot is not None:
             self._voter.on_prepare(self.ballot, now)
         configuration = quorum.newest_configuration(self._collect_statuses(now).values())
@@ -205,7 +208,9 @@ class PrimaryElection:
         return found | {self._context.me: self._voter.status(self._awake_s, now)}
 
     def _evaluate(self, service: Service, runs: bool, now: Instant) -> None:
-        me, voter, statuses = self._context.me, self._voter, self._collect_statuses(now)
+        me = self._context.me
+        voter = self._voter
+        statuses = self._collect_statuses(now)
         configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
         if self.ballot is None:
             supporters = {node: one for node, one in statuses.items() if one.bound_to in (None, me)}
@@ -227,7 +232,8 @@ class PrimaryElection:
         if self.ballot is not None and version < self._seen_version:
             return
         if self.ballot is None:
-            epoch, self._seen_version = service.origin.epoch, version
+            epoch = service.origin.epoch
+            self._seen_version = version
             term = max(
                 (one.promised.term for one in statuses.values() if one.promised.epoch == epoch), default=0
             )
@@ -304,7 +310,9 @@ class PrimaryElection:
         supporters: Collection[NodeId],
         now: Instant,
     ) -> bool:
-        context, config, waited_s = self._context, self._config, now.boot_s - self._since_s
+        context = self._context
+        config = self._config
+        waited_s = now.boot_s - self._since_s
         online = eligible_online_nodes(context, self._voter.service)
         if configuration is not None:
             # Do not wait for a node that has handed over and may be asleep. The voters already wait for a
@@ -369,7 +377,8 @@ class PrimaryElection:
         The steps are saving diverged local data as a branch, fetching the newest state, and starting to
         write under the new ballot. Nothing happens while a storage operation is in progress.
         """
-        voter, wanted = self._voter, result.status.contents.position
+        voter = self._voter
+        wanted = result.status.contents.position
         # Data that can still change would no longer be the state that the election compared.
         if voter.busy or not voter.fenced:
             return
@@ -383,11 +392,13 @@ class PrimaryElection:
                 self._restart(now)
 
         def on_became_primary(why: str, now: Instant) -> None:
-            self.is_primary, voter.fenced = not why and self.result is result, bool(why)
+            self.is_primary = not why and self.result is result
+            voter.fenced = bool(why)
             voter.record_failure(why, now)
 
         if voter.contents.position == wanted:
-            configuration, lineage = result.configuration, voter.lineage
+            configuration = result.configuration
+            lineage = voter.lineage
             voter.expect_lineage(
                 (
                     *lineage,

@@ -82,7 +82,9 @@ class ModeSwitch:
     def reset(self, configuration: VolumeConfiguration) -> None:
         """Begin a new evaluation of the switch, and remember the volume replicas of `configuration`."""
         self._holders |= dict.fromkeys(configuration.data_nodes)
-        self.blocker, self.fix, self.awaited = "", None, []
+        self.blocker = ""
+        self.fix = None
+        self.awaited = []
 
     def on_lease_ack(self, node: NodeId, ack: LeaseAck) -> None:
         """Record a node's acknowledgment, which may name further nodes that must acknowledge.
@@ -118,11 +120,13 @@ class ModeSwitch:
         Args:
             candidates: The online nodes, with their replication state.
         """
-        context, voters = self._context, configuration.voter_set.voters
+        context = self._context
+        voters = configuration.voter_set.voters
         stable = [one for one in candidates if one.stable and one.willing]
         current = [one.node for one in stable if one.caught_up and one.node in voters]
         if service.volume_replicas < CONSISTENT_VOTERS_MIN:
-            why, self.fix = f"it needs {CONSISTENT_VOTERS_MIN} volume replicas", "scale_volume"
+            why = f"it needs {CONSISTENT_VOTERS_MIN} volume replicas"
+            self.fix = "scale_volume"
         elif len(stable) < CONSISTENT_VOTERS_MIN:
             self.fix = "invite"
             why = (

@@ -91,14 +91,17 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
 
     The result is None if the node is unknown, belongs to a guest, or is not allowed to run the service.
     """
-    entry, member = context.presence.entry(node), context.membership.owner_of(node)
+    entry = context.presence.entry(node)
+    member = context.membership.owner_of(node)
     role = context.membership.role_of(node)
     if entry is None or member is None or role is None:
         return None
     if not role.allows_agent(AgentKind.REPOSITORY) or not service.allows_node(node, member):
         return None
-    announcement, owner = entry.announcement, context.membership.member(service.owner)
-    contribution, owner_name = announcement.contribution, owner.name if owner is not None else ""
+    announcement = entry.announcement
+    owner = context.membership.member(service.owner)
+    contribution = announcement.contribution
+    owner_name = owner.name if owner is not None else ""
     candidate = PlacementCandidate(
         node, member, contribution, announcement.environments, None, True, 0.0, platform=announcement.platform
     )
@@ -130,7 +133,8 @@ def can_track(context: Context, service: Service, node: NodeId) -> bool:
 
 def may_receive_move(context: Context, node: NodeId, size_bytes: int, now_s: float) -> bool:
     """Return whether a node contributes `size_bytes`, and has stayed online long enough to take a copy."""
-    entry, config = context.presence.entry(node), context.config.volumes
+    entry = context.presence.entry(node)
+    config = context.config.volumes
     if entry is None or entry.announcement.contribution.disk_bytes < size_bytes:
         return False
     outages = sum(now_s - at_s < config.outage_window_s for at_s in entry.absences)
@@ -213,7 +217,8 @@ def update_min_replicas(
         stored: The last segment that each node has stored under this primary, including the primary, or -1.
         confirmed: The last segment that a response may have acknowledged.
     """
-    full, complete = configuration.full_replicas, [node for node, number in stored.items() if number >= 0]
+    full = configuration.full_replicas
+    complete = [node for node, number in stored.items() if number >= 0]
     current = [node for node in complete if stored[node] >= confirmed]
     if len(full) < FULL_REPLICAS_MAX:
         listed = (node for node in dict.fromkeys((*full, *complete)) if node in configuration.data_nodes)
@@ -250,7 +255,8 @@ def plan_placement(
         silent: The copies that went offline so recently that only an equally good site may replace them.
         spreads_over_sites: If false, the copies gather at the site that has the most voters.
     """
-    primary, current = configuration.ballot.node, configuration.voter_set
+    primary = configuration.ballot.node
+    current = configuration.voter_set
     willing = [one for one in candidates if one.willing]
     # Waiting for a site must not leave the volume on one disk.
     silent = silent[: max(0, replica_count - 2)] if len({one.site for one in (*willing, *silent)}) > 1 else ()
@@ -309,8 +315,10 @@ def _choose(
     spreads_over_sites: bool,
 ) -> list[VolumeCandidate]:
     """Return the online nodes that should store the volume, best first."""
-    data_nodes, voters = configuration.data_nodes, configuration.voter_set.voters
-    primary, chosen = configuration.ballot.node, list[VolumeCandidate]()
+    data_nodes = configuration.data_nodes
+    voters = configuration.voter_set.voters
+    primary = configuration.ballot.node
+    chosen = list[VolumeCandidate]()
     voting = sorted(
         (one for one in (*willing, *silent) if one.node in (primary, *voters)),
         key=lambda one: one.node != primary,
@@ -345,7 +353,8 @@ def _choose(
     healthy = [one for one in placed if one.stable and (one.can_run or one.site not in executor_sites)]
     openings = replica_count - len(healthy)
     if not openings and all(one.caught_up for one in healthy):
-        left, openings = [one for one in left if one in placed or one.may_receive_move], 1
+        left = [one for one in left if one in placed or one.may_receive_move]
+        openings = 1
     left += silent
     for _ in range(replica_count):
         left = [one for one in left if openings > 0 or one in placed or one in silent]

@@ -86,7 +86,8 @@ class PrimaryState:
         self._voter = voter
         self.configuration = configuration
         self.ballot = configuration.ballot
-        self._ancestors, self._ballot_range = voter.lineage[:-1], voter.lineage[-1]
+        self._ancestors = voter.lineage[:-1]
+        self._ballot_range = voter.lineage[-1]
         self.confirmed = -1
         self.began_s = self.leased_s = self._renewed_s = self._changed_s = now.boot_s
         self._changed_at = self.last_segment
@@ -163,14 +164,17 @@ class PrimaryState:
         acknowledgment is ignored if it is older than the last one, is for another term of office, or comes
         from an untracked node.
         """
-        peer, sent_s = self._peers.get(node), self.began_s + ack.sent_ms / 1000
+        peer = self._peers.get(node)
+        sent_s = self.began_s + ack.sent_ms / 1000
         if peer is None or ack.nonce != self.ballot.nonce or not peer.acked_s <= sent_s <= now.boot_s:
             return
         reported = (ack.revision, ack.replicating, ack.trouble, ack.leaving)
         self.needs_replan |= reported != (peer.revision, peer.replicating, peer.trouble, peer.leaving)
         self.needs_replan |= self._proposed_s < inf
         peer.revision, peer.replicating, peer.trouble, peer.leaving = reported
-        peer.last_contact_s, peer.acked_s, peer.has_data = now.boot_s, sent_s, ack.has_data
+        peer.last_contact_s = now.boot_s
+        peer.acked_s = sent_s
+        peer.has_data = ack.has_data
         peer.lacks_keys = ack.lacks_keys
         self.switch.on_lease_ack(node, ack)
 
@@ -194,7 +198,8 @@ class PrimaryState:
             if peer.stored_segment >= self.last_segment:
                 peer.behind_since_s = inf
             elif peer.stored_segment >= peer.missing_segment:
-                peer.missing_segment, peer.behind_since_s = self.last_segment, now.boot_s
+                peer.missing_segment = self.last_segment
+                peer.behind_since_s = now.boot_s
 
     def on_transfer_progressed(self, node: NodeId, now: Instant) -> None:
         """Record that the stream to a standby has got further, so that it does not count as stalled."""
@@ -236,7 +241,8 @@ class PrimaryState:
         Returns:
             The boot clock time, in seconds, by which to call this method again.
         """
-        config, gap_s = self._config, now.boot_s - self._renewed_s
+        config = self._config
+        gap_s = now.boot_s - self._renewed_s
         if gap_s > config.lease_s:
             self._wake_window = (now.boot_s, now.boot_s + min(gap_s, config.newer_data_wait_s))
             for peer in self._peers.values():
@@ -270,13 +276,12 @@ class PrimaryState:
         return [node for node in self._peers if not quorum.is_eligible_voter(self._context, service, node)]
 
     def _build_renewal(self, now: Instant) -> LeaseRenew:
-        configuration, voter = self.configuration, self._voter
+        configuration = self.configuration
+        voter = self._voter
         reached = {node: (peer.revision, peer.stored_segment) for node, peer in self._peers.items()}
         reached[self._context.me] = (voter.revision(self.ballot), self.last_segment)
-        progress, sent_ms = (
-            tuple(reached[node] for node in configuration.voting),
-            int((now.boot_s - self.began_s) * 1000),
-        )
+        progress = tuple(reached[node] for node in configuration.voting)
+        sent_ms = int((now.boot_s - self.began_s) * 1000)
         return LeaseRenew(
             voter.service,
             self._ballot_range,
@@ -287,12 +292,14 @@ class PrimaryState:
         )
 
     def _send_renewals(self, now: Instant) -> None:
-        configuration, renewal = self.configuration, self._build_renewal(now)
+        configuration = self.configuration
+        renewal = self._build_renewal(now)
         self._renewed_s = self._voter.primary_seen_s = now.boot_s
         self._voter.record_progress(renewal, now)
         wanted = (*configuration.all_nodes, self._invited, self.successor)
         for node, peer in list(self._peers.items()):
-            knows, online = peer.revision == configuration.revision, self._is_online(node)
+            knows = peer.revision == configuration.revision
+            online = self._is_online(node)
             if node not in wanted and (knows or not online):
                 del self._peers[node]
             elif online:
@@ -322,7 +329,8 @@ class PrimaryState:
                 self._context.outbox.notify("volume_moving", text, service=service, node=node)
             if node not in self._standbys:
                 self.on_transfer_progressed(node, now)
-        self._standbys, self._low_priority = standbys, moving_to
+        self._standbys = standbys
+        self._low_priority = moving_to
         self._unannounced = [node for node in self._unannounced if node not in standbys]
         self._context.outbox.put(ReplicateToStandbys(service, self.ballot, standbys, moving_to))
         for node, peer in self._peers.items():
@@ -399,7 +407,8 @@ class PrimaryState:
             self._ballot_range, consistent=self._ballot_range.consistent and configuration.consistent
         )
         self._voter.store(replace(self._voter.state, configuration=self.configuration), now)
-        self.settled, self.needs_replan = False, True
+        self.settled = False
+        self.needs_replan = True
         for node in configuration.all_nodes:
             self.add_peer(node, now)
         self.advance_now(now)
@@ -438,7 +447,8 @@ class PrimaryState:
     def _plan_reconfiguration(
         self, service: Service, storage_refusal: Callable[[], str], leaving: bool, busy: bool, now: Instant
     ) -> None:
-        configuration, config = self.configuration, self._config
+        configuration = self.configuration
+        config = self._config
         if not self.is_configuration_committed:
             return
         self.needs_replan = False
@@ -485,7 +495,8 @@ class PrimaryState:
             non_voters = (self.successor, *non_voters)[:NON_VOTERS_MAX]
         if plan.invited is not None:
             self.add_peer(plan.invited, now)
-        self.settled, self._moving_to = plan.complete, plan.moving_to
+        self.settled = plan.complete
+        self._moving_to = plan.moving_to
         sites = [self._context.site_of(node) for node in configuration.data_nodes]
         self._unannounced = [
             node
@@ -508,12 +519,15 @@ class PrimaryState:
         self, service: Service, online: list[placement.VolumeCandidate], leaving: bool, now: Instant
     ) -> list[placement.VolumeCandidate]:
         """Return the stable copies that are shutting down, or have been away for less than `site_wait_s`."""
-        context, configuration, found = self._context, self.configuration, []
+        context = self._context
+        configuration = self.configuration
+        found = []
         # With `min_replicas` 1, a silent voter soon becomes a non-voter.
         for node in (
             configuration.voter_set.voters if configuration.required_disks > 1 else configuration.data_nodes
         ):
-            peer, entry = self._peers.get(node), context.presence.entry(node)
+            peer = self._peers.get(node)
+            entry = context.presence.entry(node)
             present = next((one for one in online if one.node == node), None)
             if present is not None:
                 # An announcement does not tell a shutdown from a drain, but the next acknowledgment does.
@@ -608,9 +622,11 @@ class PrimaryState:
     def _candidates(
         self, service: Service, storage_refusal: Callable[[], str], leaving: bool, now: Instant
     ) -> list[placement.VolumeCandidate]:
-        found, size_bytes = [], self._voter.contents.size_bytes
+        found = []
+        size_bytes = self._voter.contents.size_bytes
         for node in dict.fromkeys((*self.configuration.voting, *self._context.presence.present())):
-            one, peer = placement.describe_candidate(self._context, service, node), self._peers.get(node)
+            one = placement.describe_candidate(self._context, service, node)
+            peer = self._peers.get(node)
             if one is None or (self._is_gone(node, peer, now) if peer else self._lacks_link(node)):
                 continue
             if node == self._moving_to and peer is not None and peer.trouble and not peer.leaving:
@@ -619,10 +635,12 @@ class PrimaryState:
             if has_refused or not placement.may_receive_move(self._context, node, size_bytes, now.boot_s):
                 one = replace(one, may_receive_move=False)
             if node == self._context.me:
-                willing, staying = one.willing and not storage_refusal(), one.staying and not leaving
+                willing = one.willing and not storage_refusal()
+                staying = one.staying and not leaving
                 one = replace(one, willing=willing, staying=staying, has_configuration=True, caught_up=True)
             elif peer is not None:
-                willing, staying = one.willing and not peer.trouble, one.staying and not peer.leaving
+                willing = one.willing and not peer.trouble
+                staying = one.staying and not peer.leaving
                 known = peer.revision >= 0 or node in self.configuration.voting
                 one = replace(
                     one,
@@ -638,7 +656,8 @@ class PrimaryState:
         return not self._context.presence.has_link(self._context.me, node)
 
     def _is_gone(self, node: NodeId, peer: StandbyProgress, now: Instant) -> bool:
-        entry, current_voters = self._context.presence.entry(node), self.configuration.voter_set
+        entry = self._context.presence.entry(node)
+        current_voters = self.configuration.voter_set
         if entry is None or entry.phase is PresencePhase.LEFT:
             return True
         if (
@@ -697,7 +716,8 @@ class PrimaryState:
             self.confirmed = max(self.confirmed, stored)
         is_new = now.boot_s < self.began_s + self._config.lease_s
         self._is_being_placed &= is_new and not self.settled
-        until_s, closed = max(0.0, self._lease_start_s() + self._config.lease_s), ""
+        until_s = max(0.0, self._lease_start_s() + self._config.lease_s)
+        closed = ""
         if now.boot_s < until_s:
             self.leased_s = now.boot_s
         if now.boot_s >= until_s and not is_new:
@@ -740,7 +760,8 @@ class PrimaryState:
         In `consistent` mode they wait for a standby however far it lags, until it is silent or stalled. Its
         first copy is exempt, because that can take hours.
         """
-        peer, lease_s = self._peers[node], self._config.lease_s
+        peer = self._peers[node]
+        lease_s = self._config.lease_s
         if not self.configuration.consistent:
             return node in self._standbys and self.is_caught_up(node, now)
         if node not in self._standbys:

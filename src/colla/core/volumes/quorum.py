@@ -54,10 +54,8 @@ def unconfirmed_before_bootstrap(
     asked first. The result is those that are missing from the responses in `statuses`, or is empty if there
     is no such risk.
     """
-    entry, first = (
-        context.presence.entry(service.origin.bootstrap_node),
-        statuses.get(service.origin.bootstrap_node),
-    )
+    entry = context.presence.entry(service.origin.bootstrap_node)
+    first = statuses.get(service.origin.bootstrap_node)
     # A node that has run without a break, or that still knows the volume, has forgotten nothing.
     if (entry and entry.announcement.began_ms == service.origin.began_ms) or (first and first.configuration):
         return []
@@ -77,7 +75,8 @@ def has_quorum(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
 
     Source: dynamic-linear voting (Jajodia and Mutchler, 1990).
     """
-    twice, voter_count = 2 * sum(node in acks for node in voter_set.voting), len(voter_set.voting)
+    twice = 2 * sum(node in acks for node in voter_set.voting)
+    voter_count = len(voter_set.voting)
     # If either half counted, both sides of an even split would elect a primary.
     return twice > voter_count or (twice == voter_count and includes_tie_breaker(voter_set, acks))
 
@@ -236,7 +235,8 @@ def has_stale_disk(node: NodeId, status: VoterStatus, watermarks: Iterable[Voter
     """
     if status.configuration is None:
         return True
-    accepted, stored = status.configuration.version, status.contents.position
+    accepted = status.configuration.version
+    stored = status.contents.position
     return any(
         mark.node == node and (accepted < mark.accepted or stored < mark.stored) for mark in watermarks
     )
@@ -262,7 +262,8 @@ def can_recover_corrupt_primary(
     that vote.
     """
     node = configuration.ballot.node
-    primary, trusted = statuses.get(node), trusted_voters(statuses)
+    primary = statuses.get(node)
+    trusted = trusted_voters(statuses)
     if primary is None or primary.configuration != configuration or primary.contents.position != NO_POSITION:
         return False
     had = max((mark.stored for mark in primary.watermarks if mark.node == node), default=NO_POSITION)

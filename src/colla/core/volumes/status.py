@@ -388,11 +388,13 @@ class VolumeStatusCollector:
         *,
         asks_excluded: bool = False,
     ) -> None:
-        context, outbox = self._context, self._context.outbox
+        context = self._context
+        outbox = self._context.outbox
         eligible = eligible_online_nodes(context, service)
         excluded = [node for node in context.presence.present() if asks_excluded and node not in eligible]
         asked = list(filter(context.can_reach, (*eligible, *excluded)))
-        nonce, primaries = outbox.new_id(), _claimed_primaries(self._cache.get(service, (NEVER, {}))[1])
+        nonce = outbox.new_id()
+        primaries = _claimed_primaries(self._cache.get(service, (NEVER, {}))[1])
         self._rounds[nonce] = StatusQueryRound(service, asked, request, excluded)
         for node in asked:
             query = VolumeStatusQuery(
@@ -421,7 +423,8 @@ class VolumeStatusCollector:
         return self._finish_round(timer.nonce, now) if timer.nonce in self._rounds else []
 
     def _finish_round(self, nonce: int, now: Instant) -> list[InternalEvent]:
-        ended, since_s = self._rounds.pop(nonce), now.boot_s - self._config.lease_s
+        ended = self._rounds.pop(nonce)
+        since_s = now.boot_s - self._config.lease_s
         self._cache = {service: cache for service, cache in self._cache.items() if cache[0] > since_s}
         answers = {node: answer for node, answer in ended.answers.items() if node not in ended.excluded}
         self._cache[ended.service] = (now.boot_s, answers)
@@ -459,10 +462,8 @@ class VolumeStatusCollector:
     def _build_status(self, service_id: ServiceId, answers: dict[NodeId, VolumeStatusReply]) -> VolumeStatus:
         service = self._context.catalog.service(service_id)
         statuses = {node: one.status for node, one in answers.items()}
-        configuration, primary = (
-            quorum.newest_configuration(statuses.values()),
-            next(iter(_claimed_primaries(answers)), NodeId(b"")),
-        )
+        configuration = quorum.newest_configuration(statuses.values())
+        primary = next(iter(_claimed_primaries(answers)), NodeId(b""))
         primary_response = answers.get(primary, VolumeStatusReply(service_id, 0))
         nodes_with_data = sorted(
             node
@@ -540,7 +541,8 @@ class VolumeWarnings:
         self, configuration: VolumeConfiguration, nodes_with_data: list[NodeId]
     ) -> list[Finding]:
         """Warn if the voters are too few for a failover, or for a change of mode that the owner requested."""
-        found, voting = [], configuration.voter_set.voting
+        found = []
+        voting = configuration.voter_set.voting
         disks = [node for node in configuration.data_nodes if node in nodes_with_data]
         wanted = mode_switch.wanted_mode(self._service, configuration)
         if configuration.voter_set.consistency == "consistent" and wanted == "available":
@@ -562,9 +564,11 @@ class VolumeWarnings:
         """Say why a `consistent` volume may acknowledge writes from one disk against its owner's settings."""
         count = placement.count_copies_for_two_disks(self._service)
         if len(configuration.full_replicas) < count:
-            when, fix = f"{count} nodes have stored the volume", Fix("invite")
+            when = f"{count} nodes have stored the volume"
+            fix = Fix("invite")
         else:
-            when, fix = "a second node has caught up", Fix("show_nodes")
+            when = "a second node has caught up"
+            fix = Fix("show_nodes")
         return self._warn("guarantee_pending", f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {when}", fix)
 
     def about_mode(self, configuration: VolumeConfiguration, primary: VolumeStatusReply) -> list[Finding]:
@@ -573,13 +577,17 @@ class VolumeWarnings:
             return []
         action: FixAction | None
         if primary.switch_blocker:
-            why, action = primary.switch_blocker, primary.switch_fix
+            why = primary.switch_blocker
+            action = primary.switch_fix
         elif primary.confirmed is None:
-            why, action = "it has no primary", "explain_service"
+            why = "it has no primary"
+            action = "explain_service"
         elif configuration.consistent:
-            why, action = mode_switch.UNDER_WAY, None
+            why = mode_switch.UNDER_WAY
+            action = None
         else:
-            why, action = "a majority of its volume replicas must be online and up to date", "show_nodes"
+            why = "a majority of its volume replicas must be online and up to date"
+            action = "show_nodes"
         count = str(placement.CONSISTENT_VOTERS_MIN) if action == "scale_volume" else ""
         text = f"{GUARANTEE_NOT_IN_FORCE} Its volume becomes consistent automatically, but {why}"
         return self._warn("guarantee_pending", text, *([Fix(action, value=count)] if action else []))
@@ -606,7 +614,8 @@ def _describe_replicas(
     answers: Mapping[NodeId, VolumeStatusReply],
     lags: Sequence[ReplicationLag],
 ) -> tuple[VolumeReplicaStatus, ...]:
-    trusted, found = quorum.trusted_voters({node: one.status for node, one in answers.items()}), []
+    trusted = quorum.trusted_voters({node: one.status for node, one in answers.items()})
+    found = []
     for node in nodes:
         answer = answers.get(node)
         lag = next((one for one in lags if one.node == node), ReplicationLag(node, 0, 0))

@@ -114,11 +114,13 @@ class VolumeVoter:
         """Whether the volume replica is fenced, so that `contents` is exact and will not change."""
         self.replicating = False
         self._pending_operation: int | None = None
-        self._failure, self._failure_s = "", NEVER
+        self._failure = ""
+        self._failure_s = NEVER
         # Leases acknowledged before this start are forgotten, but they can only have gone to the promised
         # node.
         self._lease = (state.promised.node, now.boot_s + self._config.start_bound_s)
-        self._last_prepared, self._last_prepared_s = NO_VOLUME_BALLOT, NEVER
+        self._last_prepared = NO_VOLUME_BALLOT
+        self._last_prepared_s = NEVER
         self._rejected_ballot = self._stepped_down = NO_VOLUME_BALLOT
         self._branched_position = NO_POSITION
         self._renewal: LeaseRenew | None = None
@@ -149,7 +151,8 @@ class VolumeVoter:
                 return
             self._pending_operation = None
             if isinstance(outcome, VolumeOperationSucceeded):
-                self.contents, self.surveyed = outcome.contents, True
+                self.contents = outcome.contents
+                self.surveyed = True
             then(
                 (outcome.why or "the operation failed") if isinstance(outcome, VolumeOperationFailed) else "",
                 now,
@@ -180,7 +183,8 @@ class VolumeVoter:
         this volume.
         """
         if why:
-            self._failure, self._failure_s = why[:REASON_CHARS_MAX], now.boot_s
+            self._failure = why[:REASON_CHARS_MAX]
+            self._failure_s = now.boot_s
 
     def recent_failure(self, now: Instant) -> str:
         """Return why a storage operation failed in the last `disk_failure_backoff_s` seconds, or else ""."""
@@ -205,7 +209,8 @@ class VolumeVoter:
             state = replace(state, former_replicas=())
         self.state = state
         if state != self._stored:
-            self._stored, self._stored_s = state, now.boot_s
+            self._stored = state
+            self._stored_s = now.boot_s
             write = StoreLocalEntry(ENTRY_PREFIX + self.service.hex(), msgspec.msgpack.encode(state))
             self._context.outbox.persist(write, then=done)
 
@@ -276,11 +281,9 @@ class VolumeVoter:
         disk periodically, but immediately if `at_once` is true or this primary has acknowledged its first
         write to a client. Nothing happens if this node has not yet accepted that primary's history.
         """
-        configuration, ballot_range, ballot = (
-            self.state.configuration,
-            renewal.ballot_range,
-            renewal.ballot_range.ballot,
-        )
+        configuration = self.state.configuration
+        ballot_range = renewal.ballot_range
+        ballot = renewal.ballot_range.ballot
         known = self._lineage_of(ballot)
         if configuration is None or not known:
             return
@@ -306,7 +309,8 @@ class VolumeVoter:
             awake_s: The boot clock time at which this node started or last woke up. It is used to judge
                 whether the copy may have missed writes.
         """
-        state, bound_to = self.state, self.leased_to(now)
+        state = self.state
+        bound_to = self.leased_to(now)
         if bound_to is None and now.boot_s - self._last_prepared_s < self._config.candidate_grace_s:
             bound_to = self._last_prepared.node
         current = self.primary_seen_s >= awake_s or now.boot_s - awake_s >= self._config.newer_data_wait_s
@@ -347,7 +351,8 @@ class VolumeVoter:
             and ballot != self._stepped_down
             and self.leased_to(now) in (None, ballot.node)
         ):
-            self._last_prepared, self._last_prepared_s = ballot, now.boot_s
+            self._last_prepared = ballot
+            self._last_prepared_s = now.boot_s
             self._promise(ballot, now)
 
     def _promise(self, ballot: VolumeBallot, now: Instant) -> None:
@@ -363,7 +368,9 @@ class VolumeVoter:
         accepted.
         """
         if ballot == self.state.promised:
-            self._stepped_down, self._lease, self._last_prepared_s = ballot, (ballot.node, NEVER), NEVER
+            self._stepped_down = ballot
+            self._lease = (ballot.node, NEVER)
+            self._last_prepared_s = NEVER
 
     @property
     def has_primary_stepped_down(self) -> bool:
@@ -375,7 +382,8 @@ class VolumeVoter:
     @property
     def holds_required_copy(self) -> bool:
         """Whether this is a voter whose data are not known to be on `min_replicas` other voters."""
-        configuration, me = self.state.configuration, self._context.me
+        configuration = self.state.configuration
+        me = self._context.me
         if configuration is None or configuration.required_disks == 1 or me not in configuration.voting:
             return False
         at = self.contents.position
@@ -417,7 +425,8 @@ class VolumeVoter:
             self._renewal.sent_ms,
             self._renewal.revision,
         ):
-            self._renewal, self.primary_seen_s = renewal, now.boot_s
+            self._renewal = renewal
+            self.primary_seen_s = now.boot_s
         if ballot != self._stepped_down:
             self._lease = (ballot.node, now.boot_s + self._config.bound_s)
 
@@ -436,12 +445,14 @@ class VolumeVoter:
             leaving: Whether to tell the primary that this node is shutting down.
             lacks_keys: Whether to tell the primary that this node cannot decrypt the service's secrets.
         """
-        renewal, me = self._renewal, self._context.me
+        renewal = self._renewal
+        me = self._context.me
         if renewal is None:
             self._retire(now)
         if renewal is None or not self._accept_configuration(renewal, now):
             return
-        ballot, configuration = renewal.ballot_range.ballot, self.state.configuration
+        ballot = renewal.ballot_range.ballot
+        configuration = self.state.configuration
         problem = self.recent_failure(now) or storage_refusal(renewal.size_bytes, False)
         if configuration is not None and configuration.ballot == ballot:
             self.record_progress(renewal, now)
@@ -497,12 +508,10 @@ class VolumeVoter:
         Returns False if that cannot be decided yet, or if the local state should survive instead of the
         primary's.
         """
-        ballot, configuration, had, me = (
-            renewal.ballot_range.ballot,
-            renewal.configuration,
-            self.state.configuration,
-            self._context.me,
-        )
+        ballot = renewal.ballot_range.ballot
+        configuration = renewal.configuration
+        had = self.state.configuration
+        me = self._context.me
         if configuration is None or (
             had is not None and had.ballot == ballot and had.revision >= configuration.revision
         ):
@@ -532,7 +541,8 @@ class VolumeVoter:
 
     def _start_or_dismiss(self, ballot: VolumeBallot, wanted: bool, listed: bool, now: Instant) -> None:
         def done(why: str, now: Instant) -> None:
-            self.replicating, self.fenced = not why, bool(why)
+            self.replicating = not why
+            self.fenced = bool(why)
             self.record_failure(why, now)
 
         contribution = self._context.own.contribution
@@ -564,7 +574,8 @@ class VolumeVoter:
         If writes would be lost, this starts saving the local data as a branch and returns False. Call it
         again when that has finished.
         """
-        at, is_unsent = self.contents.position, self.state.sent_segment is not None
+        at = self.contents.position
+        is_unsent = self.state.sent_segment is not None
         loss = (
             None
             if winner and winner[-1].ballot == at.ballot
@@ -585,7 +596,8 @@ class VolumeVoter:
             if why:
                 return
             self._branched_position = at
-            service, me = self._context.catalog.service(self.service), self._context.me
+            service = self._context.catalog.service(self.service)
+            me = self._context.me
             if loss.needs_attention and service is not None:
                 text = (
                     f"{service.name}: the data on {self._context.node_name(me)} was saved as a branch, "

@@ -52,7 +52,9 @@ class InMemoryCaptureReceiver:
         self._frames = protocol.CaptureFrameDecoder()
         self._received: deque[CaptureMessage] = deque()
         self._batch: list[protocol.CapturedChange] = []
-        hello, ours, theirs = self._receive(), self._inventory(), protocol.VolumeInventory()
+        hello = self._receive()
+        ours = self._inventory()
+        theirs = protocol.VolumeInventory()
         assert isinstance(hello, protocol.SidecarHello), f"expected a hello, got {hello}"
         if hello.materialized:
             self._socket.sendall(b"".join(map(protocol.encode, ours.to_messages())))
@@ -112,7 +114,8 @@ class InMemoryCaptureReceiver:
             path = change.path
             if isinstance(change, protocol.PageWrite):
                 assert path in named, f"pages of {path!r} without its entry"
-                content, at = self.contents[path], change.first_page * PAGE_BYTES
+                content = self.contents[path]
+                at = change.first_page * PAGE_BYTES
                 end = at + len(change.data)
                 assert end == len(content) or (end < len(content) and not end % PAGE_BYTES), (
                     f"partial page written to {path!r}"

@@ -489,7 +489,8 @@ async def change_capture(subject: EnvironmentUnderTest) -> None:
     Its file changes are sent to the node on request, resynchronized after a reconnect, and followed by a
     notice of its exit. The volume's directory outlives the replica unless its deletion is requested.
     """
-    volume_dir, note = subject.base / "kept", b"data/note"
+    volume_dir = subject.base / "kept"
+    note = b"data/note"
     volume_dir.mkdir(mode=0o700)
     (volume_dir / "data").mkdir()
     (volume_dir / note.decode()).write_bytes(b"here")
@@ -729,7 +730,8 @@ async def agent_restart(subject: EnvironmentUnderTest) -> None:
     """Replicas keep running while the node is disconnected, and it then finds the same server and events."""
     spec = subject.make_spec()
     endpoint = await subject.start_until_ready(spec)
-    before, reported = await subject.status(spec), list(subject.events)
+    before = await subject.status(spec)
+    reported = list(subject.events)
     instance = subject.client.info.instance
     await subject.detach()
     expect((await subject.get(endpoint))[0], 200, "its response while there is no agent")
@@ -747,11 +749,13 @@ async def server_crash(subject: EnvironmentUnderTest) -> None:
 
     With the `recover` capability the replicas keep running; otherwise they are reported as exited.
     """
-    running, ended = subject.make_spec(), subject.make_spec()
+    running = subject.make_spec()
+    ended = subject.make_spec()
     endpoint = await subject.start_until_ready(running)
     await subject.start_until_ready(ended)
     await subject.client.stop(ended.replica_id, 1.0)
-    before, instance = await subject.status(running), subject.client.info.instance
+    before = await subject.status(running)
+    instance = subject.client.info.instance
     await _end_program(subject, signal.SIGKILL)
     now = await subject.list_replicas()
     require(subject.client.info.instance != instance, "the new server has the old instance ID")

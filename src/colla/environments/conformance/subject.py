@@ -273,9 +273,11 @@ async def send_request(
     connector: aiohttp.BaseConnector
     match endpoint:
         case ReplicaUnixEndpoint():
-            connector, address = aiohttp.UnixConnector(endpoint.path), "replica"
+            connector = aiohttp.UnixConnector(endpoint.path)
+            address = "replica"
         case ReplicaTcpEndpoint():
-            connector, address = aiohttp.TCPConnector(), f"{endpoint.host}:{endpoint.port}"
+            connector = aiohttp.TCPConnector()
+            address = f"{endpoint.host}:{endpoint.port}"
         case _:
             assert_never(endpoint)
     async with (

@@ -65,7 +65,10 @@ def judge_engine(versions: dict[str, str]) -> tuple[str, tuple[str, ...]]:
         A description of the engine and of the attacks that colla blocks, and a warning for each program that
         may be vulnerable despite that.
     """
-    names, blocked, warnings, unlisted = [], [], [], []
+    names = []
+    blocked = []
+    warnings = []
+    unlisted = []
     for program, text in versions.items():
         version = _parse_version(text)
         names.append(name := f"{program} {'.'.join(map(str, version))}".strip())

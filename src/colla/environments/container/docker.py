@@ -135,7 +135,10 @@ class DockerImageView:
     """
 
     def __init__(self, engine: ContainerEngine, image: ContainerImage, replica: str, root: Path) -> None:
-        self._engine, self._image, self._replica, self.root = engine, image, replica, root
+        self._engine = engine
+        self._image = image
+        self._replica = replica
+        self.root = root
         self._container = self._create_container(root.name)
         self._fetched: set[Path] = {root}
         self._copies = 0
@@ -194,12 +197,11 @@ class DockerPodBuilder:
     """
 
     def __init__(self, pod_plan: plan.PodPlan, scratch: Path, root_host_id: int) -> None:
-        self._plan, self._replica, self._engine = (
-            pod_plan,
-            pod_plan.spec.replica,
-            ContainerEngine(pod_plan.engine),
-        )
-        self._scratch, self._root_host_id = scratch, root_host_id
+        self._plan = pod_plan
+        self._replica = pod_plan.spec.replica
+        self._engine = ContainerEngine(pod_plan.engine)
+        self._scratch = scratch
+        self._root_host_id = root_host_id
         self._views_by_image: dict[str, DockerImageView] = {}
         self._views: dict[str, DockerImageView] = {}
         self._pause_containers: dict[str, str] = {}
@@ -245,7 +247,9 @@ class DockerPodBuilder:
         data = io.BytesIO()
         with tarfile.open(fileobj=data, mode="w") as archive:
             member = tarfile.TarInfo(Path(directory).name)
-            member.type, member.mode, (member.uid, member.gid) = tarfile.DIRTYPE, 0o755, owner
+            member.type = tarfile.DIRTYPE
+            member.mode = 0o755
+            (member.uid, member.gid) = owner
             archive.addfile(member)
         data.seek(0)
         parent = quote(str(Path(directory).parent))

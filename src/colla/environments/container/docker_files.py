@@ -64,7 +64,8 @@ def main(command: list[str], path: Path) -> int:
         try:
             code, output = run_on_directory(ContainerEngine(url), command, path)
         except EnvironmentCallError as error:
-            code, output = 1, error.message
+            code = 1
+            output = error.message
         if code == 0:
             print(output)
             return 0

@@ -317,7 +317,8 @@ class ContainerReplica:
         # The namespaces and memory maps of a root Docker daemon's containers are closed to this user.
         hidden = [one.pid for init in running if is_other_users(init.pid) for one in list_process_tree(init)]
         pids = list_container_pids(one.pid for one in running) + hidden
-        seconds, memory_bytes = 0.0, 0
+        seconds = 0.0
+        memory_bytes = 0
         for pid in pids:
             with suppress(psutil.Error):  # The process has exited.
                 process = psutil.Process(pid)
@@ -586,7 +587,8 @@ class ContainerDriver:
         most two levels down. Images that the engine already has are skipped. Afterward, this yields counts of
         the directory's files as progress updates.
         """
-        root, cached_bytes = check_artifact(artifact), 0
+        root = check_artifact(artifact)
+        cached_bytes = 0
         for image in _list_images(root):
             await self._load(image, root)
             loaded = await asyncio.to_thread(self._engine.call, "GET", f"/images/{image.id}/json")

@@ -452,7 +452,8 @@ def list_docker_urls() -> list[str]:
 def _start_podman_service(runtime: RuntimeDirectory) -> str:
     """Start Podman's API service in its own session, so that it outlives this process. Return its URL."""
     # Use the socket directory, since the runtime directory's path may be too long for a socket.
-    path, log_path = runtime.sockets / SOCKET_NAME, runtime.path / "podman.log"
+    path = runtime.sockets / SOCKET_NAME
+    log_path = runtime.path / "podman.log"
     path.unlink(missing_ok=True)
     url = f"unix://{path}"
     with log_path.open("ab") as log:
@@ -674,10 +675,12 @@ async def read_stream_chunks(
     """
     with suppress(asyncio.IncompleteReadError, ConnectionError):  # This is how the stream ends.
         while True:
-            stream, left = 1, PIECE_BYTES_MAX
+            stream = 1
+            left = PIECE_BYTES_MAX
             if multiplexed:
                 head = await reader.readexactly(FRAME_HEAD_BYTES)
-                stream, left = 1 if head[0] == 1 else 2, int.from_bytes(head[4:], "big")
+                stream = 1 if head[0] == 1 else 2
+                left = int.from_bytes(head[4:], "big")
             while left:
                 piece = await reader.read(min(left, PIECE_BYTES_MAX))
                 if not piece:
@@ -694,7 +697,9 @@ async def run_health_command(engine: ContainerEngine, container: str, check: Hea
     Raises:
         EnvironmentCallError: The command could not be run.
     """
-    began_s, code, reported = time.monotonic(), 0, b""
+    began_s = time.monotonic()
+    code = 0
+    reported = b""
     async with aclosing(run_command(engine, container, check.command, check.timeout_s)) as running:
         async for piece in running:
             if isinstance(piece, int):

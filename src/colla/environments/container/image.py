@@ -162,7 +162,8 @@ class ContainerImage(msgspec.Struct, frozen=True):
                 raise make_error(
                     "layer_refused", text, "Save the image again with `docker save` or `podman save`."
                 ) from None
-            size_bytes, entries = size_bytes + found.size_bytes, entries + found.entries
+            size_bytes = size_bytes + found.size_bytes
+            entries = entries + found.entries
 
     def _verify_digest(self, name: str) -> None:
         hasher = hashlib.sha256()
@@ -390,7 +391,8 @@ def _walk(file: _Layer, bytes_max: int, entries_max: int) -> LayerSize:
             if empty > EMPTY_BLOCKS_MAX:
                 raise InvalidLayerError("it has too much padding after its end")
             continue
-        size, kind = _parse_size(header[124:136]), header[156]
+        size = _parse_size(header[124:136])
+        kind = header[156]
         if kind in _EXTENDED or kind in _LONG_NAMES:
             content = _read_extended_header(file, size)
             # Count these too, or a small compressed layer could keep this loop busy without end.
@@ -407,8 +409,10 @@ def _walk(file: _Layer, bytes_max: int, entries_max: int) -> LayerSize:
         names.clear()
         if kind == ord("S"):
             raise InvalidLayerError("it holds a sparse file")
-        size, pax_size = 0 if kind in _WITHOUT_CONTENT else size if pax_size is None else pax_size, None
-        total, entries = total + size, entries + 1
+        size = 0 if kind in _WITHOUT_CONTENT else size if pax_size is None else pax_size
+        pax_size = None
+        total = total + size
+        entries = entries + 1
         if total > bytes_max:
             raise InvalidLayerError(f"it would unpack to more than {bytes_max >> 20} MiB")
         if entries > entries_max:

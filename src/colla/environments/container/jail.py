@@ -23,20 +23,21 @@ NAMESPACES: Final = {
     "pid": 0x2000_0000,
     "ipc": 0x800_0000,
 }
-VOLUME_ROOT, MOUNT_ROOT = "/kept", "/tracked"
+VOLUME_ROOT = "/kept"
+MOUNT_ROOT = "/tracked"
 CAPABILITIES: Final = (0, 1, 3, 4, 28)
 """The capabilities that the sidecar keeps: CHOWN, DAC_OVERRIDE, FOWNER, FSETID and LEASE."""
-READ_ONLY, NO_SUID, NO_DEVICES, NO_EXEC, REMOUNT, BIND, MOVE, ALL_PRIVATE = (
-    1,
-    2,
-    4,
-    8,
-    0x20,
-    0x1000,
-    0x2000,
-    0x4_4000,
-)
-END_WITH_PARENT, DROP_CAPABILITY, NO_NEW_PRIVILEGES = 1, 24, 38
+READ_ONLY = 1
+NO_SUID = 2
+NO_DEVICES = 4
+NO_EXEC = 8
+REMOUNT = 0x20
+BIND = 0x1000
+MOVE = 0x2000
+ALL_PRIVATE = 0x4_4000
+END_WITH_PARENT = 1
+DROP_CAPABILITY = 24
+NO_NEW_PRIVILEGES = 38
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -116,7 +117,8 @@ def main(arguments: list[str]) -> int:
     )
     command[0] = str(Path(command[0]).resolve())  # A virtual environment is not visible in the sandbox.
     system_call("unshare", NAMESPACES["pid"] | NAMESPACES["net"] | NAMESPACES["ipc"])
-    (ready_read_fd, ready_write_fd), (ack_read_fd, ack_write_fd) = os.pipe(), os.pipe()
+    (ready_read_fd, ready_write_fd) = os.pipe()
+    (ack_read_fd, ack_write_fd) = os.pipe()
     child = os.fork()
     if not child:
         os.close(ack_write_fd)

@@ -53,7 +53,10 @@ class PodMounts:
         self, spec: ReplicaSpec, volumes: Path, scratch: Path, memory: Path, root_host_id: int
     ) -> None:
         self._volumes = volumes
-        self._spec, self._scratch, self._memory, self._root_host_id = spec, scratch, memory, root_host_id
+        self._spec = spec
+        self._scratch = scratch
+        self._memory = memory
+        self._root_host_id = root_host_id
         self._artifact = check_artifact(spec.artifact)
         persistent_paths = list_persistent_paths(spec)
         # A nested path would be a volume subpath that `plan.has_volume_subpath` does not detect.
@@ -236,7 +239,9 @@ def resolve_in_root(root: Path, path: str, visit: Callable[[Path], None] = lambd
 
     `visit` is called with each entry on the way before it is examined.
     """
-    current, left, links = root, path.split("/"), 0
+    current = root
+    left = path.split("/")
+    links = 0
     while left:
         part = left.pop(0)
         if part == "..":
@@ -248,7 +253,8 @@ def resolve_in_root(root: Path, path: str, visit: Callable[[Path], None] = lambd
             if links > LINKS_MAX:
                 raise OSError(f"{path} in the image is a symbolic link loop")
             target = (current / part).readlink()
-            current, left = root if target.is_absolute() else current, [*str(target).split("/"), *left]
+            current = root if target.is_absolute() else current
+            left = [*str(target).split("/"), *left]
         else:
             current /= part
     return current

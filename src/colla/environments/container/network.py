@@ -36,9 +36,15 @@ BLOCK_BYTES: Final = 64 << 10
 INBOUND_CONNECTIONS_MAX: Final = 4096
 """The node admits fewer than this, because only the node can tell the callers apart."""
 OUTBOUND_CONNECTIONS_MAX: Final = 512
-NEW_LINK, DELETE_LINK, NEW_ADDRESS = 16, 17, 20
+NEW_LINK = 16
+DELETE_LINK = 17
+NEW_ADDRESS = 20
 CREATE = 0x600
-HARDWARE_ADDRESS, NAME, MASTER, LINK_INFO, NAMESPACE = 1, 3, 10, 18, 28
+HARDWARE_ADDRESS = 1
+NAME = 3
+MASTER = 10
+LINK_INFO = 18
+NAMESPACE = 28
 
 StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 SocketHandover = Callable[[socket.socket, socket.socket], None]
@@ -58,7 +64,8 @@ class PodAddressTable:
     """
 
     def __init__(self, programs: Sequence[ContainerSpec], own_hosts: Sequence[str]) -> None:
-        self._programs, self._own_hosts = programs, dict.fromkeys(own_hosts, "127.0.0.1")
+        self._programs = programs
+        self._own_hosts = dict.fromkeys(own_hosts, "127.0.0.1")
         self.networks = sorted({name for program in programs for name in program.networks})
         self.by_container: dict[str, dict[int, str]] = {}
         """Container name -> network index -> IP address."""
@@ -97,7 +104,8 @@ def answer_dns_query(query: bytes, known: dict[str, str]) -> bytes:
     Only IPv4 addresses from `known` (host name -> address) are returned, and any other name gets NXDOMAIN.
     This serves programs that do not read /etc/hosts. Source: RFC 1035.
     """
-    labels, at = [], 12
+    labels = []
+    at = 12
     while at < len(query) and 0 < query[at] < 64:
         labels.append(query[at + 1 : at + 1 + query[at]])
         at += 1 + query[at]
@@ -162,7 +170,8 @@ class PodEgress:
             answer = answer_dns_query(query, known)
             return b"" if not answer or answer[3] & 0xF else answer  # The node looks up unknown names.
 
-        self._selector, self._loop = selectors.EpollSelector(), asyncio.get_running_loop()
+        self._selector = selectors.EpollSelector()
+        self._loop = asyncio.get_running_loop()
         self._egress = DirectEgress(
             self._selector, sockets, config, relay, count_free, log_warning, answer_locally
         )
@@ -219,7 +228,8 @@ class ContainerNetwork:
         The MAC address is derived from the IP address, so neighbors' ARP caches stay valid after a restart.
         """
         for number, (at, address) in enumerate(self._addresses.items()):
-            name, packed = f"eth{number}", socket.inet_aton(address)
+            name = f"eth{number}"
+            packed = socket.inet_aton(address)
             peer = _link(name, up=False) + _attribute(HARDWARE_ADDRESS, b"\x02\x42" + packed)
             peer += _attribute(NAMESPACE, struct.pack("I", self._namespace))
             pair = _attribute(LINK_INFO, _attribute(1, b"veth") + _attribute(2, _attribute(1, peer)))

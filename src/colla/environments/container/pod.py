@@ -157,7 +157,9 @@ class PodContainer:
     """
 
     def __init__(self, pod: Pod, program: ContainerSpec, image: ContainerImage) -> None:
-        self.pod, self.program, self.image = pod, program, image
+        self.pod = pod
+        self.program = program
+        self.image = image
         self.name = container_name(pod.spec.replica, program.name)
         self.init_process: ProcessIdentity | None = None
         """The container's init process, from the creation of its namespaces until it exits."""
@@ -279,7 +281,8 @@ class PodContainer:
         this container serves the main port, is essential and has failed, or was the last one running. Raises
         `EnvironmentCallError` if a dependency finishes without reaching the required state.
         """
-        pod, program = self.pod, self.program
+        pod = self.pod
+        program = self.program
         awaited: dict[str, Condition] = {program.network_of: "started"} if program.network_of else {}
         for name, condition in (awaited | program.depends_on).items():
             other = pod.containers[name]
@@ -293,13 +296,15 @@ class PodContainer:
                     f"{program.name} depends on {name}. {other.describe_exit().message}",
                     f"Find out with `colla logs SERVICE` why {name} failed, and deploy the service again.",
                 )
-        failures, pause_s = 0, 0.25
+        failures = 0
+        pause_s = 0.25
         while not pod.ending.is_set():
             excused = any(one.is_starting_up() for one in pod.containers.values() if self._may_need(one))
             started_s = time.monotonic()
             exit = await self._run()
             if time.monotonic() - started_s > STARTUP_WINDOW_S:
-                failures, pause_s = 0, 0.25
+                failures = 0
+                pause_s = 0.25
             failures += bool(self.code) and not excused
             again = program.restart == "always" or (program.restart == "on-failure" and bool(self.code))
             is_critical = program.essential or self is pod.primary_container
@@ -389,7 +394,8 @@ class PodContainer:
     async def _run(self) -> ReplicaExit:
         if self._output is None:
             await self.attach()
-        self.running, self._early_signal = True, 0
+        self.running = True
+        self._early_signal = 0
         try:
             await asyncio.to_thread(self.pod.start, self)
         except EnvironmentCallError as error:
@@ -405,7 +411,10 @@ class PodContainer:
             await wait_for_process_exit(self.init_process)
         checking.cancel()
         out_of_memory = self.cgroups is not None and self.cgroups.ran_out_of_memory()
-        self.init_process, self.cgroups, self.network, self.port_targets = None, None, None, {}
+        self.init_process = None
+        self.cgroups = None
+        self.network = None
+        self.port_targets = {}
         self._set_status("has exited")
         while (found := (await self._call("GET", "json"))["State"])["Running"]:
             if unknown := ProcessIdentity.of(found["Pid"]):
@@ -427,12 +436,11 @@ class PodContainer:
 
         If the pod has several containers, the message quotes this one's last log line.
         """
-        who, text = "It", ""
+        who = "It"
+        text = ""
         if len(self.pod.containers) > 1:
-            who, text = (
-                f"The container {self.program.name}",
-                f' Its last log line was "{self._last_line}".' * bool(self._last_line),
-            )
+            who = f"The container {self.program.name}"
+            text = f' Its last log line was "{self._last_line}".' * bool(self._last_line)
         if out_of_memory:
             return ReplicaExit(
                 reason="out_of_memory", message=f"{who} needed more memory than its limit allows."
@@ -466,7 +474,8 @@ class PodContainer:
             try:
                 problem, text = await run_health_command(self.pod.engine, self.name, check)
             except EnvironmentCallError as error:
-                problem, text = error.message.rstrip("."), ""
+                problem = error.message.rstrip(".")
+                text = ""
             failures = failures + 1 if problem else 0
             if not problem:
                 self.reached.add("healthy")
@@ -565,7 +574,9 @@ class Pod:
     """
 
     def __init__(self, pod_plan: plan.PodPlan, root_host_id: int, listeners: PodListeners) -> None:
-        self.plan, self.spec, self.engine = pod_plan, pod_plan.spec, ContainerEngine(pod_plan.engine)
+        self.plan = pod_plan
+        self.spec = pod_plan.spec
+        self.engine = ContainerEngine(pod_plan.engine)
         self.root_host_id = root_host_id
         self._paths = ReplicaPaths(Path(pod_plan.replica_dir), Path(pod_plan.endpoint))
         self._listeners = listeners
@@ -587,7 +598,8 @@ class Pod:
             program.name: PodContainer(self, program, image) for program, image in self._programs
         }
         self.addresses = network.PodAddressTable([one for one, _ in self._programs], self.spec.own_hosts)
-        self.ports, self._primary_port = plan.list_ports(pod_plan.spec), plan.get_primary_port(pod_plan.spec)
+        self.ports = plan.list_ports(pod_plan.spec)
+        self._primary_port = plan.get_primary_port(pod_plan.spec)
         self.primary_container = self.containers[self._primary_port.container] if self._primary_port else None
         self._inbound = network.PodConnectionLimiter(network.INBOUND_CONNECTIONS_MAX)
         self.outbound = network.PodConnectionLimiter(network.OUTBOUND_CONNECTIONS_MAX)
@@ -725,7 +737,8 @@ class Pod:
         """
         self._changed.set()
         self._changed = asyncio.Event()
-        report, containers = self._report, self.containers.items()
+        report = self._report
+        containers = self.containers.items()
         report.problem = self._describe_problem()
         report.init_processes = {name: one.init_process for name, one in containers if one.init_process}
         report.freezers = [
@@ -796,7 +809,9 @@ class Pod:
 
     def _create_containers(self, api_directory: Path | None) -> None:
         directories = self._mounts
-        more, roots, all_mounts = {}, {}, []
+        more = {}
+        roots = {}
+        all_mounts = []
         if usual := self.plan.capabilities.seccomp_profile:
             stricter = self._paths.scratch / "system-calls.json"
             stricter.write_bytes(plan.deny_namespace_creation(Path(usual).read_bytes()))
@@ -826,7 +841,8 @@ class Pod:
     ) -> Path:
         """Create a container with Podman, check its root file system, and return the host path of that."""
         self.engine.call("POST", f"{LIBPOD}/containers/create", request)
-        root, mounted = self.mount_root(program.name), request["mounts"]
+        root = self.mount_root(program.name)
+        mounted = request["mounts"]
         rootfs.check_root(root, mounted)
         user = program.user or image.user
         working_dir = rootfs.prepare_working_dir(root, request["work_dir"], mounted, user, self.root_host_id)
@@ -953,7 +969,8 @@ class Pod:
                 self.abort(f"its containers had more than {limits['processes']} processes together")
 
     async def _watch_disk(self) -> None:
-        free, measured_s = dict[Path, int](), 0.0
+        free = dict[Path, int]()
+        measured_s = 0.0
         while True:
             await asyncio.sleep(WATCH_S)
             directories = [
@@ -968,7 +985,8 @@ class Pod:
             if filling or time.monotonic() - measured_s > UNMEASURED_S_MAX:
                 if violation := await asyncio.to_thread(self._check_disk_quota, directories):
                     self.abort(violation)
-                free, measured_s = now, time.monotonic()
+                free = now
+                measured_s = time.monotonic()
 
     def _check_disk_quota(self, directories: Iterable[Path]) -> str:
         if (
@@ -1198,11 +1216,13 @@ def main() -> int:
     if channel_path := os.environ.pop(runner_container.CHANNEL_VARIABLE, ""):
         path.unlink()
         return _run_in_own_container(pod_plan, channel_path)
-    paths, engine = ReplicaPaths(Path(pod_plan.replica_dir), Path(pod_plan.endpoint)), pod_plan.capabilities
+    paths = ReplicaPaths(Path(pod_plan.replica_dir), Path(pod_plan.endpoint))
+    engine = pod_plan.capabilities
     listeners = open_listeners(pod_plan, paths)
     try:
         if os.getuid() and engine.is_root_docker:
-            passed, signals = [one for one in listeners if one >= 0], (signal.SIGTERM, *FORWARDED_SIGNALS)
+            passed = [one for one in listeners if one >= 0]
+            signals = (signal.SIGTERM, *FORWARDED_SIGNALS)
             return asyncio.run(
                 runner_container.run_in_container(pod_plan, path, paths.app_socket, passed, signals)
             )

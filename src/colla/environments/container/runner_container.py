@@ -71,7 +71,8 @@ async def run_in_container(
     Raises:
         EnvironmentCallError: Docker did not start the container.
     """
-    loop, pending = asyncio.get_running_loop(), asyncio.Queue[int](len(signals))
+    loop = asyncio.get_running_loop()
+    pending = asyncio.Queue[int](len(signals))
 
     def on_signal(number: int) -> None:
         with suppress(asyncio.QueueFull):  # The kernel also merges signals that are pending.
@@ -79,7 +80,8 @@ async def run_in_container(
 
     for number in signals:
         loop.add_signal_handler(number, on_signal, number)
-    engine, name = ContainerEngine(pod_plan.engine), helper_name(pod_plan.spec.replica, RUNNER_ROLE)
+    engine = ContainerEngine(pod_plan.engine)
+    name = helper_name(pod_plan.spec.replica, RUNNER_ROLE)
     variables = os.environ | {CONFIG_VARIABLE: str(plan_path), CHANNEL_VARIABLE: str(channel_path)}
     request = _build_runner_request(pod_plan) | {"Env": [f"{key}={text}" for key, text in variables.items()]}
     with listen_on(channel_path) as server:
@@ -90,7 +92,8 @@ async def run_in_container(
         )
         with closing(writer):
             await asyncio.to_thread(engine.call, "POST", f"/containers/{name}/start")
-            accepting, ending = spawn_awaited(loop.sock_accept(server)), spawn_awaited(_copy_errors(reader))
+            accepting = spawn_awaited(loop.sock_accept(server))
+            ending = spawn_awaited(_copy_errors(reader))
             await asyncio.wait([accepting, ending], return_when=asyncio.FIRST_COMPLETED)
             ending.cancel()
             if accepting.cancel():

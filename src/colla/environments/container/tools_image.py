@@ -80,6 +80,7 @@ def _build_layer() -> bytes:
             content = Path(files[name]).read_bytes() if name in files else b""
             member = tarfile.TarInfo(name[1:])
             member.type = tarfile.REGTYPE if name in files else tarfile.DIRTYPE
-            member.mode, member.size = 0o755, len(content)
+            member.mode = 0o755
+            member.size = len(content)
             archive.addfile(member, io.BytesIO(content))
     return data.getvalue()

@@ -251,7 +251,8 @@ def _explain_refusal(text: str, status: int) -> EnvironmentCallError:
         hint = "Run the service on another node, or without the privileges that are listed."
         return make_error("kubernetes_pod_security", f"The namespace does not allow the pod: {text}.", hint)
     if status == 401:
-        message, hint = "Kubernetes rejects the node's token.", "Check that its service account still exists."
+        message = "Kubernetes rejects the node's token."
+        hint = "Check that its service account still exists."
         return make_error("kubernetes_permission", message, hint, retryable=True)
     if status == 403 and " cannot " in text:
         return make_error("kubernetes_permission", f"The node lacks a permission: {text}.", ROLE_HINT)

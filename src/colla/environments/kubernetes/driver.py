@@ -62,7 +62,8 @@ from colla.tasks import spawn, spawn_restarting
 RETRY_S: Final = 1.0
 WATCH_S: Final = 60
 """How long one watch lasts, and so how late a change is seen if its connection was silently lost."""
-CONNECT_RETRY_S, CONNECT_TIMEOUT_S = 0.1, 2.0
+CONNECT_RETRY_S = 0.1
+CONNECT_TIMEOUT_S = 2.0
 UNSCHEDULABLE_S: Final = 20.0
 """How long a pod may wait for a machine before colla tries another node."""
 KUBELET_TIMEOUT_S: Final = 10.0
@@ -71,7 +72,8 @@ SWEEP_S: Final = 30.0
 PODS_MAX: Final = 40
 """Each pod holds two of the client library's 100 connections, for its status and its log."""
 LAST_LINES_TIMEOUT_S: Final = 3.0
-LOG_LINES_MAX, LOG_LINE_BYTES_MAX = 2000, 2000
+LOG_LINES_MAX = 2000
+LOG_LINE_BYTES_MAX = 2000
 CONNECTIONS_MAX: Final = 1024
 PULL_FAILURES: Final = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName")
 CREATE_FAILURES: Final = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
@@ -92,7 +94,8 @@ def find_pod_exit(pod: KubernetesObject | None, waited_s: float) -> ReplicaExit 
     status = pod["status"]
     state = (status.get("containerStatuses") or [{}])[0].get("state", {})
     conditions = {one["type"]: one for one in status.get("conditions", ()) if one["status"] == "False"}
-    waiting, ended = state.get("waiting", {}), state.get("terminated")
+    waiting = state.get("waiting", {})
+    ended = state.get("terminated")
     if status.get("reason") or "deletionTimestamp" in pod["metadata"]:
         cause = status.get("message") or status.get("reason") or "it was deleted"
         return ReplicaExit(reason="lost", message=f"Kubernetes ended its pod: {cause.rstrip('. ')}.")
@@ -157,11 +160,14 @@ class KubernetesReplica:
         release: Callable[[], Awaitable[None]],
     ) -> None:
         ((container, image),) = resolve_containers(spec)
-        declared, variable = get_primary_port(spec), container.env.get("PORT", "")
+        declared = get_primary_port(spec)
+        variable = container.env.get("PORT", "")
         self.handle = manifests.format_object_name(spec.replica)
         self.paths = paths
         self.lines: deque[ReplicaLogLine] = deque(maxlen=LOG_LINES_MAX)
-        self._cluster, self._spec, self._release = cluster, spec, release
+        self._cluster = cluster
+        self._spec = spec
+        self._release = release
         assumed = int(variable) if variable.isdecimal() and int(variable) <= 0xFFFF else image.port
         self._port = (declared.number or assumed) if declared else 0
         own_check = spec.specification.healthcheck
@@ -171,10 +177,13 @@ class KubernetesReplica:
         """The result of the last health check command that could be run, or None before the first."""
         self._expects_root = (container.user or image.user).partition(":")[0] in ("", "0", "root")
         self._address = self._hint = ""
-        self._numbers, self._last_stamp = itertools.count(1), ""
+        self._numbers = itertools.count(1)
+        self._last_stamp = ""
         self._connections: dict[asyncio.StreamWriter, None] = {}
-        self._stopping, self._stop_deadline_s = False, math.inf
-        self._created, self._ended = asyncio.Event(), asyncio.Event()
+        self._stopping = False
+        self._stop_deadline_s = math.inf
+        self._created = asyncio.Event()
+        self._ended = asyncio.Event()
 
     async def listen(self) -> None:
         """Begin to relay connections from the replica's socket to the pod."""
@@ -229,7 +238,8 @@ class KubernetesReplica:
         return replace(exit, message=exit.message + self._hint * (exit.reason == "exited"))
 
     async def _watch(self) -> ReplicaExit:
-        began_s, selector = time.monotonic(), f"{manifests.REPLICA_LABEL}={self._spec.replica}"
+        began_s = time.monotonic()
+        selector = f"{manifests.REPLICA_LABEL}={self._spec.replica}"
         logged = ""
         while True:
             try:
@@ -279,7 +289,8 @@ class KubernetesReplica:
 
     async def _read_log(self, **query: str) -> None:
         """Append the lines that are newer than the last one. Kubernetes merges stdout and stderr."""
-        known, rest = self._last_stamp, b""
+        known = self._last_stamp
+        rest = b""
         query |= {"sinceTime": known} if known else {"tailLines": str(LOG_LINES_MAX)}
         async with self._cluster.stream(f"pods/{self.handle}/log", timestamps="true", **query) as chunks:
             async for chunk in chunks:
@@ -340,7 +351,8 @@ class KubernetesReplica:
                 problem = f"the health check command could not be run: {error.message.rstrip('.')}"
         else:
             if not code:
-                self._passed_s, self.health_error = time.monotonic(), ""
+                self._passed_s = time.monotonic()
+                self.health_error = ""
                 return ""
             problem = self.health_error = f"the health check command exited with code {code}"
         await asyncio.sleep(RETRY_S / 2)  # The server repeats a failed check at once during the start.

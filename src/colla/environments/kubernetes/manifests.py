@@ -119,7 +119,8 @@ def build_pod(spec: ReplicaSpec, container: ContainerSpec, user: tuple[int, int 
         for words in (container.entrypoint or (), container.command)
     )
     if container.entrypoint == ():
-        command, arguments = arguments, []
+        command = arguments
+        arguments = []
     # The extra capabilities are safe only in a user namespace.
     capabilities = [one for one in container.capabilities if one in DEFAULT_CAPABILITIES and uid == 0]
     security = {

@@ -35,7 +35,8 @@ HANDSHAKE_TIMEOUT_S = 5.0
 PACKETS_PER_CALL_MAX = 1024
 RESPONSE_BYTES_MAX = 4096
 UDP_DNS_BYTES_MAX = 512
-DNS_HEADER_BYTES, TRUNCATED = 12, 0x02
+DNS_HEADER_BYTES = 12
+TRUNCATED = 0x02
 LOG_REPEAT_S, LOG_LINES_MAX = 60.0, 20
 """In each period of this length, this many different messages are logged, each of them once."""
 AT_LIMIT = "[colla] New connections wait, because the service has reached its limit of outgoing connections."
@@ -50,7 +51,10 @@ class NodeRequest:
     """A connection to the node's Unix socket on which a response is awaited, or which waits to be used."""
 
     def __init__(self, sock: socket.socket, key: ConnectionKey | None) -> None:
-        self.sock, self.key, self.response, self.approved = sock, key, b"", False
+        self.sock = sock
+        self.key = key
+        self.response = b""
+        self.approved = False
         self.deadline_s = time.monotonic() + RESPONSE_TIMEOUT_S
 
 
@@ -82,8 +86,12 @@ class DirectEgress:
             log: Writes a line to the replica's log.
             answer_locally: Returns the response to a DNS query, or empty bytes to let the node answer.
         """
-        self.selector, self.sockets, self.config = selector, sockets, config
-        self.relay, self.write_log, self.answer_locally = relay, log, answer_locally
+        self.selector = selector
+        self.sockets = sockets
+        self.config = config
+        self.relay = relay
+        self.write_log = log
+        self.answer_locally = answer_locally
         self.count_free = count_free
         self.listeners: list[socket.socket] = []
         self.requests: list[NodeRequest] = []
@@ -125,7 +133,8 @@ class DirectEgress:
     def log(self, message: str) -> None:
         """Write a message to the replica's log, unless it is a repetition or there are too many."""
         if time.monotonic() >= self.log_period_end_s:
-            self.logged, self.log_period_end_s = set(), time.monotonic() + LOG_REPEAT_S
+            self.logged = set()
+            self.log_period_end_s = time.monotonic() + LOG_REPEAT_S
         if message not in self.logged and len(self.logged) < LOG_LINES_MAX:
             self.logged.add(message)
             self.write_log(message)
@@ -268,7 +277,8 @@ class DirectEgress:
         except OSError:
             data = b""
         request.response += data
-        size, answer = int.from_bytes(request.response[:2]), request.response[2:]
+        size = int.from_bytes(request.response[:2])
+        answer = request.response[2:]
         is_whole = len(answer) >= max(size, DNS_HEADER_BYTES)
         if is_whole or not data:
             self.release(request).close()
@@ -327,7 +337,8 @@ def _build_packet(
     version: IpVersion, source: bytes, destination: bytes, protocol: int, payload: bytes, checksum_at: int
 ) -> bytes:
     """Return an IP packet, with the payload's checksum (RFC 1071) filled in. The payload's size is even."""
-    before, after = payload[:checksum_at], payload[checksum_at + 2 :]
+    before = payload[:checksum_at]
+    after = payload[checksum_at + 2 :]
     covered = before + after
     if protocol != socket.IPPROTO_ICMP:
         covered += source + destination + struct.pack("!HH", protocol, len(payload))

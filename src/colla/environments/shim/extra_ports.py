@@ -42,7 +42,10 @@ class ExtraPortServer:
         self.listener = socket.socket(fileno=listener)
         self.listener.set_inheritable(False)
         self.listener.setblocking(False)
-        self.ports, self.selector, self.list_reserved, self.relay = ports, selector, list_reserved, relay
+        self.ports = ports
+        self.selector = selector
+        self.list_reserved = list_reserved
+        self.relay = relay
         self.open_count = 0
         selector.register(self.listener, selectors.EVENT_READ, self.accept)
 
@@ -60,7 +63,8 @@ class ExtraPortConnection:
     """One connection until it has named a TCP port, or for as long as it carries datagrams."""
 
     def __init__(self, server: ExtraPortServer, client: socket.socket) -> None:
-        self.server, self.client = server, client
+        self.server = server
+        self.client = client
         self.datagrams: socket.socket | None = None
         self.received = self.unsent = b""
         client.setblocking(False)
@@ -93,7 +97,8 @@ class ExtraPortConnection:
         if not is_complete:
             return
         wanted = json.loads(line)
-        number, protocol = wanted.get("number"), wanted.get("protocol")
+        number = wanted.get("number")
+        protocol = wanted.get("protocol")
         is_reserved = protocol == "tcp" and number in self.server.list_reserved()
         if is_reserved or [number, protocol] not in self.server.ports:
             raise ValueError("the port is not declared")
@@ -103,7 +108,8 @@ class ExtraPortConnection:
             upstream.close()
             raise ConnectionRefusedError
         if protocol == "udp":
-            self.datagrams, self.received = upstream, rest
+            self.datagrams = upstream
+            self.received = rest
             self.server.selector.register(upstream, selectors.EVENT_READ, self.on_datagram)
         else:
             upstream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

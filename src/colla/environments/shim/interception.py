@@ -45,7 +45,9 @@ class IpVersion:
     def __init__(
         self, family: socket.AddressFamily, source: str, source_offset: int, options: tuple[int, int, int]
     ) -> None:
-        self.family, self.source, self.source_offset = family, source, source_offset
+        self.family = family
+        self.source = source
+        self.source_offset = source_offset
         self.packed = socket.inet_pton(family, source)
         self.level, self.transparent, self.header_included = options
 
@@ -103,12 +105,21 @@ def _explain_failure(feature: str) -> Iterator[None]:
 # -- sockets --
 
 
-LOAD_WORD, LOAD_HALF, LOAD_BYTE, AND, JUMP_EQUAL, RETURN = 0x20, 0x28, 0x30, 0x54, 0x15, 0x06
-KEEP, DROP = 0xFFFF_FFFF, 0
+LOAD_WORD = 0x20
+LOAD_HALF = 0x28
+LOAD_BYTE = 0x30
+AND = 0x54
+JUMP_EQUAL = 0x15
+RETURN = 0x06
+KEEP = 0xFFFF_FFFF
+DROP = 0
 IP_HEADER = 0xFFF0_0000
 """SKF_NET_OFF: offsets from this one address the IP header, wherever the socket's data starts."""
 SO_ATTACH_FILTER = 26
-SYN, SYN_AND_ACK, FLAGS_OFFSET, URGENT_OFFSET = 0x02, 0x12, 13, 18
+SYN = 0x02
+SYN_AND_ACK = 0x12
+FLAGS_OFFSET = 13
+URGENT_OFFSET = 18
 
 
 def _open_raw(version: IpVersion) -> socket.socket:
@@ -163,8 +174,15 @@ def _attach_filter(sock: socket.socket, *instructions: tuple[int, int, int, int]
 
 
 NETLINK_NETFILTER = 12
-REQUEST, ACK, REPLACE, CREATE, APPEND = 0x1, 0x4, 0x100, 0x400, 0x800
-NEW_ADDRESS, NEW_ROUTE, BATCH_BEGIN, BATCH_END = 20, 24, 16, 17
+REQUEST = 0x1
+ACK = 0x4
+REPLACE = 0x100
+CREATE = 0x400
+APPEND = 0x800
+NEW_ADDRESS = 20
+NEW_ROUTE = 24
+BATCH_BEGIN = 16
+BATCH_END = 17
 NFTABLES = 10
 NEW_TABLE, NEW_CHAIN, NEW_RULE, DELETE_RULES = (NFTABLES << 8 | kind for kind in (0, 3, 6, 8))
 NAME = b"colla\0"
@@ -202,7 +220,10 @@ def _add_address(version: IpVersion) -> None:
 
 def _add_route(version: IpVersion) -> None:
     """Do what `ip route add local default dev lo table main src SOURCE` does."""
-    main_table, static, host_scope, local = 254, 4, 254, 2
+    main_table = 254
+    static = 4
+    host_scope = 254
+    local = 2
     body = struct.pack("8BI", version.family, 0, 0, 0, main_table, static, host_scope, local, 0)
     body += encode_attribute(4, struct.pack("I", LOOPBACK_INDEX))
     body += encode_attribute(7, version.packed)
@@ -242,8 +263,17 @@ def _add_rules(version: IpVersion) -> None:
 
     A drop in the output hook makes the program's `send` fail with EPERM, so it does not wait for a response.
     """
-    size, network_header, equal, unequal, l4proto = len(version.packed), 1, 0, 1, 16
-    verdict_register, drop, accept, prerouting, output, mangle = 0, 0, 1, 0, 3, -150
+    size = len(version.packed)
+    network_header = 1
+    equal = 0
+    unequal = 1
+    l4proto = 16
+    verdict_register = 0
+    drop = 0
+    accept = 1
+    prerouting = 0
+    output = 3
+    mangle = -150
 
     def expression(name: str, *fields: NftValue) -> bytes:
         return _encode_fields((name.encode() + b"\0", fields))
@@ -264,7 +294,8 @@ def _add_rules(version: IpVersion) -> None:
         + expression("immediate", 2, (LISTENER_PORT.to_bytes(2),))
         + expression("tproxy", version.family, 1, 2)
     )
-    head, batch = struct.pack("!BBH", version.family, 0, 0), struct.pack("!BBH", 0, 0, NFTABLES)
+    head = struct.pack("!BBH", version.family, 0, 0)
+    batch = struct.pack("!BBH", 0, 0, NFTABLES)
     messages = [(BATCH_BEGIN, 0, batch), (NEW_TABLE, ACK | CREATE, head + _encode_fields(NAME))]
     for name, hook, rules in (
         (b"output\0", output, [(is_not_tcp, drop)]),
@@ -311,7 +342,8 @@ def main() -> None:
     import ctypes
     import fcntl
 
-    channel, libc = socket.socket(fileno=0), ctypes.CDLL(None, use_errno=True)
+    channel = socket.socket(fileno=0)
+    libc = ctypes.CDLL(None, use_errno=True)
     for network in socket.recv_fds(channel, 1, 1)[1]:
         try:
             # The user who created a user namespace gets all capabilities in it by joining it.

@@ -60,7 +60,9 @@ CONNECTIONS_MAX = 4096
 
 The node admits fewer, because only the node can tell the callers apart.
 """
-POLL_FIRST_S, POLL_GROWTH, POLL_MAX_S = 0.004, 1.2, 0.1
+POLL_FIRST_S = 0.004
+POLL_GROWTH = 1.2
+POLL_MAX_S = 0.1
 DRAIN_BYTES_MAX = 1 << 20
 """How much remaining output is read from each pipe after the program has exited."""
 PR_SET_CHILD_SUBREAPER = 36
@@ -177,7 +179,8 @@ class Shim:
             lambda: OUTBOUND_CONNECTIONS_MAX - len(self.outbound_relays),
             log,
         )
-        self.step_egress, self.accept_remaining = direct.step, direct.accept_remaining
+        self.step_egress = direct.step
+        self.accept_remaining = direct.accept_remaining
         return True
 
     def relay_outbound(
@@ -586,7 +589,8 @@ class HealthCheckRunner:
     """Runs the health check command periodically, one at a time, and records changes of its result."""
 
     def __init__(self, shim: Shim) -> None:
-        self.shim, self.config = shim, shim.config
+        self.shim = shim
+        self.config = shim.config
         self.pid = 0
         self.killed = False
         """Whether the shim itself has killed the running command, and not the kernel's OOM killer."""
@@ -634,7 +638,8 @@ class HealthCheckRunner:
             self.record_result("the health check command was killed, probably for lack of memory")
         elif code != -signal.SIGKILL:  # A timeout is already recorded.
             self.record_result("" if code == 0 else f"the health check command exited with code {code}")
-        self.pid, self.killed = 0, False
+        self.pid = 0
+        self.killed = False
         # An unhealthy program is checked again sooner.
         self.due = time.monotonic() + min(
             self.config["check_interval_s"], 0.2 if self.last_result else 3600.0
@@ -742,11 +747,16 @@ class ShimControlRequest:
     """
 
     def __init__(self, requests: ShimControlServer, connection: socket.socket) -> None:
-        self.requests, self.connection, self.shim = requests, connection, requests.shim
-        self.request_bytes, self.pid, self.deadline_s = b"", 0, time.monotonic() + TIMEOUT_S_MAX
+        self.requests = requests
+        self.connection = connection
+        self.shim = requests.shim
+        self.request_bytes = b""
+        self.pid = 0
+        self.deadline_s = time.monotonic() + TIMEOUT_S_MAX
         self.freezes = self.is_logged = False
         self.terminal: TerminalRelay | None = None
-        self.trailer, self.input_id = b"", ""
+        self.trailer = b""
+        self.input_id = ""
         self.shim.selector.register(connection, selectors.EVENT_READ, self.on_ready)
 
     def on_ready(self, _connection: Any, mask: int) -> None:
@@ -808,7 +818,8 @@ class ShimControlRequest:
             self.close()
             return
         if request.get("input"):
-            self.input_id, self.deadline_s = str(request["input"]), time.monotonic() + INPUT_WAIT_S
+            self.input_id = str(request["input"])
+            self.deadline_s = time.monotonic() + INPUT_WAIT_S
             self.shim.selector.unregister(self.connection)
             self.connection.send(b"r", socket.MSG_DONTWAIT)
             return
@@ -821,7 +832,8 @@ class ShimControlRequest:
                 raise ValueError("the program could not be frozen in time")
             self.connection.send(b"frozen\n", socket.MSG_DONTWAIT)
             return
-        command, timeout_s = [str(word) for word in request["command"]], float(request["timeout_s"])
+        command = [str(word) for word in request["command"]]
+        timeout_s = float(request["timeout_s"])
         self.is_logged = bool(request.get("logged"))
         running = sum(bool(one.pid) and one.is_logged == self.is_logged for one in self.requests.open)
         if running >= (LOGGED_REQUESTS_MAX if self.is_logged else REQUESTS_MAX):
@@ -949,7 +961,8 @@ class ShimVolumeWorkload:
         from colla.capture.private_mounts import detach_mounts, make_undumpable, to_path
         from colla.capture.supervisor import CaptureSupervisor
 
-        self.shim, config = shim, shim.config
+        self.shim = shim
+        config = shim.config
         self.holds_freezer_lock = False
         for file in config["kept_files"]:
             os.set_inheritable(file, False)
@@ -1047,7 +1060,10 @@ class SocketRelay:
         *,
         resets: bool = False,
     ) -> None:
-        self.shim, self.client, self.upstream, self.resets = shim, client, upstream, resets
+        self.shim = shim
+        self.client = client
+        self.upstream = upstream
+        self.resets = resets
         self.pending = {client: b"", upstream: preamble}
         """The bytes not yet written to each socket. `preamble` precedes all data from the client."""
         self.at_eof = {client: False, upstream: False}
@@ -1152,7 +1168,9 @@ class OutboundPort:
     """
 
     def __init__(self, shim: Shim, config: dict[str, Any]) -> None:
-        self.shim, self.socket_path, self.preamble = shim, config["socket"], config["first"].encode()
+        self.shim = shim
+        self.socket_path = config["socket"]
+        self.preamble = config["first"].encode()
         self.needs_target: bool = config.get("needs_target", False)
         self.listener = socket.create_server(("127.0.0.1", config.get("port", 0)), backlog=BACKLOG)
         self.listener.setblocking(False)
@@ -1203,8 +1221,11 @@ class LogSegments:
     """
 
     def __init__(self, fds: list[int], bytes_max: int) -> None:
-        self.fds, self.bytes_max = fds, bytes_max
-        self.current, self.written, self.number = 0, 0, 0
+        self.fds = fds
+        self.bytes_max = bytes_max
+        self.current = 0
+        self.written = 0
+        self.number = 0
 
     def write(self, stream: str, text: bytes) -> None:
         """Append one line of the program's output to the log, with a line number and a timestamp.
@@ -1215,7 +1236,8 @@ class LogSegments:
         self.number += 1
         line = b"%d %.3f %s %s\n" % (self.number, time.time(), stream.encode(), text)
         if self.written + len(line) > self.bytes_max:
-            self.current, self.written = 1 - self.current, 0
+            self.current = 1 - self.current
+            self.written = 0
             os.ftruncate(self.fds[self.current], 0)
             os.lseek(self.fds[self.current], 0, os.SEEK_SET)
         # A full disk loses log lines, never the service.
@@ -1228,7 +1250,10 @@ class OutputPipeReader:
 
     def __init__(self, fd: int, stream: str, log: LogSegments, label: str = "") -> None:
         self.prefix = f"{label} | ".encode() if label else b""
-        self.fd, self.stream, self.log, self.partial_line = fd, stream, log, b""
+        self.fd = fd
+        self.stream = stream
+        self.log = log
+        self.partial_line = b""
         os.set_blocking(fd, False)
 
     def read(self) -> int | None:
@@ -1343,7 +1368,8 @@ class DiskQuotaMonitor:
         program seems to keep data outside its volume.
         """
         self.measured = time.monotonic()
-        files, written = 0, 0
+        files = 0
+        written = 0
         bytes_by_directory: dict[str, int] = {}
         pending = [(directory, 0) for directory in self.directories]
         while pending:
@@ -1380,7 +1406,8 @@ class DiskQuotaMonitor:
         Args:
             bytes_by_directory: The total size of the files directly in each directory, from the latest scan.
         """
-        homes, tmp_bytes = set(), 0
+        homes = set()
+        tmp_bytes = 0
         for directory, size in bytes_by_directory.items():
             _, top, below, *_ = f"{directory.removeprefix(self.directories[0])}//".split("/", 3)
             if size and below not in CACHES:

@@ -47,7 +47,9 @@ class PortFinder:
         selector: selectors.BaseSelector,
         write_status: Callable[..., None],
     ) -> None:
-        self.config, self.selector, self.write_status = config, selector, write_status
+        self.config = config
+        self.selector = selector
+        self.write_status = write_status
         self.assigned: list[ListenAddress] = []
         if config["listen"] in ("auto", "unix"):
             self.assigned.append((socket.AF_UNIX, config["socket"]))
@@ -154,7 +156,8 @@ class PortFinder:
                     del self.responses[target]  # The request was not read, so the probe is repeated.
             else:
                 if first:
-                    self.responses[target], self.has_new_response = data[:8], True
+                    self.responses[target] = data[:8]
+                    self.has_new_response = True
             left -= len(data)
             if not data or left <= 0:
                 self.selector.unregister(probe)

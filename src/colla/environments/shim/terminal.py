@@ -34,10 +34,14 @@ class TerminalRelay:
     """
 
     def __init__(self, selector: selectors.BaseSelector, connection: socket.socket, size: list[int]) -> None:
-        self._selector, self._connection = selector, connection
+        self._selector = selector
+        self._connection = connection
         self._master, self.slave = os.openpty()
-        self._partial_line, self._input, self._output = b"", b"", GREETING
-        self._is_open, self._has_exited = True, False
+        self._partial_line = b""
+        self._input = b""
+        self._output = GREETING
+        self._is_open = True
+        self._has_exited = False
         os.set_blocking(self._master, False)
         self._resize(*size)
 
@@ -58,7 +62,8 @@ class TerminalRelay:
     def finish(self, trailer: bytes) -> None:
         """Queue the last output of the command, which has exited, and then `trailer`."""
         self._output += b"".join(self._read() for _ in range(DRAIN_PIECES_MAX)) + trailer
-        self._is_open, self._has_exited = False, True
+        self._is_open = False
+        self._has_exited = True
         self._watch()
 
     def pump(self, *_event: object) -> None:

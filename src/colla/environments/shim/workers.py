@@ -20,8 +20,12 @@ class WorkerProcess:
     """One worker across its restarts. `pid` is 0 while it waits until `due_s` on the monotonic clock."""
 
     def __init__(self, name: str, command: list[str]) -> None:
-        self.name, self.command = name, command
-        self.pid, self.started_s, self.due_s, self.pause_s = 0, 0.0, 0.0, RESTART_FIRST_S
+        self.name = name
+        self.command = command
+        self.pid = 0
+        self.started_s = 0.0
+        self.due_s = 0.0
+        self.pause_s = RESTART_FIRST_S
 
 
 class WorkerSupervisor:
@@ -40,7 +44,8 @@ class WorkerSupervisor:
         note: Callable[[str, str], None],
     ) -> None:
         self.workers = [WorkerProcess(*one) for one in commands.items()]
-        self.spawn, self.note = spawn, note
+        self.spawn = spawn
+        self.note = note
         self.kill_at_s: float | None = None
 
     @property

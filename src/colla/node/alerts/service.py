@@ -74,7 +74,8 @@ def _add_causes(
     troubles = {at.name: one.volume_trouble for one in risks if (at := found.get(one.service))}
     texts: dict[str, str] = {}
     for cause in group_by_cause(context, observed, found.values()):
-        first, sentences = cause.services[0], [str(cause)]
+        first = cause.services[0]
+        sentences = [str(cause)]
         if len(cause.services) > NAMED_MAX:
             sentences.append(f"Affected: {', '.join(cause.services)}.")
         if troubles.get(first):  # It says how to continue if the nodes are lost for good.
@@ -134,7 +135,8 @@ class AlertService:
         reports = {one.service: one for one in await describe_fault_tolerance(self._node, observed)}
         risks = []
         for service in (one for one in core.catalog.services() if one.active):
-            report, volume = reports.get(core.display_name(service)), observed.volumes.get(service.id)
+            report = reports.get(core.display_name(service))
+            volume = observed.volumes.get(service.id)
             trouble = volume.trouble if volume else ""
             timeline = self._node.monitoring.history.get_timeline(service.id)
             incident = find_incident_cause(timeline, now().wall_ms)
@@ -172,7 +174,8 @@ class AlertService:
 
     def inspect_volumes(self) -> list[tuple[str, str, str]]:
         """Return a problem for each volume with unsent writes, until they are sent or deleted."""
-        core, found = self._node.core, []
+        core = self._node.core
+        found = []
         for service in core.catalog.services():
             if (controller := core.volumes.controllers.get(service.id)) and controller.has_abandoned_writes:
                 warning = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
@@ -192,7 +195,8 @@ class AlertService:
             yield "disk", "", f"{used} Run `colla node contribute --disk SIZE` there to add more."
 
     def _inspect_upgrade(self) -> Iterator[tuple[str, str, str]]:
-        core, status = self._node.core, describe_upgrade(self._node)
+        core = self._node.core
+        status = describe_upgrade(self._node)
         if status.offered_version != build_version():
             for finding in check_upgrade(status, core.node_name(core.context.me)):
                 yield "upgrade", f"colla {status.offered_version}", str(finding)

@@ -93,7 +93,8 @@ class DeliveryGuard(logging.Handler):
 
     def install(self) -> None:
         """Start confining the process. This cannot be undone."""
-        send, get_redirect_target = requests.Session.send, requests.Session.get_redirect_target
+        send = requests.Session.send
+        get_redirect_target = requests.Session.get_redirect_target
 
         def send_and_note(session: requests.Session, request: Any, **options: Any) -> requests.Response:
             response = send(session, request, **options)

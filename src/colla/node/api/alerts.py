@@ -65,7 +65,8 @@ async def _add_subscription(call: ApiCall[AlertAddRequest]) -> AlertSubscription
     """Subscribe a URL to alerts, or change the options of a URL that is subscribed already."""
     from colla.node.alerts.delivery import DeliveryJob, run_delivery
 
-    body, senders = call.body, _resolve_senders(call)
+    body = call.body
+    senders = _resolve_senders(call)
     url = SecretText(body.url.strip())
     severity = "heartbeat" if body.heartbeat else "info"
     checked = await run_delivery(DeliveryJob(url, severity, is_dry_run=True, is_own=True))
@@ -107,7 +108,8 @@ async def _test_subscription(call: ApiCall[AlertTestRequest]) -> AlertTestRespon
             else "No online node can use this URL."
         )
         raise CollaError("no_sender", message, "Run `colla alert ls` to see the allowed nodes.")
-    attempts, timeout_s = [], core.config.alerts.test_timeout_s + CONFIRM_WAIT_S
+    attempts = []
+    timeout_s = core.config.alerts.test_timeout_s + CONFIRM_WAIT_S
     for node in nodes:
         error: str = await call.node.core_client.submit(SendTestAlert(subscription.id, node), timeout_s)
         attempts.append(AlertTestAttempt(core.node_name(node), escape_controls(error)))
@@ -117,7 +119,9 @@ async def _test_subscription(call: ApiCall[AlertTestRequest]) -> AlertTestRespon
 
 
 def _resolve_senders(call: ApiCall[AlertAddRequest]) -> AllowedNodes:
-    membership, members, nodes = call.core.membership, set(), set()
+    membership = call.core.membership
+    members = set()
+    nodes = set()
     for name in call.body.via:
         node = [one.id.hex() for one in membership.nodes() if name in (one.name, one.id.hex())]
         member = [one.id.hex() for one in membership.members() if name in (one.name, one.id.hex())]
@@ -142,7 +146,8 @@ def _find_restriction(core: Core, subscription: AlertSubscription) -> str:
 
 
 def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) -> AlertSenderInfo:
-    name, status = core.node_name(node), core.alerts.get_statuses(subscription).get(node, SenderStatusBody())
+    name = core.node_name(node)
+    status = core.alerts.get_statuses(subscription).get(node, SenderStatusBody())
     is_foreign = core.membership.owner_of(node) != subscription.member
     restriction = _find_restriction(core, subscription)
     if is_foreign and restriction and (status.refusal or status.failure):
@@ -203,14 +208,16 @@ def _describe_failure(name: str, senders: list[AlertSenderInfo]) -> tuple[Findin
 def _describe_single_sender(
     core: Core, subscription: AlertSubscription, senders: list[AlertSenderInfo]
 ) -> tuple[Finding, ...]:
-    options, ready = subscription.options, [one.node for one in senders if one.state == "ready"]
+    options = subscription.options
+    ready = [one.node for one in senders if one.state == "ready"]
     has_heartbeat = any(one.options.is_heartbeat for one in core.subscriptions.list_own())
     if len(ready) > 1 or (len(core.membership.nodes()) == 1 and has_heartbeat):
         return ()
     if len(core.membership.nodes()) == 1:
         text = "Nobody reports it if this node fails."
         return (Finding("warning", "single_sender", text, fixes=(Fix("add_heartbeat"),)),)
-    hint, fixes = "", []
+    hint = ""
+    fixes = []
     if closed := [one.node for one in senders if one.lacks_egress]:
         fixes.append(Fix("allow_egress", node=closed[0]))
     elif failing := [one.node for one in senders if one.state == "failing"]:

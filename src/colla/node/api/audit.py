@@ -57,7 +57,8 @@ def secret_rotation_warnings(core: Core) -> tuple[Finding, ...]:
     Each warning names the nodes and the command that replaces the secrets. Only services that the local
     member owns are included, or all services for an administrator.
     """
-    roster, me = core.membership.roster, core.membership.owner_of(core.identity.node)
+    roster = core.membership.roster
+    me = core.membership.owner_of(core.identity.node)
     if me is None or not roster.former_nodes:
         return ()
     key_shares = [
@@ -77,6 +78,7 @@ def secret_rotation_warnings(core: Core) -> tuple[Finding, ...]:
             )
             display_name = core.display_name(service)
             text = f"Secrets of {display_name} were readable on nodes that have left the group: {node_names}."
-            fix, hint = Fix("set_secrets", value=names), "Rotate the credentials first."
+            fix = Fix("set_secrets", value=names)
+            hint = "Rotate the credentials first."
             warnings.append(warn_about_service(display_name, "secrets_exposed", text, fix, hint=hint))
     return tuple(warnings)

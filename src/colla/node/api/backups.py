@@ -70,7 +70,8 @@ async def _make_target(
     call: ApiContext, repository: BackupRepository, *, create: bool = False
 ) -> BackupTarget:
     """Resolve the address of a member or a node. With `create`, it need not have a repository yet."""
-    address, core = repository.address, call.core
+    address = repository.address
+    core = call.core
     if address.startswith((MEMBER_PREFIX, NODE_PREFIX)):
         name = address.partition(":")[2]
         node = call.resolve_node(name) if address.startswith(NODE_PREFIX) else None
@@ -144,7 +145,8 @@ async def _list_schedules(call: ApiCall[None]) -> tuple[BackupScheduleInfo, ...]
 )
 async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableResponse:
     """Schedule backups of a service to a restic repository, which is created if it does not exist."""
-    service, backups = call.resolve_service(), call.node.backups
+    service = call.resolve_service()
+    backups = call.node.backups
     target = await _make_target(call, call.body.repository, create=True)
     plan = await backups.enable(service, target, call.body.interval_s)
     info = backups.describe_schedule(service)
@@ -219,7 +221,8 @@ def _select_backup(backups: list[BackupInfo], prefix: str) -> tuple[BackupInfo, 
         text = f"The repository has backups of several services: {', '.join(names)}."
         raise CollaError("bad_option", text, "Name the service, or select a backup with `--id`.")
     # A damaged backup is tried if there is no other, because its data may be back. restic fails otherwise.
-    backup, warnings = next((one for one in found if not one.is_damaged), found[0]), []
+    backup = next((one for one in found if not one.is_damaged), found[0])
+    warnings = []
     if backup != found[0]:
         text = f"The newest backup, {found[0].id[:8]}, is damaged, so an older one was restored."
         warnings.append(Finding("warning", "backup_damaged", text))
@@ -249,7 +252,9 @@ def _adapt_specification(
     call: ApiCall[Any], manifest: BackupManifest, name: str, size_bytes: int
 ) -> tuple[SignedSpecification, list[Finding]]:
     """Return the restored service's specification, and a warning for each setting that had to change."""
-    core, specification, warnings = call.core, replace(manifest.specification, name=name), []
+    core = call.core
+    specification = replace(manifest.specification, name=name)
+    warnings = []
     services = {one.id.hex() for one in core.catalog.services()}
     if not (before := specification.runs_on).allows_any:
         members = {one.id.hex() for one in core.membership.members()} & set(before.members)
@@ -354,7 +359,9 @@ async def _list_hosted_repositories(call: ApiCall[None]) -> tuple[HostedReposito
 @routes.post("hosted-repositories/{name}", "not_found", "bad_option", "name_taken")
 async def _change_hosted_repository(call: ApiCall[HostedRepositoryChange]) -> EmptyResponse:
     """Roll back, transfer or remove the repository of the member with this name or start of an ID."""
-    host, name, change = call.node.backup_host, call.path["name"], call.body
+    host = call.node.backup_host
+    name = call.path["name"]
+    change = call.body
     owners = [
         one
         for one in host.store.used_bytes.copy()

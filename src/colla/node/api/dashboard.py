@@ -41,8 +41,10 @@ async def _render_qr_code(call: ApiCall[QrCodeRequest]) -> QrCodeResponse:
 @routes.get("services/{name}/rollback", "not_found", dashboard="read")
 async def _preview_rollback(call: ApiCall[None]) -> RollbackPreview:
     """Get the version that a rollback would restore, and the settings that it would change."""
-    catalog, service = call.core.catalog, call.resolve_service()
-    before, settings = catalog.previous_specification(service.id), catalog.rollback_settings(service.id)
+    catalog = call.core.catalog
+    service = call.resolve_service()
+    before = catalog.previous_specification(service.id)
+    settings = catalog.rollback_settings(service.id)
     if before is None or settings is None:
         return RollbackPreview(0)
     return RollbackPreview(

@@ -94,7 +94,8 @@ def _make_refusal(
         branches: Branches, written as SERVICE@BRANCH.
         hosted: The names of the members whose backups this node stores.
     """
-    listed, hints = [*last_copies, *(f"the branch {one}" for one in branches)], []
+    listed = [*last_copies, *(f"the branch {one}" for one in branches)]
+    hints = []
     listed += [f"the backups of {one}" for one in hosted]
     more = f" and {len(listed) - LISTED_MAX} more" if len(listed) > LISTED_MAX else ""
     if last_copies:
@@ -248,7 +249,8 @@ class GroupDeparture:
             if before is None:
                 log.info("%swaiting for other nodes to copy %s", STOPPING_LOG_PREFIX, last_copies[0])
             if (progress := (len(last_copies), sum(self._received.values()))) != before:
-                before, progress_s = progress, time.monotonic()
+                before = progress
+                progress_s = time.monotonic()
             if not self._has_receiver() or time.monotonic() > min(
                 progress_s + stall_s, began_s + HANDOVER_S_MAX
             ):
@@ -267,7 +269,8 @@ class GroupDeparture:
 
     async def _list_last_copies(self, *, copy: bool) -> list[str]:
         """Describe the data that only this node stores. With `copy`, first offer them to other nodes."""
-        core, found = self._node.core, []
+        core = self._node.core
+        found = []
         unread = self._list_unread_volumes()
         for service in core.catalog.services():
             if service.id in unread:
@@ -280,7 +283,8 @@ class GroupDeparture:
 
     def _list_unread_volumes(self) -> list[ServiceId]:
         """Return the services whose store is on disk, but is still being opened or cannot be opened."""
-        node, found = self._node, []
+        node = self._node
+        found = []
         for path in sorted((node.directory / VOLUMES_NAME).glob(f"[0-9a-f]*/{STORE_FILE}")):
             try:
                 service = ServiceId(bytes.fromhex(path.parent.name))
@@ -294,7 +298,8 @@ class GroupDeparture:
 
     async def _list_last_branches(self) -> list[str]:
         """Return the lasting branches that only this node stores, each as SERVICE@BRANCH."""
-        core, found = self._node.core, []
+        core = self._node.core
+        found = []
         for service in core.catalog.services():
             controller = core.volumes.controllers.get(service.id)
             own = controller.voter.contents.branches if controller else ()
@@ -305,12 +310,14 @@ class GroupDeparture:
         return found
 
     async def _list_last_volume_copies(self, service: Service, copy: bool) -> list[str]:
-        node, found = self._node, []
+        node = self._node
+        found = []
         status: VolumeStatus = await self._submit(DescribeVolume(service.id))
         others = self._list_staying_nodes()
         reported = {one.node: one.contents for one in status.replicas if one.contents}
         # This node does not take part in the query if the service may no longer run on it.
-        own, controller = reported.get(node.core.identity.node), node.core.volumes.controllers.get(service.id)
+        own = reported.get(node.core.identity.node)
+        controller = node.core.volumes.controllers.get(service.id)
         if own is None and controller:
             own = controller.voter.contents
         if own is None:
@@ -339,9 +346,11 @@ class GroupDeparture:
         return found + snapshots
 
     async def _list_last_objects(self, copy: bool) -> list[ObjectId]:
-        core, found = self._node.core, []
+        core = self._node.core
+        found = []
         sizes = core.repository.list_members_objects()
-        objects, step = tuple(sizes), core.config.copies.counted_per_request_max
+        objects = tuple(sizes)
+        step = core.config.copies.counted_per_request_max
         for first in range(0, len(objects), step):
             counted: CopyCountResult = await self._submit(CountCopies(objects[first : first + step]))
             others = self._list_staying_nodes()

@@ -133,8 +133,10 @@ class DeployEndpoint:
             self._requests -= Counter([service])
 
     async def _describe(self, service: Service) -> DeployState:
-        catalog, nodes = self._node.core.catalog, list_nodes(self._node)
-        keyed, phase = catalog.keyed_specification(service.id), service.release
+        catalog = self._node.core.catalog
+        nodes = list_nodes(self._node)
+        keyed = catalog.keyed_specification(service.id)
+        phase = service.release
         assert keyed is not None, "nothing has run since the request was authenticated"
         blocker = "" if service.active else "it is not active"
         return DeployState(
@@ -155,7 +157,8 @@ class DeployEndpoint:
             if error.code not in ("no_master", "timeout"):
                 raise
             return state  # A master is being elected, so nothing is known to be ready.
-        version, phase = service.specification.version, service.release
+        version = service.specification.version
+        phase = service.release
         serving = [
             phase.is_proven and one.version == version for one in found.replicas if one.phase in SERVING
         ]
@@ -198,7 +201,8 @@ class DeployEndpoint:
             self._submitting.remove(service.id)
 
     async def _list_missing(self, service: Service, wanted: SignedSpecification) -> dict[bytes, int]:
-        objects, earlier = self._node.objects, self._uploads.pop(service.id, None)
+        objects = self._node.objects
+        earlier = self._uploads.pop(service.id, None)
         if earlier is None and len(self._uploads) >= UPLOADS_MAX:
             earlier = self._uploads.pop(next(iter(self._uploads)))
         if (
@@ -231,8 +235,10 @@ class DeployEndpoint:
 
     def _check_contribution(self, owner: MemberId, wanted: ObjectId, size_bytes: int) -> None:
         """Raise `CollaError` (`no_capacity`) unless an upload fits in the contributed disk space."""
-        core, stored = self._node.core, {one.object for one in self._node.objects.list_objects()}
-        counted, contribution = core.holdings.contributed_objects(), core.context.own.contribution
+        core = self._node.core
+        stored = {one.object for one in self._node.objects.list_objects()}
+        counted = core.holdings.contributed_objects()
+        contribution = core.context.own.contribution
         self._received = {one: size for one, size in self._received.items() if one in stored}
         limit_bytes = contribution.disk_bytes - core.holdings.bytes_given()
         if contribution.share is not None and owner != core.membership.owner_of(core.identity.node):
@@ -256,7 +262,8 @@ class DeployEndpoint:
         await self._node.objects.add_chunk(ChunkData(chunk, data))
 
     async def _publish(self, service: Service, deployment: VerifiedDeployment) -> DeploymentProgress:
-        node, wanted = self._node, deployment.content.specification
+        node = self._node
+        wanted = deployment.content.specification
         await node.objects.finish_fetch(wanted.object)
         self._uploads.pop(service.id, None)
         node.runner.post(ObjectStored(wanted.object, wanted.object_bytes))

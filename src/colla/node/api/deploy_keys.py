@@ -47,10 +47,12 @@ def create_deploy_handler(node: NodeComponents) -> DashboardHandler:
 
 
 def _describe_keys(call: ApiCall[Any]) -> dict[bytes, DeployKeyInfo]:
-    catalog, service = call.core.catalog, call.resolve_service().id
+    catalog = call.core.catalog
+    service = call.resolve_service().id
     keyed = catalog.keyed_specification(service)
     assert keyed is not None
-    target, mark = keyed.target, keyed.mark
+    target = keyed.target
+    mark = keyed.mark
     return {
         one.key: DeployKeyInfo(
             one.key[:ID_BYTES].hex(),
@@ -77,11 +79,13 @@ async def _list_deploy_keys(call: ApiCall[None]) -> tuple[DeployKeyInfo, ...]:
 )
 async def _create_deploy_key(call: ApiCall[DeployKeyCreateRequest]) -> DeployKeyCreateResponse:
     """Create a key with which a CI job deploys this service, and no other, without being a member."""
-    service, domains = call.resolve_service(), call.core.domains
+    service = call.resolve_service()
+    domains = call.core.domains
     # A domain's sign-in page always has a certificate, even if the service itself has no name there.
     own = [domains.find(host) for host in domains.list_hosts_of(service)]
     chosen = call.body.gateway or next((one.login_host for one in (*own, *domains.list_all()) if one), "")
-    gateway, secret = check_gateway_url(chosen) if chosen else "", SecretKey(os.urandom(KEY_BYTES))
+    gateway = check_gateway_url(chosen) if chosen else ""
+    secret = SecretKey(os.urandom(KEY_BYTES))
     written: ServiceWritten = await call.submit(CreateDeployKey(service.id, secret.public, call.body.name))
     if (info := _describe_keys(call).get(secret.public)) is None:
         text = f"{service.name} was transferred while its deploy key was created."
@@ -96,7 +100,8 @@ async def _create_deploy_key(call: ApiCall[DeployKeyCreateRequest]) -> DeployKey
 )
 async def _revoke_deploy_key(call: ApiCall[None]) -> ServiceChangeResponse:
     """Revoke a deploy key, given by its ID or name. The version that it deployed keeps running."""
-    service, wanted = call.resolve_service(), call.path["id"]
+    service = call.resolve_service()
+    wanted = call.path["id"]
     name = call.core.display_name(service)
     # Two of the owner's nodes can create keys of one name at the same time. All of them are revoked.
     keys = [

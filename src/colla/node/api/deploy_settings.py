@@ -47,7 +47,8 @@ def merge_request(
     Raises:
         CollaError: `bad_option` if the request unsets something that cannot be unset, or `bad_job`.
     """
-    asked, unset = body.origins, parse_unset(body.unset)
+    asked = body.origins
+    unset = parse_unset(body.unset)
     if requested.jobs:
         from colla.cron import check_schedule
 
@@ -60,7 +61,8 @@ def merge_request(
             default_replicas,
             SettingOrigins(asked.source, replicas=FILES, runs_on=FILES),
         )
-    have, origins = current.specification, current.origins
+    have = current.specification
+    origins = current.origins
     requested = replace(requested, owner=have.owner, version=have.version)
     kept = list_kept(have, origins, requested, asked, unset)
     given_paths = body.specification.volume.paths if body.specification.volume else ()
@@ -120,7 +122,8 @@ def describe_changes(call: ApiContext, before: Service) -> list[SettingChange]:
 
 def format_runs_on(node: NodeComponents, service: Service) -> tuple[str, ...]:
     """Return the members and nodes that may run a service, as the selectors of a `runs_on` list."""
-    core, runs_on = node.core, service.specification.runs_on
+    core = node.core
+    runs_on = service.specification.runs_on
     if runs_on.allows_any:
         return (ANY,)
     members = dict.fromkeys((service.owner, *(MemberId(bytes.fromhex(one)) for one in runs_on.members)))

@@ -254,9 +254,11 @@ def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[Findi
 
 def _list_unapproved_hosts(core: Core, service: Service) -> list[Finding]:
     """Return a warning for each name in one of the group's domains that a service claims in vain."""
-    name, warnings = core.display_name(service), []
+    name = core.display_name(service)
+    warnings = []
     for host in list_valid_domains(service.specification.domains):
-        domain, holder = core.domains.find(host), core.domains.find_service(host)
+        domain = core.domains.find(host)
+        holder = core.domains.find_service(host)
         if domain is None or (holder is not None and holder.id == service.id):
             continue
         if holder is not None or host == domain.login_host:
@@ -264,7 +266,8 @@ def _list_unapproved_hosts(core: Core, service: Service) -> list[Finding]:
             fix = Fix("release_host", value=host)
         else:
             owner = core.member_name(domain.owner)
-            reason, fix = f"the domain belongs to {owner}", Fix("bind_host", member=owner, value=host)
+            reason = f"the domain belongs to {owner}"
+            fix = Fix("bind_host", member=owner, value=host)
         warnings.append(_describe_conflict(name, host, reason, fix))
     return warnings
 

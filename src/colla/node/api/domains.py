@@ -54,7 +54,8 @@ async def _list_domains(call: ApiCall[None]) -> tuple[DomainInfo, ...]:
 @routes.post("domains", *_CHANGE_ERRORS, dashboard="write")
 async def _add_domain(call: ApiCall[DomainAddRequest]) -> DomainChangeResponse:
     """Add a domain, or change the owner, gateways, DNS or certificate authority of an existing one."""
-    body, (name,) = call.body, check_domains([call.body.name])
+    body = call.body
+    (name,) = check_domains([call.body.name])
     if (suffix := name.rpartition(".")[2]).isdigit() or suffix in LOCAL_SUFFIXES:
         hint = "Use a domain that you have registered. Providers such as deSEC (dedyn.io) offer free ones."
         raise CollaError("bad_domain", f"{name} is not a name in public DNS.", hint)
@@ -91,7 +92,9 @@ def _apply_dns_options(
     call: ApiCall[DomainAddRequest], name: str, settings: DomainSettings
 ) -> DomainSettings:
     """Return `settings` with the requested DNS mode, and with the secret encrypted for all gateways."""
-    body, core, provider = call.body, call.core, settings.provider
+    body = call.body
+    core = call.core
+    provider = settings.provider
     given = (body.dns_server, body.dns_user, body.dns_name, body.dns_secret)
     if body.dns not in ("", DNS_MANUAL, DNS_OWN_ZONE, *PROVIDER_KINDS) or (
         any(given) and body.dns not in PROVIDER_KINDS
@@ -170,7 +173,8 @@ async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
 @routes.post("domains/{name}/ports", "bad_option", "not_public", "port_in_use", *_CHANGE_ERRORS)
 async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeResponse:
     """Forward a TCP or UDP port of a domain's gateways to a public port of a service."""
-    domain, (number, protocol) = require_domain(call.core, call.path["name"]), _parse_port(call.body.port)
+    domain = require_domain(call.core, call.path["name"])
+    (number, protocol) = _parse_port(call.body.port)
     service = call.require_service(call.body.service)
     public = [one for one in list_public_ports(service.specification) if one.protocol == protocol]
     target = call.body.target or (public[0].number if len(public) == 1 else number if public else 0)
@@ -192,10 +196,8 @@ async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeRespon
 @routes.delete("domains/{name}/ports/{port}", "bad_option", *_CHANGE_ERRORS, dashboard="write")
 async def _unpublish_port(call: ApiCall[None]) -> DomainChangeResponse:
     """Close a published port, given as `NUMBER-tcp` or `NUMBER-udp`, and end its connections."""
-    domain, wanted = (
-        require_domain(call.core, call.path["name"]),
-        _parse_port(call.path["port"].replace("-", "/")),
-    )
+    domain = require_domain(call.core, call.path["name"])
+    wanted = _parse_port(call.path["port"].replace("-", "/"))
     ports = tuple(one for one in domain.settings.ports if (one.number, one.protocol) != wanted)
     if ports == domain.settings.ports:
         message = f"{domain.name} does not publish port {wanted[0]}/{wanted[1]}."

@@ -37,7 +37,9 @@ async def _forecast_node_failure(call: ApiCall[None]) -> tuple[FailureForecastIn
 @routes.get("node/absence")
 async def _describe_absence(call: ApiCall[AbsenceQuery]) -> tuple[Finding, ...]:
     """Say what stopping or pausing this node would do to the running services, one finding for each."""
-    core, observed, findings = call.core, await observe_group(call.node), []
+    core = call.core
+    observed = await observe_group(call.node)
+    findings = []
     for one in forecast_ignoring_uses(core.context, observed, core.identity.node):
         effect = describe_absence(core, one, observed.volumes.get(one.service), call.body.stays_online)
         if effect and (service := core.catalog.service(one.service)):
@@ -72,7 +74,8 @@ def _find_alert_dependency(core: Core) -> Iterator[NodeDependency]:
 
 def _list_backup_dependencies(node: NodeComponents) -> Iterator[NodeDependency]:
     """Yield the member's online nodes, of which any can make backups, and each node that stores some."""
-    core, me = node.core, node.core.membership.owner_of(node.core.identity.node)
+    core = node.core
+    me = node.core.membership.owner_of(node.core.identity.node)
     if not (schedules := [one for one in node.backups.list_schedules() if one.interval_s]):
         return
     online = {core.node_name(one): core.membership.owner_of(one) for one in core.presence.present()}

@@ -47,7 +47,8 @@ async def _set_job(call: ApiCall[SetJobRequest]) -> ServiceChangeResponse:
     """Add or replace a scheduled job. Later deploys keep it."""
     from colla.cron import check_schedule
 
-    body, service = call.body, call.resolve_service()
+    body = call.body
+    service = call.resolve_service()
     job = JobSpec(body.schedule, _read_command(body.command), body.time_zone, body.timeout_s, body.container)
     check_schedule(job, time.time())
     return _respond(call, service, await call.submit(SetJob(service.id, call.path["job"], job)))
@@ -101,7 +102,9 @@ async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOu
 
     The exit code is sent only when the command's writes to the volume are replicated.
     """
-    service, body, waiting = call.resolve_service(), call.body, call.node.replica_rpc.run_inputs
+    service = call.resolve_service()
+    body = call.body
+    waiting = call.node.replica_rpc.run_inputs
     command = _read_command(body.command)
     check_command(command)
     target = await choose_command_node(call, service, body.node)

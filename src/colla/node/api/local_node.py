@@ -68,7 +68,8 @@ routes = RouteTable()
 async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
     """Get the status of the local node."""
     node = call.node
-    core, settings = node.core, node.settings.current
+    core = node.core
+    settings = node.settings.current
     me = core.identity
     info = core.membership.node(me.node)
     member = core.membership.member(info.member) if info is not None else None
@@ -318,7 +319,8 @@ def check_agents(node: NodeComponents) -> list[Finding]:
 
 def _check_connections(node: NodeComponents) -> list[Finding]:
     """Check which nodes are online and how this node is connected to them."""
-    core, links = node.core, node.links
+    core = node.core
+    links = node.links
     others = [info for info in core.membership.nodes() if info.id != core.identity.node]
     online = [info for info in others if core.presence.is_present(info.id)]
     checks = []

@@ -86,7 +86,8 @@ _RENAME_ERRORS = (*_CHANGE_ERRORS, "bad_name", "name_taken", "no_change")
 async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
     """Get an overview of the group: this node, all nodes, services and warnings."""
     services = await list_services(call)
-    findings, upgrade = await list_findings(call, services), describe_upgrade(call.node)
+    findings = await list_findings(call, services)
+    upgrade = describe_upgrade(call.node)
     return GroupStatusResponse(
         await get_local_node(call), list_nodes(call.node), services, findings, upgrade=upgrade
     )
@@ -94,7 +95,8 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
 
 async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) -> tuple[Finding, ...]:
     """Return the warnings about this node, the group and `services`, apart from their fault tolerance."""
-    node, core = call.node, call.core
+    node = call.node
+    core = call.core
     findings = [
         *_check_membership(node),
         *_list_confirmation_requests(core),
@@ -180,7 +182,8 @@ def _check_ownership_and_writes(core: Core) -> list[Finding]:
 def _list_service_warnings(services: tuple[ServiceInfo, ...], *, alone: bool) -> list[Finding]:
     warnings = []
     for service in services:
-        name, running = service.name, len(service.locations)
+        name = service.name
+        running = len(service.locations)
         if service.active and service.secrets_missing:
             fix = Fix("set_secrets", value=" ".join(service.secrets_missing))
             warnings.append(
@@ -431,7 +434,8 @@ async def _revoke_invite(call: ApiCall[None]) -> GroupChangeResponse:
 )
 async def _rename_service(call: ApiCall[RenameRequest]) -> GroupChangeResponse:
     """Rename a service. Its id stays the same."""
-    service, name = call.resolve_service(), call.body.name
+    service = call.resolve_service()
+    name = call.body.name
     if service.name == name:
         raise CollaError("no_change", f"The service is already named {name}.", "Choose a different name.")
     specification = msgspec.structs.replace(service.specification, name=name)
@@ -445,7 +449,8 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> GroupChang
     name = call.body.member
     mine = call.core.membership.owner_of(call.core.identity.node) or MemberId(b"")
     owner = call.resolve_member(name) if name else mine
-    core, service = call.core, call.resolve_service()
+    core = call.core
+    service = call.resolve_service()
     findings = await warn_about_transfer(call, service, owner)
     changed: GroupChanged = await call.submit(TransferService(service.id, owner))
     transferred = core.catalog.service(service.id) or service

@@ -107,7 +107,8 @@ async def _list_messages(call: ApiCall[MessagesQuery]) -> MessagesResponse:
 @routes.get("messages/follow")
 async def _follow_messages(call: ApiCall[MessagesQuery]) -> AsyncIterator[MessageInfo]:
     """Stream the messages after a cursor, followed by new messages as they arrive."""
-    body, after = call.body, call.body.after
+    body = call.body
+    after = call.body.after
     while not call.node.stop_requested.is_set():
         request = ListMessages(after, body.sent, body.unread, body.limit, LONG_POLL_S)
         found: MessagePage | None = await _submit_or_back_off(call, request)
@@ -184,7 +185,8 @@ async def _list_events(call: ApiCall[EventsQuery]) -> EventsResponse:
 @routes.get("events/follow", "bad_subscriber", "busy")
 async def _follow_events(call: ApiCall[EventsQuery]) -> AsyncIterator[GroupEventInfo]:
     """Stream the events after a cursor or a subscriber's stored cursor, followed by new events."""
-    body, after = call.body, call.body.after
+    body = call.body
+    after = call.body.after
     while not call.node.stop_requested.is_set():
         found: EventPage | None = await _submit_or_back_off(
             call, _build_events_request(body, after, LONG_POLL_S)
@@ -194,7 +196,8 @@ async def _follow_events(call: ApiCall[EventsQuery]) -> AsyncIterator[GroupEvent
         for found_event in found.events:
             yield _describe_event(call, found_event)
         # Continue by explicit cursor, because the subscriber's cursor advances only when it acknowledges.
-        body, after = msgspec.structs.replace(body, subscriber=""), found.position
+        body = msgspec.structs.replace(body, subscriber="")
+        after = found.position
         if not found.events:
             await asyncio.sleep(EMPTY_POLL_DELAY_S)
 
@@ -260,7 +263,8 @@ def _describe_presence(node: NodeComponents) -> tuple[MemberPresenceInfo, ...]:
 def _describe_member_presence(
     node: NodeComponents, member: MemberInfo, member_nodes: list[NodeInfo]
 ) -> MemberPresenceInfo:
-    core, me = node.core, node.core.identity.node
+    core = node.core
+    me = node.core.identity.node
     online = [info for info in member_nodes if info.id == me or core.presence.is_present(info.id)]
     entries = [entry for info in online if (entry := core.presence.entry(info.id)) is not None]
     contributions = [entry.announcement.contribution for entry in entries]

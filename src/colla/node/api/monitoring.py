@@ -19,7 +19,8 @@ async def _get_uptime(call: ApiCall[None]) -> monitoring.UptimeResponse:
     """Get the incidents of a service and its uptime on each of the last 90 days."""
     from colla.node.monitoring.uptime import summarize_timeline
 
-    service, history = call.resolve_service(), call.node.monitoring.history
+    service = call.resolve_service()
+    history = call.node.monitoring.history
     silent = await history.pull(service.id)
     summary = summarize_timeline(
         call.core.display_name(service),
@@ -66,6 +67,7 @@ async def _disable_metrics_endpoint(call: ApiCall[None]) -> monitoring.MetricsEn
 
 
 def _describe_endpoint(call: ApiCall[Any]) -> monitoring.MetricsEndpointInfo:
-    service, url = call.node.monitoring, f"http://{call.node.gateway.address}/metrics"
+    service = call.node.monitoring
+    url = f"http://{call.node.gateway.address}/metrics"
     listen, token = (service.endpoint.listen, service.endpoint.token) if service.endpoint else ("", "")
     return monitoring.MetricsEndpointInfo(url, listen, token, service.endpoint_error)

@@ -130,10 +130,8 @@ def advise_joiner(node: NodeComponents) -> str:
 
 def explain_no_response(join_token: JoinTokenPayload, own_addresses: Iterable[str]) -> str:
     """Return the likely cause why the addresses in an invite do not respond to a node at `own_addresses`."""
-    their_versions, our_versions = (
-        _public_ip_versions(one for each in join_token.contacts for one in each.addresses),
-        _public_ip_versions(own_addresses),
-    )
+    their_versions = _public_ip_versions(one for each in join_token.contacts for one in each.addresses)
+    our_versions = _public_ip_versions(own_addresses)
     if join_token.reachable:
         return (
             "The group was reachable when the invite was created. Its nodes are now offline, the invite's "
@@ -156,11 +154,9 @@ def check_reachability(node: NodeComponents) -> Finding:
     server outside the group. Otherwise it is a warning with advice. Only known state is used, and nothing is
     probed.
     """
-    port, configured_address, opening = (
-        node.links.port,
-        node.core.contribution.address,
-        node.port_mapper.mapping,
-    )
+    port = node.links.port
+    configured_address = node.core.contribution.address
+    opening = node.port_mapper.mapping
     public_addresses = [
         one for one in node.links.my_addresses() if is_public_ip(one.rpartition(":")[0].strip("[]"))
     ]

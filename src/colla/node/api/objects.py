@@ -246,7 +246,8 @@ async def _stop_transfer(call: ApiCall[None]) -> dict[str, str]:
 
 def _check_may_modify_key(call: ApiContext, name: str) -> None:
     """Raise `not_allowed` if `name` is a service's key and the caller may not modify that service."""
-    core, service = call.core, service_of(name)
+    core = call.core
+    service = service_of(name)
     known = core.catalog.service(service) if service is not None else None
     if known and not may_change(
         core.membership, core.context.require_member(), known.owner, *known.delegates

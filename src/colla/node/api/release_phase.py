@@ -62,7 +62,8 @@ def _refuse_while_running(call: ApiContext, service: Service) -> None:
 async def _describe_phase(call: ApiCall[Any], after: int) -> ReleasePhaseInfo:
     service = call.resolve_service()
     # The state is read first, so that a finished phase comes with all of its output.
-    phase, lines = service.release, await call.node.replica_rpc.fetch_release_output(service, after)
+    phase = service.release
+    lines = await call.node.replica_rpc.fetch_release_output(service, after)
     return ReleasePhaseInfo(
         phase.id,
         phase.state,

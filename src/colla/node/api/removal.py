@@ -67,7 +67,9 @@ async def _remove_node(call: ApiCall[NodeRemovalRequest]) -> RemovalResponse:
 
 
 def _build_member_request(call: ApiCall[RemovalRequest]) -> RemoveMember:
-    roster, body, name = call.core.membership.roster, call.body, call.path["name"]
+    roster = call.core.membership.roster
+    body = call.body
+    name = call.path["name"]
     former = (one for one in roster.former_members if name in (roster.unique_names[one], one.hex()))
     member = next(former, None) or call.resolve_member(name)
     return RemoveMember(member, body.reason, body.with_invited, _resolve_kept(call))
@@ -120,7 +122,8 @@ def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[Removal
             yield RemovalItem("member", info.name, f"the {info.role} {info.name}")
     for node in scope.nodes:
         if owner := core.membership.sponsor_of(node):
-            name, kind = roster.unique_names[node], "node" if node in roster.nodes else "retired node"
+            name = roster.unique_names[node]
+            kind = "node" if node in roster.nodes else "retired node"
             yield RemovalItem("node", name, f"the {kind} {name} of {core.member_name(owner)}")
 
 
@@ -193,10 +196,8 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
         records = core.record_set.all_records(topic)
         return [one.key.subject for one in records if one.key.kind in kinds and one.log.node in scope.nodes]
 
-    changed, affected = (
-        list_written(TOPIC_CATALOG, *SERVICE_CHANGE_KINDS),
-        _list_affected_members(core, scope),
-    )
+    changed = list_written(TOPIC_CATALOG, *SERVICE_CHANGE_KINDS)
+    affected = _list_affected_members(core, scope)
     for service in core.catalog.services():
         name = core.display_name(service)
         if service.owner in scope.members:

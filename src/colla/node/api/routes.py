@@ -327,7 +327,8 @@ class RouteTable(list[ApiRoute[Any, Any]]):
     ) -> Callable[[H], H]:
         def add(handler: H) -> H:
             hints = get_type_hints(handler)
-            (request,), response_type = get_args(hints["call"]), hints["return"]
+            (request,) = get_args(hints["call"])
+            response_type = hints["return"]
             if get_origin(response_type) is AsyncIterator:
                 (response_type,) = get_args(response_type)
             summary = (handler.__doc__ or "").partition("\n")[0]
@@ -374,7 +375,8 @@ class LocalApiServer:
 
     async def close(self) -> None:
         """Stop listening and remove the socket."""
-        serving, self._app_runner = self._app_runner, None
+        serving = self._app_runner
+        self._app_runner = None
         if serving is not None:
             await serving.cleanup()
             (self._directory / SOCKET_NAME).unlink(missing_ok=True)

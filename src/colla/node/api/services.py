@@ -216,7 +216,8 @@ def _parse_runs_on(call: ApiContext, selectors: tuple[str, ...]) -> AllowedNodes
             "be used alone."
         )
         raise CollaError("bad_runs_on", "The list of nodes allowed to run the service is invalid.", hint)
-    members, nodes = set(), set()
+    members = set()
+    nodes = set()
     for selector in selectors:
         if selector.startswith(NODE_PREFIX):
             nodes.add(call.resolve_node(selector.removeprefix(NODE_PREFIX)).hex())
@@ -372,7 +373,9 @@ async def _check_placement(call: ApiCall[PlacementCheckRequest]) -> EmptyRespons
 
 async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None:
     """Raise `CollaError` (`no_capacity`) if no online node could run a service."""
-    core, context, me = call.core, call.core.context, call.core.context.require_member()
+    core = call.core
+    context = call.core.context
+    me = call.core.context.require_member()
     fields = msgspec.structs.asdict(body.specification)
     wanted = SignedSpecification(
         **fields, owner=me, version=1, object=ObjectId(b""), object_bytes=body.object_bytes
@@ -389,7 +392,8 @@ async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None
         )
         if (entry := context.presence.entry(node)) is None:
             return PolicyRefusal("no_answer", "it has just gone offline")
-        contributed, member = entry.announcement.contribution, core.membership.owner_of(node) or me
+        contributed = entry.announcement.contribution
+        member = core.membership.owner_of(node) or me
         runs_replica = any(one.node == node for one in core.user.locations(service))
         # Use the contributed environments instead of the running ones, because one may still be starting.
         candidate = PlacementCandidate(
@@ -424,14 +428,16 @@ async def _stream_logs(call: ApiCall[LogsQuery]) -> AsyncIterator[ServiceLogLine
     """Stream the logs of all replicas of a service in chronological order."""
     service = call.resolve_service()
     await _refresh_locations(call, service)
-    unready, failed = [], [call.core.identity.node]
+    unready = []
+    failed = [call.core.identity.node]
     if service.active and call.core.user.master_of(service.id):
         with contextlib.suppress(CollaError):  # Without a master, query only the known replicas.
             found: PlacementExplanation = await call.submit(ExplainService(service.id))
             executors = call.core.context.executors_for(service.id)
             unready = [one.node for one in found.replicas if one.node in executors]
             failed += [one.node for one, _ in found.failed if one.node in executors]
-    lines, follow = call.body.tail, call.body.follow
+    lines = call.body.tail
+    follow = call.body.follow
     async for line in call.node.replica_rpc.stream_logs(
         service.id, lines, follow=follow, unready=unready, failed=failed
     ):
@@ -468,7 +474,8 @@ async def choose_command_node(call: ApiCall[Any], service: Service, node_name: s
 @routes.post("services/{name}/exec", "not_found", "inactive", "service_down", "not_running", "bad_command")
 async def _exec(call: ApiCall[ServiceExecRequest]) -> AsyncIterator[ServiceExecOutput]:
     """Run a command in a replica of a service and stream its output."""
-    service, body = call.resolve_service(), call.body
+    service = call.resolve_service()
+    body = call.body
     await choose_command_node(call, service, body.node)
     async for output in call.node.replica_rpc.exec_command(
         service.id, body.command, body.timeout_s, body.node, body.container
@@ -593,7 +600,9 @@ async def _update_service(
     release: ReleaseAction,
 ) -> ServiceChangeResponse:
     """Write those settings and secrets of a deploy that differ from the service's, and report them."""
-    core, name, kept = call.core, existing.name, tuple(map(format_setting, kept_paths))
+    core = call.core
+    name = existing.name
+    kept = tuple(map(format_setting, kept_paths))
     if existing.trashed_ms:
         hint = (
             f"Restore it first with `colla restore {name}`, or delete it permanently with `colla rm "
@@ -601,7 +610,8 @@ async def _update_service(
         )
         raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)
     core.catalog.require_changeable(existing.id, core.context.require_member())
-    written, findings = ServiceWritten(existing.id, 1), list[Finding]()
+    written = ServiceWritten(existing.id, 1)
+    findings = list[Finding]()
     stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
     unset = [one.name for one in existing.secrets if SECRET_PREFIX + one.name in body.unset]
     values = {key: one for key, one in secrets.items() if stored.get(key) != one or key in unset}
@@ -647,10 +657,12 @@ def _merge_volume_spec(
 
     Paths are only ever added, so that a forgotten `--volume` cannot lose data.
     """
-    requested, before = specification.volume, existing.specification.volume if existing else None
+    requested = specification.volume
+    before = existing.specification.volume if existing else None
     if requested is None:
         return before
-    unspecified, source = body.volume_unspecified, requested.consistency_source or "owner"
+    unspecified = body.volume_unspecified
+    source = requested.consistency_source or "owner"
     if before is not None:
         added = [
             one for one in requested.paths if not any(f"{one}/".startswith(f"{old}/") for old in before.paths)
@@ -728,7 +740,8 @@ async def _set_runs_on(call: ApiCall[RunsOnRequest]) -> ServiceChangeResponse:
 @routes.delete("services/{name}/domains/{domain}", "bad_domain", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _release_domain(call: ApiCall[None]) -> ServiceChangeResponse:
     """Remove a domain from a service, so that another service can take it."""
-    service, (domain,) = call.resolve_service(), check_domains([call.path["domain"]])
+    service = call.resolve_service()
+    (domain,) = check_domains([call.path["domain"]])
     others = tuple(one for one in service.specification.domains if canonicalize_domain(one) != domain)
     if others == service.specification.domains:
         hint = f"Run `colla inspect {service.name}` to list its domains."
@@ -839,7 +852,8 @@ async def _list_secrets(call: ApiCall[None]) -> tuple[SecretInfo, ...]:
 @routes.post("services/{name}/secret-values", "not_found", "not_owner", dashboard="write")
 async def _get_secret_values(call: ApiCall[None]) -> SecretValuesResponse:
     """Get the secret values that this node can decrypt. Only the service's owner may do this."""
-    core, service = call.core, call.resolve_service()
+    core = call.core
+    service = call.resolve_service()
     if service.owner != core.membership.owner_of(core.identity.node):
         text = f"Only the owner of {service.name} can read its secrets."
         raise CollaError("not_owner", text, f"Ask {core.member_name(service.owner)}.")

@@ -18,7 +18,8 @@ from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.runner import now
 
 POLL_S: Final = 0.1
-PREPARATION_WAIT_S, PREPARATION_POLL_S = 10.0, 0.5
+PREPARATION_WAIT_S = 10.0
+PREPARATION_POLL_S = 0.5
 
 routes = RouteTable()
 
@@ -26,13 +27,16 @@ routes = RouteTable()
 @routes.post("services/{name}/move", "not_found", "not_owner", "guest", "service_down", "move_failed")
 async def _move_service(call: ApiCall[ServiceNodeRequest]) -> MoveResult:
     """Move one replica of a service to a node in a planned switchover, and wait until it is ready there."""
-    service, node = call.resolve_service(), call.resolve_node(call.body.node)
+    service = call.resolve_service()
+    node = call.resolve_node(call.body.node)
     call.core.catalog.require_changeable(service.id, call.core.context.require_member())
-    name, node_name = call.core.display_name(service), call.core.node_name(node)
+    name = call.core.display_name(service)
+    node_name = call.core.node_name(node)
     await call.submit(LocateService(service.id))
     if not call.core.user.locations(service.id):
         raise CollaError("service_down", f"{name} is not running.", f"Run `colla why {name}` for details.")
-    began_s, request = now().boot_s, MoveService(service.id, node, secrets.randbits(63))
+    began_s = now().boot_s
+    request = MoveService(service.id, node, secrets.randbits(63))
     if not (reason := await _wait_for_preparation(call, service, node)):
         call.operation.commit()
         response: MoveResponse = await call.submit(request)
@@ -65,7 +69,8 @@ async def _wait_for_preparation(call: ApiContext, service: Service, node: NodeId
 @routes.post("services/{name}/preferred-node", "not_found", "not_owner", "no_effect", *WRITE_ERRORS)
 async def _set_preferred_node(call: ApiCall[ServiceNodeRequest]) -> ServiceChangeResponse:
     """Set or remove the node to which a service returns once that node is stable."""
-    service, node = call.resolve_service(), call.resolve_node(call.body.node) if call.body.node else None
+    service = call.resolve_service()
+    node = call.resolve_node(call.body.node) if call.body.node else None
     name = call.core.display_name(service)
     if node is not None and not call.core.context.may_master(service.id, node):
         raise CollaError(

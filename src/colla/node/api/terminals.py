@@ -145,8 +145,10 @@ def _start_command(
     replica: ReplicaId, client: EnvironmentClient, opening: TerminalOpening, terminal: str
 ) -> AsyncIterator[ReplicaExecOutput]:
     """Start the shell or command. Without the ID of a terminal, it gets no input."""
-    command, label = opening.command or SHELL, RUN_LOG_LABEL if opening.command else ""
-    timeout_s, container = opening.timeout_s, opening.container
+    command = opening.command or SHELL
+    label = RUN_LOG_LABEL if opening.command else ""
+    timeout_s = opening.timeout_s
+    container = opening.container
     if not terminal:
         plain = ReplicaExecRequest(command=command, timeout_s=timeout_s, container=container, log_label=label)
         return client.exec(replica, plain)
@@ -205,7 +207,8 @@ async def _run_session(
     """Run until the shell exits, `inputs` ends or the permission is withdrawn. Raises `CollaError`."""
     replica, client = _find_replica(node, opening)
     has_input = opening.stdin != "none" and "terminal" in client.info.capabilities
-    terminal, started = secrets.token_hex(16) if has_input else "", asyncio.Event()
+    terminal = secrets.token_hex(16) if has_input else ""
+    started = asyncio.Event()
 
     async def forward_output() -> None:
         if not terminal:

@@ -85,7 +85,8 @@ async def _revoke_token(call: ApiCall[None]) -> TokenRevokeResponse:
 
 
 def _find_token(core: Core, text: str) -> AccessToken:
-    tokens, me = core.access_tokens.list_all(now()), core.membership.owner_of(core.identity.node)
+    tokens = core.access_tokens.list_all(now())
+    me = core.membership.owner_of(core.identity.node)
     # Match the caller's own token names first, because other members can influence their token ids.
     found = [one for one in tokens if (one.grant.name, one.member, one.state) == (text, me, "valid")]
     found = found or [one for one in tokens if len(text) >= ID_CHARS_MIN and one.id.hex().startswith(text)]
@@ -102,7 +103,8 @@ def _find_token(core: Core, text: str) -> AccessToken:
 def _describe_token(core: Core, one: AccessToken) -> AccessTokenInfo:
     known = [(service, core.catalog.service(service)) for service in one.grant.services]
     names = tuple(core.display_name(found) if found else short_id(service) for service, found in known)
-    issuer, user = core.member_name(one.member), describe_token_user(core, one).name
+    issuer = core.member_name(one.member)
+    user = describe_token_user(core, one).name
     return AccessTokenInfo(
         one.id.hex(),
         one.grant.name,

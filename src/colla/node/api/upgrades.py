@@ -102,7 +102,8 @@ async def _withdraw_release(call: ApiCall[None]) -> GroupChangeResponse:
 def release_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
     """Yield (record, kind, sentence) for the audit log, for each valid release and withdrawal."""
     for release in core.releases.list_valid():
-        body, name = release.body, core.member_name(release.publisher)
+        body = release.body
+        name = core.member_name(release.publisher)
         what = (
             f"colla {body.version} for {body.platform} from the node {describe_publishing_node(core, body)}"
         )

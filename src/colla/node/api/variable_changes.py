@@ -30,7 +30,8 @@ NAME_PATTERN: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,127}")
 
 def describe_variables(service: Service) -> tuple[ServiceVariableInfo, ...]:
     """Return the service's variables and those that were removed from its files, by container and name."""
-    specification, flags = service.specification, service.origins.flags
+    specification = service.specification
+    flags = service.origins.flags
     values = list_variables(specification)
     flagged = [key for path in flags if (key := parse_variable_path(specification, path)) is not None]
 
@@ -55,7 +56,8 @@ def plan_variable_change(
         CollaError: `bad_variable`, or `not_found` for an unknown container or for a variable that is not set.
     """
     _check_request(service, request)
-    specification, flags = service.specification, {*service.origins.flags}
+    specification = service.specification
+    flags = {*service.origins.flags}
     secrets: dict[str, str] = {}
     for name, value in request.set.items():
         # Other variables may be built from a variable of the Compose file, so its own secret must change.

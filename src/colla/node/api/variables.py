@@ -37,10 +37,12 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
     from colla.node.api.variable_changes import plan_variable_change
     from colla.project.compose.variables import looks_private
 
-    core, has_not_started = call.core, await is_update_unstarted(call, call.resolve_service())
+    core = call.core
+    has_not_started = await is_update_unstarted(call, call.resolve_service())
     service = core.catalog.require_changeable(call.resolve_service().id, core.context.require_member())
     stored = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
-    request, written = plan_variable_change(service, call.body, stored), ServiceWritten(service.id, 1)
+    request = plan_variable_change(service, call.body, stored)
+    written = ServiceWritten(service.id, 1)
     if has_not_started:  # The target of a rollback stays, and so do the secrets that it needs.
         request = replace(request, after_failure=True, removed_secrets=())
     if request.settings != ServiceSettings.from_service(service) or request.secrets:
@@ -48,10 +50,12 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
     changes = [one for one in describe_changes(call, service) if one.setting != "secrets"]
     if request.secrets and not changes:
         changes = [SettingChange(f"env.{name}", "changed") for name in call.body.set]
-    name, findings = core.display_name(service), []
+    name = core.display_name(service)
+    findings = []
     exposed = [key for key, value in call.body.set.items() if looks_private(key, value)]
     if exposed and not service.specification.containers:
-        text, fix = f"Every member can read {', '.join(exposed)}.", Fix("make_secret", value=exposed[0])
+        text = f"Every member can read {', '.join(exposed)}."
+        fix = Fix("make_secret", value=exposed[0])
         findings.append(warn_about_service(name, "variable_exposed", text, fix))
     return ServiceChangeResponse(
         service.id.hex(), name, written.copies, False, tuple(findings), tuple(changes)

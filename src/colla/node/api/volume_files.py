@@ -46,8 +46,11 @@ async def _import_directory(
     Disconnecting stops the import, and repeating the request resumes it.
     """
     require_linux("Importing a directory works")
-    core, service, body = call.core, call.resolve_service(), call.body
-    name, target = core.display_name(service), _resolve_target(service, body.target)
+    core = call.core
+    service = call.resolve_service()
+    body = call.body
+    name = core.display_name(service)
+    target = _resolve_target(service, body.target)
     authorize_request(core, service, core.identity.node)
     if not service.active:
         text = f"{name} is stopped, and files can only be imported while it runs."
@@ -90,7 +93,8 @@ async def import_initial_data(
     from colla.node.volumes.initial_import import InitialImport
 
     authorize_request(call.core, service, call.core.identity.node)
-    volume, targets = service.specification.volume, tuple(one.target for one in body.sources)
+    volume = service.specification.volume
+    targets = tuple(one.target for one in body.sources)
     if volume is None or not targets or not {*targets} <= {*service.pending_imports}:
         raise CollaError("bad_path", f"{service.name} does not wait for this data.", "Deploy it again.")
     for source in body.sources:
@@ -113,13 +117,15 @@ async def import_initial_data(
 
 async def _wait_for_standbys(call: ApiContext, service: Service, perform: ImportCaller) -> None:
     """In `available` mode, where no write waits for them, wait for the online standbys to catch up."""
-    last, deadline_s = None, 0.0
+    last = None
+    deadline_s = 0.0
     while (status := await call.submit(DescribeVolume(service.id))).consistency == "available":
         stored = [
             one.contents for one in status.replicas if one.contents and one.role in ("voter", "non_voter")
         ]
         if (seen := [(one.position, one.disk_bytes) for one in stored]) != last:
-            last, deadline_s = seen, time.monotonic() + STANDBY_STALL_S
+            last = seen
+            deadline_s = time.monotonic() + STANDBY_STALL_S
         if all(one.position >= status.confirmed for one in stored) or time.monotonic() > deadline_s:
             return
         await perform(ImportCall())  # The primary would end an idle import.

@@ -26,10 +26,12 @@ routes = RouteTable()
 
 def list_contributed_disks(call: ApiContext, specification: SignedSpecification) -> list[int]:
     """Return the contributed disk bytes of each online node that may store the volume of a new service."""
-    core, found = call.core, []
+    core = call.core
+    found = []
     service = Service(ServiceId(b""), specification, False, 1)
     for node in core.presence.present():
-        role, entry = core.membership.role_of(node), core.context.presence.entry(node)
+        role = core.membership.role_of(node)
+        entry = core.context.presence.entry(node)
         may_store = role is not None and role.allows_agent(AgentKind.REPOSITORY)
         if entry and may_store and service.allows_node(node, core.membership.owner_of(node)):
             found.append(entry.announcement.contribution.disk_bytes)
@@ -43,8 +45,11 @@ def list_contributed_disks(call: ApiContext, specification: SignedSpecification)
 )
 async def _resize_volume(call: ApiCall[VolumeResizeRequest]) -> VolumeResizeResponse:
     """Set the size limit of a volume without restarting the service. Later deploys keep it."""
-    core, service, size_bytes = call.core, call.resolve_service(), call.body.size_bytes
-    volume, name = service.specification.volume, core.display_name(service)
+    core = call.core
+    service = call.resolve_service()
+    size_bytes = call.body.size_bytes
+    volume = service.specification.volume
+    name = core.display_name(service)
     if volume is None:
         raise CollaError(
             "no_volume", f"{name} has no volume.", "Deploy it with `--volume DIRECTORY` to add one."

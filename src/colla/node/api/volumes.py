@@ -190,11 +190,14 @@ async def _read_secrets(
     Returns:
         The values that the owner can decrypt on this node, and the names of the other secrets.
     """
-    core, identity = call.core, call.core.identity
+    core = call.core
+    identity = call.core.identity
     encrypted = (
         (await call.node.snapshot_service.load_index(snapshot)).secrets if snapshot else service.secrets
     )
-    current, key, values = dict(core.keyring.decrypt_all(service.id)), DecryptionKey(identity.secret.seed), {}
+    current = dict(core.keyring.decrypt_all(service.id))
+    key = DecryptionKey(identity.secret.seed)
+    values = {}
     for secret in encrypted if core.context.require_member() == service.owner else ():
         old = decrypt_value(
             secret, unwrap_content_key(identity.group, service.id, secret, identity.node, key)
@@ -216,7 +219,8 @@ async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str
 
 async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
     """Return a warning for each running service of this node's owner whose files are not all replicated."""
-    core, owner = call.core, call.core.membership.owner_of(call.core.identity.node)
+    core = call.core
+    owner = call.core.membership.owner_of(call.core.identity.node)
     running = [
         (service, at.node)
         for service in core.catalog.services()
@@ -247,7 +251,8 @@ def list_unsent_write_warnings(core: Core) -> list[Finding]:
 @routes.get("services/{name}/volume", "not_found", "no_volume", dashboard="read")
 async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     """Get the status of a volume: its replicas, replication lag, snapshots and branches."""
-    core, service = call.core, call.resolve_service()
+    core = call.core
+    service = call.resolve_service()
     volume = _require_volume(service)
     volume_status = await _fetch_volume_status(call, service, all_branches=True)
     newest = next(iter(_replicas_with_data(volume_status).values()), VolumeContents())
@@ -257,10 +262,8 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     holders = await call.node.snapshot_service.find_holders(volume_status)
     snapshots = [one for one in snapshots if not holders.is_lost(one.metadata.digest)]
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, volume_status.primary)
-    before, rollback_snapshot = (
-        core.catalog.previous_specification(service.id, with_volume=True),
-        _find_rollback_snapshot(call, service),
-    )
+    before = core.catalog.previous_specification(service.id, with_volume=True)
+    rollback_snapshot = _find_rollback_snapshot(call, service)
     return VolumeStatusResponse(
         service=core.display_name(service),
         consistency=volume_status.consistency,
@@ -401,7 +404,8 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
 
     The service then restarts with the specification version that this node knows.
     """
-    snapshot_service, primary = call.node.snapshot_service, await wait_for_primary(call, service)
+    snapshot_service = call.node.snapshot_service
+    primary = await wait_for_primary(call, service)
     version = (call.core.catalog.service(service.id) or service).specification.version
     rpc = SnapshotRequest(service.id, "replace", version=version)
     if not isinstance(source, VolumeSource):
@@ -433,7 +437,8 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
     from colla.node.volumes.snapshots.tar import VolumeArchive
 
     service = _resolve_owned_service(call)
-    volume, owners = _require_volume(service), service.specification.environment != "process"
+    volume = _require_volume(service)
+    owners = service.specification.environment != "process"
     archive = await asyncio.to_thread(
         VolumeArchive, parse_absolute_path(call.body.path), volume.paths, keep_owners=owners
     )
@@ -504,7 +509,8 @@ async def _restore_from(
         if call.operation.committed:
             await _set_secrets(call, service, {name: current[name] for name in changed if name in current})
         raise
-    name, undo = call.core.display_name(service), snapshot if changed else undo_branch
+    name = call.core.display_name(service)
+    undo = snapshot if changed else undo_branch
     if undo and not call.operation.is_connected():
         text = (
             f"{name} was restored, because the request was interrupted too late to cancel it. "
@@ -530,7 +536,8 @@ def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnaps
 
 def _refuse_futile_rollback(call: ApiCall[RollbackRequest], service: Service, version: int) -> None:
     """Raise `CollaError` (`no_version`) if a failed update has already been undone as far as requested."""
-    name, with_volume = call.core.display_name(service), call.body.restore_volume
+    name = call.core.display_name(service)
+    with_volume = call.body.restore_volume
     is_empty = call.core.catalog.rollback_settings(service.id) == ServiceSettings.from_service(service)
     hint = "No older version is kept. Deploy the version that you want."
     if service.release.reverted and service.release.is_guarded and (with_volume or is_empty):
@@ -556,7 +563,8 @@ def _refuse_futile_rollback(call: ApiCall[RollbackRequest], service: Service, ve
 )
 async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     """Roll a service back to the version before its last update, optionally with its volume."""
-    core, with_volume = call.core, call.body.restore_volume
+    core = call.core
+    with_volume = call.body.restore_volume
     has_not_started = await is_update_unstarted(call, call.resolve_service())
     service = _resolve_owned_service(call) if with_volume else call.resolve_service()
     core.catalog.require_changeable(service.id, core.context.require_member())
@@ -620,7 +628,8 @@ async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResp
     """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
     from colla.node.volumes.snapshots.tar import write_archive
 
-    service, target = _resolve_owned_service(call), parse_absolute_path(call.body.path)
+    service = _resolve_owned_service(call)
+    target = parse_absolute_path(call.body.path)
     found = await _find_source(call, service, call.body.snapshot)
     secrets, missing = await _read_secrets(call, service, found.snapshot)
     files, size_bytes = await write_archive(
@@ -635,7 +644,9 @@ async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResp
 @routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *_RESTORE_ERRORS, dashboard="write")
 async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeResponse:
     """Run a snapshot or branch as a separate, private service without outbound access."""
-    core, snapshot_service, service = call.core, call.node.snapshot_service, _resolve_owned_service(call)
+    core = call.core
+    snapshot_service = call.node.snapshot_service
+    service = _resolve_owned_service(call)
     found = await _find_source(call, service, call.body.snapshot)
     secrets, missing = await _read_secrets(call, service, found.snapshot)
     _check_readable(missing)
@@ -643,11 +654,9 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
         f"{service.name[:NAME_STEM_MAX].rstrip('-')}-old{n if n > 1 else ''}" for n in itertools.count(1)
     )
     name = call.body.name or next(one for one in names if core.catalog.by_name(one) is None)
-    specification, before, volume = (
-        service.specification,
-        core.catalog.previous_specification(service.id),
-        _require_volume(service),
-    )
+    specification = service.specification
+    before = core.catalog.previous_specification(service.id)
+    volume = _require_volume(service)
     if found.snapshot and before and found.snapshot.metadata.version <= before.version:
         specification = with_program(specification, before)
     clone_volume = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
@@ -697,10 +706,13 @@ async def _remove_snapshot(call: ApiCall[None]) -> EmptyResponse:
 )
 async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChangeResponse:
     """Force a failover to the given node, without waiting for the offline volume replicas."""
-    core, service, node = call.core, call.resolve_service(), call.resolve_node(call.body.node)
+    core = call.core
+    service = call.resolve_service()
+    node = call.resolve_node(call.body.node)
     _require_volume(service)
     core.catalog.require_changeable(service.id, core.context.require_member())
-    status, name = await _fetch_volume_status(call, service), core.display_name(service)
+    status = await _fetch_volume_status(call, service)
+    name = core.display_name(service)
     if status.primary and not status.trouble:
         text = f"{name} needs no failover: its primary on {core.node_name(status.primary)} is healthy."
         raise CollaError(

@@ -126,7 +126,8 @@ class BackupTree:
 
     def __init__(self, directory: Path) -> None:
         """`directory` holds the files in `files/`, and beside them the stat cache and the lock."""
-        self.files, self._cache_path = directory / "files", directory / "stat-cache.msgpack"
+        self.files = directory / "files"
+        self._cache_path = directory / "stat-cache.msgpack"
         self._lock_path = directory / "lock"
         self._inventory = VolumeInventory()
         self._stamps: dict[bytes, FileStamp] = {}
@@ -191,7 +192,8 @@ class BackupTree:
             await self._run(lambda: self._scan(tree))
             self._check_space(expected_bytes - self._size_bytes)
             existing = VolumeInventory()
-            existing.entries, existing.hashes = dict(self._inventory.entries), dict(self._inventory.hashes)
+            existing.entries = dict(self._inventory.entries)
+            existing.hashes = dict(self._inventory.hashes)
             size_bytes_max += self._size_bytes  # A file may grow before another one shrinks.
             async for batch in read_changes(existing):
                 await self._run(partial(self._apply, tree, batch, size_bytes_max))
@@ -209,13 +211,16 @@ class BackupTree:
         except (FileNotFoundError, *DECODE_ERRORS):
             rows = []
         cached = {row[0].path: row for row in rows}
-        self._inventory, self._stamps, self._changed = VolumeInventory(), {}, {}
+        self._inventory = VolumeInventory()
+        self._stamps = {}
+        self._changed = {}
         for path, status in tree.walk():
             self._check_canceled()
             if path in cached and cached[path][1] == make_stamp(status):
                 entry, self._stamps[path], hashes = cached[path]
             elif is_valid_path(path) and (found := tree.make_entry(path, status)):
-                entry, self._changed[path] = found, None
+                entry = found
+                self._changed[path] = None
                 hashes = bytes(tree.hash_blocks(path, self._check_canceled)) if found.kind == FILE else b""
             else:
                 _remove_below(tree, path)
@@ -238,7 +243,8 @@ class BackupTree:
             elif isinstance(change, FileEntry):
                 self._write_entry(tree, change, size_bytes_max)
             else:
-                entry, start = entries.get(change.path), change.first_page * PAGE_BYTES
+                entry = entries.get(change.path)
+                start = change.first_page * PAGE_BYTES
                 if entry is None or entry.kind != FILE or start + len(change.data) > entry.size:
                     raise _bad_change_error(f"data lies outside the file {format_path(change.path)!r}")
                 self._check_space(0)
@@ -259,7 +265,8 @@ class BackupTree:
             self._changed.pop(removed, None)
 
     def _write_entry(self, tree: FileTree, entry: FileEntry, size_bytes_max: int) -> None:
-        entries, path = self._inventory.entries, entry.path
+        entries = self._inventory.entries
+        path = entry.path
         if (above := parent_path(path)) and (above not in entries or entries[above].kind != DIRECTORY):
             raise _bad_change_error(f"{format_path(path)!r} is not in a directory")
         if (old := entries.get(path)) and (old.kind, old.target) != (entry.kind, entry.target):
@@ -268,7 +275,8 @@ class BackupTree:
         self._size_bytes += entry.size - (old.size if old else 0)
         if self._size_bytes > size_bytes_max or len(entries) > 2 * ENTRIES_MAX:
             raise _bad_change_error("it is larger than its limit allows")
-        entries[path], self._changed[path] = entry, None
+        entries[path] = entry
+        self._changed[path] = None
         if entry.kind == FILE and (old is None or old.size != entry.size):
             self._mark_rewritten(path)
             with tree.open(path, os.O_WRONLY | (0 if old else os.O_CREAT | os.O_EXCL)) as file:
@@ -281,7 +289,8 @@ class BackupTree:
                     os.mkdir(name, 0o700, dir_fd=directory)
 
     def _finish(self, tree: FileTree) -> None:
-        entries, hashes = self._inventory.entries, self._inventory.hashes
+        entries = self._inventory.entries
+        hashes = self._inventory.hashes
         for path in self._changed:
             self._check_canceled()
             if entries[path].kind != SYMLINK:
@@ -321,7 +330,8 @@ def _set_metadata(tree: FileTree, entry: FileEntry, *, sync: bool) -> None:
     """Set what differs of a file's mode and mtime. A needless change would make restic read the file."""
     is_file = entry.kind == FILE
     with tree.open(entry.path, os.O_RDONLY if is_file else os.O_DIRECTORY) as file:
-        status, mode = os.fstat(file), entry.mode & 0o777 | (0o600 if is_file else 0o700)
+        status = os.fstat(file)
+        mode = entry.mode & 0o777 | (0o600 if is_file else 0o700)
         if stat.S_IMODE(status.st_mode) != mode:
             os.fchmod(file, mode)
         if is_file and status.st_mtime_ns != entry.mtime_ns:

@@ -34,7 +34,8 @@ from colla.node.volumes.snapshots.rpc import (
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
 from colla.node.volumes.store import diff_inventories
 
-PRIMARY_WAIT_S, PRIMARY_POLL_S = 60.0, 0.2
+PRIMARY_WAIT_S = 60.0
+PRIMARY_POLL_S = 0.2
 CATCH_UP_S: Final = 30.0
 """How long a volume replica may take to learn that the wanted writes are committed."""
 READ_CHANGES: Final = RpcMethod(
@@ -61,7 +62,9 @@ class CommittedStateReader:
         rpc: PeerRpc,
         requests: CoreClient,
     ) -> None:
-        self._core, self._volumes, self._rpc = core, volumes, rpc
+        self._core = core
+        self._volumes = volumes
+        self._rpc = rpc
         self._submit = requests.submit
         rpc.register(READ_CHANGES, self._send_changes, authorize=self._authorize)
 
@@ -124,7 +127,8 @@ class CommittedStateReader:
                     yield bytes(frames)
                     frames.clear()
 
-        request, decoder = VolumeRequest(status.service), protocol.CaptureFrameDecoder()
+        request = VolumeRequest(status.service)
+        decoder = protocol.CaptureFrameDecoder()
         chunks = self._rpc.stream(status.primary, READ_CHANGES, request, IDLE_TIMEOUT_S, encode_inventory())
         try:
             async with contextlib.aclosing(chunks):
@@ -160,7 +164,8 @@ class CommittedStateReader:
 
 
 async def _receive_inventory(chunks: AsyncIterator[bytes]) -> VolumeInventory:
-    inventory, decoder = VolumeInventory(), protocol.CaptureFrameDecoder()
+    inventory = VolumeInventory()
+    decoder = protocol.CaptureFrameDecoder()
     try:
         async for chunk in chunks:
             if any(map(inventory.receive, decoder.feed(chunk))):

@@ -57,7 +57,8 @@ FREE_BYTES_MIN: Final = 256 << 20
 """What backups leave free on the disk itself, which may have less space than is contributed."""
 RESERVE_USES: Final = {"index": 0.25, "locks": 0.5}
 """The part of each reserve that these files may take. restic must write them to prune a full repository."""
-EXPIRY_INTERVAL_S, CLOCK_RETRY_S = 3600.0, 60.0
+EXPIRY_INTERVAL_S = 3600.0
+CLOCK_RETRY_S = 60.0
 CLOCK_OFFSET_S_MAX: Final = 86400.0
 """How far this node's clock may differ from the others' while it dates or destroys deleted files."""
 
@@ -116,7 +117,9 @@ class BackupHost:
         rpc: PeerRpc,
         report: Callable[[HostedBackupsMeasured], None],
     ) -> None:
-        self.store, self._core, self._report = store, core, report
+        self.store = store
+        self._core = core
+        self._report = report
         self._reserved_bytes: Counter[MemberId] = Counter()
         # With a thread of its own, no caller can make the rest of the node wait for one.
         self._thread = ThreadPoolExecutor(1, "hosted-backups")
@@ -155,10 +158,12 @@ class BackupHost:
 
     async def list_repositories(self) -> list[HostedRepositoryInfo]:
         """Describe the repositories, sorted by the names of their owners."""
-        core, found = self._core(), []
+        core = self._core()
+        found = []
         for owner, size_bytes in self.store.used_bytes.copy().items():
             deleted_bytes, added_s = await self.call_store(self.store.measure, owner)
-            name, is_member = core.member_name(owner), core.membership.member(owner) is not None
+            name = core.member_name(owner)
+            is_member = core.membership.member(owner) is not None
             path = str(self.store.get_root(owner).absolute())
             found.append(
                 HostedRepositoryInfo(name, owner.hex(), is_member, size_bytes, deleted_bytes, added_s, path)
@@ -203,8 +208,10 @@ class BackupHost:
             raise CollaError("not_allowed", "It deletes nothing while its clock differs from other nodes'.")
 
     def _check_space(self, owner: MemberId, kind: HostedFileKind, size_bytes: int) -> None:
-        core, used = self._core(), self._count_bytes()
-        offer, account = core.contribution, core.context.quota_member(owner)
+        core = self._core()
+        used = self._count_bytes()
+        offer = core.contribution
+        account = core.context.quota_member(owner)
         taken_bytes = core.holdings.bytes_given() - core.holdings.backup_bytes + used.total()
         own_bytes = sum(size for one, size in used.items() if core.context.quota_member(one) == account)
         free_bytes = shutil.disk_usage(self.store.incoming).free - self._reserved_bytes.total()
@@ -219,8 +226,11 @@ class BackupHost:
             raise CollaError("no_capacity", "The disk space that it contributes to you is full.")
 
     async def _write_file(self, caller: NodeId, file: HostedFileRange, chunks: AsyncIterator[bytes]) -> bool:
-        owner, cost_bytes = self._get_owner(caller), file.length + FILE_OVERHEAD_BYTES
-        upload, hashed, size_bytes = self.store.incoming / os.urandom(8).hex(), hashlib.sha256(), 0
+        owner = self._get_owner(caller)
+        cost_bytes = file.length + FILE_OVERHEAD_BYTES
+        upload = self.store.incoming / os.urandom(8).hex()
+        hashed = hashlib.sha256()
+        size_bytes = 0
         with translate_disk_errors(upload):
             upload.parent.mkdir(parents=True, exist_ok=True)
             self._check_space(owner, file.kind, cost_bytes)
@@ -254,7 +264,8 @@ class BackupHost:
             yield HostedFileListing(files[first : first + LISTED_PER_RESPONSE])
 
     async def _read_file(self, caller: NodeId, file: HostedFileRange) -> AsyncGenerator[int | bytes, None]:
-        path, left_bytes = self.store.get_path(self._get_owner(caller), file), file.length
+        path = self.store.get_path(self._get_owner(caller), file)
+        left_bytes = file.length
         with translate_disk_errors(path):
             try:
                 opened = await asyncio.to_thread(path.open, "rb")

@@ -71,7 +71,9 @@ class HostedRepository:
     """The local member's repository on the node `node`, which may not exist. Methods raise `CollaError`."""
 
     def __init__(self, node: NodeId, core: Callable[[], Core], rpc: PeerRpc) -> None:
-        self.node, self.rpc, self._core = node, rpc, core
+        self.node = node
+        self.rpc = rpc
+        self._core = core
 
     @property
     def address(self) -> str:
@@ -126,7 +128,8 @@ class HostedRepository:
     @contextlib.asynccontextmanager
     async def serve(self) -> AsyncIterator[ResticRestServer]:
         """Serve the repository to one restic process. A refusal cancels the block, and is raised."""
-        server, application = ResticRestServer(self), web.Application()
+        server = ResticRestServer(self)
+        application = web.Application()
         application.router.add_route("*", "/{path:.*}", server.handle)
         runner = RedactingAppRunner(application, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
@@ -151,7 +154,8 @@ async def choose_host(member: MemberId, core: Callable[[], Core], rpc: PeerRpc, 
     Raises:
         CollaError: `no_repository` if there is no such node, or `bad_option` if there are several.
     """
-    view, name = core(), core().member_name(member)
+    view = core()
+    name = core().member_name(member)
     nodes = [one.id for one in view.membership.nodes() if one.member == member]
     online = [entry for one in nodes if view.presence.is_present(one) and (entry := view.presence.entry(one))]
     found = [one.node for one in online if await HostedRepository(one.node, core, rpc).exists()]
@@ -187,7 +191,9 @@ class ResticRestServer:
     """
 
     def __init__(self, repository: HostedRepository) -> None:
-        self._repository, self._node, self._rpc = repository, repository.node, repository.rpc
+        self._repository = repository
+        self._node = repository.node
+        self._rpc = repository.rpc
         self._login = f"colla:{secrets.token_hex(16)}"
         self.scope: asyncio.Timeout | None = None
         self.error: CollaError | None = None
@@ -243,7 +249,8 @@ class ResticRestServer:
         return web.Response(body=body, content_type=LISTING_TYPE)
 
     async def _read(self, request: web.BaseRequest, file: HostedFile) -> web.StreamResponse:
-        first, stop = request.http_range.start or 0, request.http_range.stop or FILE_BYTES_MAX
+        first = request.http_range.start or 0
+        stop = request.http_range.stop or FILE_BYTES_MAX
         wanted = HostedFileRange(file.kind, file.name, first, 0 if request.method == "HEAD" else stop - first)
         is_key = file.kind == "keys" and wanted.length > 0
         bytes_max = KEY_BYTES_MAX if is_key else FILE_BYTES_MAX
@@ -254,14 +261,16 @@ class ResticRestServer:
                 raise CollaError("bad_backup", "Its node reports an invalid size of a file.")
             if first and first >= size_bytes:
                 raise web.HTTPRequestRangeNotSatisfiable
-            response, held = web.StreamResponse(), b""
+            response = web.StreamResponse()
+            held = b""
             response.content_length = left_bytes = min(stop, size_bytes) - first
             left_bytes = min(left_bytes, wanted.length)
             while left_bytes:
                 chunk = await anext(parts, None)
                 if not isinstance(chunk, bytes) or not 0 < len(chunk) <= left_bytes:
                     raise CollaError("bad_backup", "Its node sends a file that does not have its size.")
-                left_bytes, held = left_bytes - len(chunk), held + chunk
+                left_bytes = left_bytes - len(chunk)
+                held = held + chunk
                 if is_key and left_bytes:
                     continue  # restic must see no part of a key file that is refused.
                 if is_key and not _has_bounded_cost(held):

@@ -59,7 +59,8 @@ class HostedRepositoryStore:
     """
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.incoming = directory, directory / "incoming"
+        self.directory = directory
+        self.incoming = directory / "incoming"
         self.used_bytes: dict[MemberId, int] = {}
         self.file_counts: Counter[MemberId] = Counter()
         remove_tree(self.incoming)
@@ -87,7 +88,8 @@ class HostedRepositoryStore:
 
     def get_path(self, owner: MemberId, file: HostedFile) -> Path:
         """Return where restic's default layout puts a file."""
-        path, name = self.get_root(owner) / file.kind, file.name.hex()
+        path = self.get_root(owner) / file.kind
+        name = file.name.hex()
         return (
             path if file.kind == "config" else path / name[:2] / name if file.kind == "data" else path / name
         )
@@ -133,7 +135,8 @@ class HostedRepositoryStore:
         """
         os.utime(upload, ns=(now_ns, now_ns))
         sync_path(upload)
-        root, path = self.get_root(owner), self.get_path(owner, file)
+        root = self.get_root(owner)
+        path = self.get_path(owner, file)
         # Only `restic init` writes a key, so a running backup cannot undo a removal.
         if owner not in self.used_bytes and file.kind != "keys":
             raise CollaError("no_repository", "It stores no repository of yours.")

@@ -47,7 +47,10 @@ class BackupPlanStore:
         self, directory: Path, core: Callable[[], Core], files: ObjectService, requests: CoreClient
     ) -> None:
         """Load the plans that are stored below `directory`. A damaged one is fetched from the group again."""
-        self._directory, self._core, self._files, self._submit = directory, core, files, requests.submit
+        self._directory = directory
+        self._core = core
+        self._files = files
+        self._submit = requests.submit
         self.plans: dict[ServiceId, BackupPlan] = {}
         self._published: dict[ServiceId, tuple[ObjectId, BackupPlan]] = {}
         self._own_runs: dict[ServiceId, tuple[bytes, BackupRunStatus]] = {}
@@ -91,7 +94,8 @@ class BackupPlanStore:
     async def synchronize(self, service: ServiceId) -> None:
         """Adopt the group's plan if it is newer, and publish this node's if another node would lack it."""
         async with self._lock:
-            binding, plan = self._find_own_binding(service, "plan"), self.plans.get(service)
+            binding = self._find_own_binding(service, "plan")
+            plan = self.plans.get(service)
             published = await self._fetch(service, binding) if binding else None
             if published and (plan is None or _order_plan(published) > _order_plan(plan)):
                 await self._save(service, plan := published)
@@ -100,7 +104,8 @@ class BackupPlanStore:
                 return
             if plan != published or not all(node in readers for node in self.list_own_nodes()):
                 member = self._core().member_name(self._core().context.require_member())
-                path, name = self._directory / service.hex() / PLAN_FILE, self._make_name(service, "plan")
+                path = self._directory / service.hex() / PLAN_FILE
+                name = self._make_name(service, "plan")
                 await self._files.put(PutOptions(path, name, (member,), replace=True))
 
     async def _fetch(self, service: ServiceId, binding: ObjectNameBody) -> BackupPlan | None:
@@ -127,7 +132,8 @@ class BackupPlanStore:
 
     def list_runs(self, service: ServiceId) -> dict[NodeId, BackupRunStatus]:
         """Return the status of each node that has run a backup to the repository of the current plan."""
-        me, key = self._core().identity.node, self.plans[service].status_key
+        me = self._core().identity.node
+        key = self.plans[service].status_key
         runs: dict[NodeId, BackupRunStatus] = {}
         prefix = self._make_name(service, "runs/")
         for entry in self._core().names.entries(prefix):
@@ -149,10 +155,12 @@ class BackupPlanStore:
 
     async def publish_own_run(self, service: ServiceId) -> None:
         """Write this node's status to the group, unless the group has it already."""
-        me, plan = self._core().identity.node, self._find_own_binding(service, "plan")
+        me = self._core().identity.node
+        plan = self._find_own_binding(service, "plan")
         if plan is None or service not in self.plans or (status := self.list_runs(service).get(me)) is None:
             return
-        key, leaf = self.plans[service].status_key, f"runs/{me.hex()}"
+        key = self.plans[service].status_key
+        leaf = f"runs/{me.hex()}"
         # With a fixed nonce, AES-GCM-SIV reveals only whether two notes are equal.
         note = ContentCipher(key).encrypt(0, True, msgspec.msgpack.encode(status))
         if (binding := self._find_own_binding(service, leaf)) is None or binding.note != note:

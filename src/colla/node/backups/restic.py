@@ -38,8 +38,11 @@ from colla.node.storage.durable_files import translate_disk_errors
 from colla.platforms import require_linux
 from colla.tasks import spawn_awaited
 
-HOST_PREFIX, NAME_TAG, SEQUENCE_TAG = "colla-", "service=", "sequence="
-DAMAGED_TAG, CORRUPT_PACK_TAG = "damaged", "corrupt-pack="
+HOST_PREFIX = "colla-"
+NAME_TAG = "service="
+SEQUENCE_TAG = "sequence="
+DAMAGED_TAG = "damaged"
+CORRUPT_PACK_TAG = "corrupt-pack="
 REPAIR_VERSION: Final = (0, 17)
 """The first version of restic that can remove a corrupt pack, with `restic repair packs`."""
 CORRUPT_PACKS_MAX: Final = 100
@@ -130,7 +133,9 @@ class ResticRepository:
             cache: The directory for restic's temporary copies of the repository's metadata.
             hosted: The way to the repository, if it is on another member's node.
         """
-        self._target, self._cache, self._hosted = target, cache, hosted
+        self._target = target
+        self._cache = cache
+        self._hosted = hosted
         self._address = hosted.address if hosted else target.repository
 
     async def open(self, *, create: bool = False) -> bool:
@@ -166,7 +171,8 @@ class ResticRepository:
         Args:
             lock: The descriptor of the lock on `directory`, which restic holds for as long as it runs.
         """
-        snapshots, host = await self.list_snapshots(), f"{HOST_PREFIX}{service.hex()}"
+        snapshots = await self.list_snapshots()
+        host = f"{HOST_PREFIX}{service.hex()}"
         # All services share the numbers, because a restored service has a new id and continues the old name.
         sequence = snapshots[0].backup.sequence + 1 if snapshots else 1
         # restic would choose the parent by its date, and take over the unchanged files of a damaged one.
@@ -356,7 +362,8 @@ class ResticRepository:
             )  # fmt: skip
         except OSError as error:
             raise self._make_error(f"restic cannot be started: {error.strerror}") from error
-        running, moved_bytes = spawn_awaited(process.communicate()), 0
+        running = spawn_awaited(process.communicate())
+        moved_bytes = 0
         try:
             while not (await asyncio.wait([running], timeout=STALL_S))[0]:
                 before, moved_bytes = moved_bytes, _count_moved_bytes(process.pid, moved_bytes)

@@ -30,7 +30,8 @@ CLOCK_SKEW_S: Final = 3600.0
 """A time that is further in the future came from a wrong clock, and must not put off the next run."""
 MISSED_RUNS_WARNED: Final = 2
 KEPT_DIGEST_BYTES: Final = 8
-GRACE_S_MIN, GRACE_S_MAX = 300.0, 86400.0
+GRACE_S_MIN = 300.0
+GRACE_S_MAX = 86400.0
 RETENTION: Final = ((DAY_S, 7), (WEEK_S, 4), (30 * DAY_S, 12))
 """Pairs of (period, count). All backups of the last day are retained too."""
 

@@ -101,9 +101,14 @@ class BackupService:
         report: Callable[[BackupOutcomeReported | BackupScheduled], None],
     ) -> None:
         """`directory` holds restic's cache, and the plan and the plain files of each service."""
-        self.reader, self._directory, self._core = reader, directory.absolute(), core
-        self._objects, self._files, self._notify = objects, files, notify
-        self._report, self._rpc = report, rpc
+        self.reader = reader
+        self._directory = directory.absolute()
+        self._core = core
+        self._objects = objects
+        self._files = files
+        self._notify = notify
+        self._report = report
+        self._rpc = rpc
         self._store = BackupPlanStore(self._directory, core, files, requests)
         self._background = BackgroundTasks()
         self._running: dict[ServiceId, tuple[BackupPlan, asyncio.Task[RunOutcome]]] = {}
@@ -220,7 +225,8 @@ class BackupService:
         return self._core().problems.find_stopped_backups(service, now()) is not None
 
     def _make_plan(self, service: ServiceId, target: BackupTarget, interval_s: float) -> BackupPlan:
-        before, status_key = self._store.plans.get(service), os.urandom(CONTENT_KEY_BYTES)
+        before = self._store.plans.get(service)
+        status_key = os.urandom(CONTENT_KEY_BYTES)
         changed_ms = max(int(time.time() * 1000), before.changed_ms + 1 if before else 0)
         return BackupPlan(target, interval_s, changed_ms, self._core().identity.node, status_key)
 
@@ -242,7 +248,8 @@ class BackupService:
 
     def _report_schedule(self, service: ServiceId) -> None:
         """Tell the core when the next backup is due, so that other nodes notice if it is not made."""
-        core, plan = self._core(), self._store.plans.get(service)
+        core = self._core()
+        plan = self._store.plans.get(service)
         if plan is None or not plan.changed_ms:
             return
         entries = filter(None, map(core.presence.entry, self._store.list_own_nodes()))
@@ -298,13 +305,16 @@ class BackupService:
         if service_id not in self._sharing_errors or not self._ticks[service_id] % SHARING_RETRY_TICKS:
             await self._synchronize(service_id)
         await self._stop_outdated_run(service_id)
-        service, plan = core.catalog.service(service_id), self._store.plans.get(service_id)
+        service = core.catalog.service(service_id)
+        plan = self._store.plans.get(service_id)
         if service is None or plan is None or service_id in self._running:
             return
         if not plan.interval_s or not self._is_owned(service):
             await self._free_files(service_id)
             return
-        me, runs, nodes = core.identity.node, self._store.list_runs(service_id), self._store.list_own_nodes()
+        me = core.identity.node
+        runs = self._store.list_runs(service_id)
+        nodes = self._store.list_own_nodes()
         rank = schedule.rank_nodes(plan, runs, nodes, now_s).index(me)
         online = [node for node in nodes if node != me and core.presence.is_present(node)]
         is_due = not service.trashed_ms and schedule.is_run_due(plan, runs, me, rank, online, now_s)
@@ -316,7 +326,8 @@ class BackupService:
 
     async def _probe(self, service: Service, plan: BackupPlan) -> None:
         """Start a run if the repository's node no longer has it, so that the owner is alerted at once."""
-        hosted, core = self._find_hosted(plan.target), self._core()
+        hosted = self._find_hosted(plan.target)
+        core = self._core()
         if hosted is None or schedule.is_repository_lost(self._store.list_runs(service.id)):
             return
         if core.membership.node(hosted.node) and not core.presence.is_present(hosted.node):
@@ -331,7 +342,8 @@ class BackupService:
 
     async def _stop_outdated_run(self, service_id: ServiceId) -> None:
         if service_id in self._running:
-            (started_under, task), plan = self._running[service_id], self._store.plans[service_id]
+            (started_under, task) = self._running[service_id]
+            plan = self._store.plans[service_id]
             service = self._core().catalog.service(service_id)
             if not (service and self._is_owned(service)) or plan.status_key != started_under.status_key:
                 task.cancel()
@@ -365,14 +377,16 @@ class BackupService:
 
     def _start_run(self, service: Service, plan: BackupPlan) -> asyncio.Task[RunOutcome]:
         task = self._background.spawn(self._run_and_record(service, plan))
-        self._running[service.id], self._due_ticks[service.id] = (plan, task), 0
+        self._running[service.id] = (plan, task)
+        self._due_ticks[service.id] = 0
         task.add_done_callback(lambda _: self._running.pop(service.id))
         return task
 
     async def _run_and_record(self, service: Service, plan: BackupPlan) -> RunOutcome:
         record = partial(self._store.set_own_run, service.id, plan)
         runs = self._store.list_runs(service.id)
-        me, outcome = self._core().identity.node, None
+        me = self._core().identity.node
+        outcome = None
         record(replace(runs.get(me, BackupRunStatus()), is_running=True))
         status = schedule.make_next_status(runs, me)
         status = replace(status, failed_s=time.time(), problem="The run was interrupted.")
@@ -390,7 +404,8 @@ class BackupService:
                 self._flag_other_services(plan.target.repository, health)
                 status = await self._prune(service.id, plan, repository, health, status)
         except CollaError as error:
-            status, outcome = replace(status, failed_s=time.time(), problem=str(error)), error
+            status = replace(status, failed_s=time.time(), problem=str(error))
+            outcome = error
             status = replace(status, is_lost=status.is_lost or error.code == "repository_lost")
         finally:
             record(status)
@@ -426,7 +441,8 @@ class BackupService:
     def _list_loss_warnings(self, name: str, plan: BackupPlan, runs: RunStatuses) -> tuple[Finding, ...]:
         if not schedule.has_recent_loss(runs, time.time()):
             return ()
-        address, core = self._format_address(plan.target), self._core()
+        address = self._format_address(plan.target)
+        core = self._core()
         hint = f"To end this warning, repeat `colla backup enable {name} --to {address}`."
         if self._find_hosted(plan.target):
             hint = (
@@ -440,7 +456,8 @@ class BackupService:
         self, service: Service, plan: BackupPlan, repository: ResticRepository, status: BackupRunStatus
     ) -> tuple[ResticSummary, RepositoryHealth, BackupRunStatus]:
         """Make a backup between two checks. Return restic's summary, the last check, and the new status."""
-        runs, started_s = self._store.list_runs(service.id), time.time()
+        runs = self._store.list_runs(service.id)
+        started_s = time.time()
         is_sample_due = started_s - schedule.find_last_check_s(runs, started_s) >= schedule.CHECK_INTERVAL_S
         checks = max((one.checks for one in runs.values()), default=0)
         # restic does not store what its index lists, so the index must be true before the backup.
@@ -480,10 +497,8 @@ class BackupService:
         self, service: Service, repository: ResticRepository, *, rehash: bool
     ) -> tuple[ResticSummary, str]:
         """Update the plain files and store them. Return restic's summary, and what the backup lacks."""
-        tree, status = (
-            BackupTree(self._directory / service.id.hex()),
-            await self.reader.wait_for_primary(service),
-        )
+        tree = BackupTree(self._directory / service.id.hex())
+        status = await self.reader.wait_for_primary(service)
         stored = [one.contents for one in status.replicas if one.node == status.primary and one.contents]
         size_bytes = max((one.size_bytes for one in stored), default=0)
         volume = service.specification.volume
@@ -585,7 +600,9 @@ class BackupService:
 
     def describe_schedule(self, service: Service) -> BackupScheduleInfo:
         """Describe the backups of a service for which the local member has set a plan."""
-        core, now_s, plan = self._core(), time.time(), self._store.plans.get(service.id)
+        core = self._core()
+        now_s = time.time()
+        plan = self._store.plans.get(service.id)
         name = core.display_name(service)
 
         def warn(code: str, text: str, action: FixAction = "show_backups") -> tuple[Finding, ...]:
@@ -600,7 +617,8 @@ class BackupService:
         runs = self._store.list_runs(service.id)
         succeeded_s, node = schedule.find_last_success(runs, now_s)
         running = [one for one, status in runs.items() if status.is_running and core.presence.is_present(one)]
-        missed, problem = schedule.count_missed_runs(plan, runs, now_s), schedule.find_problem(runs)
+        missed = schedule.count_missed_runs(plan, runs, now_s)
+        problem = schedule.find_problem(runs)
         error = f"On {core.node_name(problem[0])}: {problem[1].problem}" if problem else ""
         if not (is_owned := self._is_owned(service)):
             text = "Its backups have stopped, because you no longer own it."

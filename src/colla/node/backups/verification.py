@@ -83,7 +83,8 @@ async def verify_repository(repository: ResticRepository, subset: str = "") -> R
     known = " ".join(pack for one in snapshots for pack in one.list_values(CORRUPT_PACK_TAG))
     report = await repository.check(subset)
     corrupt = await repository.find_corrupt_packs(f"{known} {report}")
-    had_errors, is_new = bool(report or corrupt), False
+    had_errors = bool(report or corrupt)
+    is_new = False
     for _ in range(REPAIRS_MAX if had_errors else 0):
         is_new |= any(pack not in known for pack in corrupt)
         await repository.repair(before := corrupt)
@@ -101,7 +102,8 @@ async def verify_repository(repository: ResticRepository, subset: str = "") -> R
     if damaged or any(one.backup.is_damaged for one in snapshots):
         await repository.mark(damaged, [DAMAGED_TAG, *(CORRUPT_PACK_TAG + pack for pack in corrupt)])
         await repository.mark([one for one in snapshots if one not in damaged], [])
-        snapshots, ids = await repository.list_snapshots(), {one.backup.id for one in damaged}
+        snapshots = await repository.list_snapshots()
+        ids = {one.backup.id for one in damaged}
         # `restic tag` ends with status 0 even if it could not write.
         if any(one.backup.id in ids and not one.backup.is_damaged for one in snapshots):
             text = "The repository has damaged backups, and does not accept the tag that says so."

@@ -162,8 +162,10 @@ _get_roots = cache(load_trusted_roots)
 
 async def _download(url: str) -> bytes:
     """Return the body at `url`, or `b""` if the request fails, is redirected or returns too much."""
-    timeout, content = aiohttp.ClientTimeout(total=DOWNLOAD_TIMEOUT_S), b""
-    roots, headers = await asyncio.to_thread(_get_roots), {"Accept-Encoding": "identity"}
+    timeout = aiohttp.ClientTimeout(total=DOWNLOAD_TIMEOUT_S)
+    content = b""
+    roots = await asyncio.to_thread(_get_roots)
+    headers = {"Accept-Encoding": "identity"}
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout, trust_env=True, auto_decompress=False) as session,

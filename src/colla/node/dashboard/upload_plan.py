@@ -78,7 +78,8 @@ def plan_upload(
     if root.is_file():
         if root.name.lower().endswith((MODULE_SUFFIX, *IMAGE_SUFFIXES)):
             return plan_path(root, options)
-        options, root = DeployOptions(name=options.name or to_dns_label(root.stem)), directory
+        options = DeployOptions(name=options.name or to_dns_label(root.stem))
+        root = directory
     if root is directory:
         options = DeployOptions(name=options.name or DEFAULT_SERVICE_NAME)
     try:
@@ -116,11 +117,13 @@ def render_index_page(directory: Path, title: str) -> str:
     It becomes the front page of a static site that was uploaded without one. Files that are never deployed
     are left out.
     """
-    images, links = [], []
+    images = []
+    links = []
     for text, path, kind in sorted(walk(directory)):
         if kind != "file" or is_directory_marker(text, path.stat().st_size):
             continue
-        link, caption = escape(quote(text)), escape(text)
+        link = escape(quote(text))
+        caption = escape(text)
         if path.suffix.lower() in IMAGE_FILE_SUFFIXES:
             images.append(f'<a href="{link}"><img src="{link}" alt="{caption}" loading="lazy"></a>')
         else:

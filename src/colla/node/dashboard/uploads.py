@@ -209,10 +209,8 @@ class UploadManager:
                     text = f"The dashboard cannot let the project {error.requests[0].description}."
                     raise CollaError("not_built", text, "Deploy it with `colla deploy PATH`.") from None
                 if new := [one for one in await list_new_requests(error, find_service) if one.name in names]:
-                    asked, hint = (
-                        GrantRequiredError(error.service, new),
-                        "Grant them below, and deploy again.",
-                    )
+                    asked = GrantRequiredError(error.service, new)
+                    hint = "Grant them below, and deploy again."
                     raise CollaError(asked.code, asked.message, hint, asked.details) from None
                 body = replace(body, grants=(*body.grants, *names))
 
@@ -232,7 +230,8 @@ class UploadManager:
             stale_directories += [] if self._cleaned_up else [self._directory]
             for directory in stale_directories:
                 await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
-            self._uploads[upload_id], self._cleaned_up = PendingUpload(self._directory / upload_id, now), True
+            self._uploads[upload_id] = PendingUpload(self._directory / upload_id, now)
+            self._cleaned_up = True
         upload = self._uploads[upload_id]
         upload.touched_s = now
         return upload

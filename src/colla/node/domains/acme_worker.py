@@ -66,7 +66,8 @@ class _GuardedAdapter(requests.adapters.HTTPAdapter):
 
     def send(self, request: requests.PreparedRequest, *arguments: Any, **options: Any) -> requests.Response:
         origin = _find_origin(request.url or "")
-        self._guard.is_exempt, self._guard.refusal = origin == self._entered, ""
+        self._guard.is_exempt = origin == self._entered
+        self._guard.refusal = ""
         if origin[0] != "https" and not self._guard.is_exempt:
             raise errors.Error("the authority names a URL without HTTPS")
         try:
@@ -117,7 +118,8 @@ class AcmeSession:
         return describe_chain(self._order(), self._job, account)
 
     def _guard_connections(self) -> None:
-        guard, session = asyncio.run(DestinationGuard.load(self._job.own_hosts)), self._network.session
+        guard = asyncio.run(DestinationGuard.load(self._job.own_hosts))
+        session = self._network.session
         # A proxy would connect where the guard cannot see it, and `.netrc` holds the owner's passwords.
         session.trust_env = False
         for scheme in ("http://", "https://"):
@@ -187,7 +189,8 @@ class AcmeSession:
 
     def _authorize(self, order: messages.OrderResource) -> messages.OrderResource:
         """Have the node publish the order's challenges, and wait until the authority has validated them."""
-        pending, kind = [], self._job.challenge_kind
+        pending = []
+        kind = self._job.challenge_kind
         for url in order.body.authorizations:
             authorization = messages.Authorization.from_json(self._post(url).json())
             if authorization.status != messages.STATUS_VALID:
@@ -195,7 +198,8 @@ class AcmeSession:
                 if not offered:
                     raise errors.Error(f"the authority offers no {kind} challenge for {self._job.name}")
                 pending.append(offered[0])
-        host, key = self._job.name.removeprefix("*."), self._account_key
+        host = self._job.name.removeprefix("*.")
+        key = self._account_key
         described = [
             AcmeChallenge(one.chall.typ, host, one.chall.encode("token"), one.validation(key))
             for one in pending
@@ -237,7 +241,8 @@ def _list_names(certificate: x509.Certificate) -> list[str]:
 
 def describe_chain(chain: str, job: AcmeJob, account: str) -> AcmeResult:
     """Return the result of an order. Raises `ValueError` unless the chain is for the job's name and key."""
-    certificate, key = x509.load_pem_x509_certificates(chain.encode())[0], _load_key(job.key)
+    certificate = x509.load_pem_x509_certificates(chain.encode())[0]
+    key = _load_key(job.key)
     if certificate.public_key() != key.public_key() or _list_names(certificate) != [job.name]:
         raise ValueError("the authority returned a certificate for another key or name")
     issued = IssuedCertificate(

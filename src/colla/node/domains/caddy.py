@@ -49,7 +49,9 @@ SAMPLING_INTERVAL = 16
 """Caddy reports one request in this many. The node sees no other trace of one that is canceled early."""
 SAMPLE_BYTES_MAX = 1 << 20
 CANCELED_STATUSES = (0, 499)
-PROXY_SOCKET, ADMIN_DIRECTORY, CHALLENGES_DIRECTORY = "proxy.sock", "admin", "challenges"
+PROXY_SOCKET = "proxy.sock"
+ADMIN_DIRECTORY = "admin"
+CHALLENGES_DIRECTORY = "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
 INSTALL_HINT = (
     "Download Caddy 2.9 or newer for this computer from https://caddyserver.com/download, and run: sudo "
@@ -215,7 +217,8 @@ def _make_probe_certificate() -> ServedCertificate:
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(f"CN={PROBE_HOST}")
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string(f"CN={PROBE_HOST}")
     validity = (datetime(2020, 1, 1, tzinfo=UTC), datetime(2120, 1, 1, tzinfo=UTC))
     builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), *validity)
     builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(PROBE_HOST)]), critical=False)

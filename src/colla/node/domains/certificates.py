@@ -41,7 +41,8 @@ from colla.node.domains.certificate_store import (
 )
 from colla.node.domains.challenges import ChallengeSolver
 
-TRIAL_PAUSE_FIRST_S, TRIAL_PAUSE_MAX_S = 2.0, 300.0
+TRIAL_PAUSE_FIRST_S = 2.0
+TRIAL_PAUSE_MAX_S = 300.0
 TRIAL_FRESH_S = 10.0
 REVOCATION_RETRY_S = HOUR_S
 REVOCATIONS_PER_NODE_MAX = 1024
@@ -119,7 +120,8 @@ class CertificateManager:
 
     def describe_served(self, names: list[str]) -> tuple[CertificateBody, ...]:
         """Return the records to publish when the certificates for `names` are in use."""
-        core, bodies = self._core(), []
+        core = self._core()
+        bodies = []
         published = {one.name: one.issued for one in core.domains.list_certificates(core.identity.node)}
         for name, stored in self.store.certificates.items():
             if stored.issued is not None:
@@ -132,7 +134,8 @@ class CertificateManager:
     def find_order_times(self, domain: GroupDomain) -> dict[str, float]:
         """Return, for each name of the domain, the Unix time from which it may be ordered."""
         core = self._core()
-        registry, gateways = core.domains, [one.node for one in core.domains.list_gateways(domain)]
+        registry = core.domains
+        gateways = [one.node for one in core.domains.list_gateways(domain)]
         certificates = {
             node: [one for one in registry.list_certificates(node) if registry.find(one.name) == domain]
             for node in (*gateways, *registry.list_former_gateways(domain))
@@ -174,7 +177,8 @@ class CertificateManager:
         Raises:
             CollaError: The disk failed.
         """
-        core, now_s = self._core(), self._clock()
+        core = self._core()
+        now_s = self._clock()
         domains = core.domains.list_served_here() if is_listening else []
         self._delete_obsolete(domains)
         wanted = {name: (at_s, one) for one in domains for name, at_s in self.find_order_times(one).items()}
@@ -186,7 +190,8 @@ class CertificateManager:
         first = min(times, key=lambda one: one[0], default=None)
         ordered = first[1] if first is not None and first[0] <= now_s else ""
         # Orders and revocations take turns, because a former gateway can list certificates without end.
-        is_order_next, self._was_revoking = ordered and self._was_revoking, False
+        is_order_next = ordered and self._was_revoking
+        self._was_revoking = False
         for due in () if is_order_next else self.list_revocations():
             stored = self.store.revocations.get(due.digest)
             is_possible = due.node == core.identity.node or due.domain in domains
@@ -216,7 +221,8 @@ class CertificateManager:
 
     def _delete_obsolete(self, served: list[GroupDomain]) -> None:
         """Delete the keys of domains that this node was taken off, and what has expired and is not needed."""
-        registry, me = self._core().domains, self._core().identity.node
+        registry = self._core().domains
+        me = self._core().identity.node
         needed = {name for domain in served for name in self.list_names(domain)}
         for name, stored in list(self.store.certificates.items()):
             domain = registry.find(name)
@@ -248,8 +254,10 @@ class CertificateManager:
             self.ordering = ""
 
     async def _attempt_order(self, domain: GroupDomain, stored: StoredCertificate) -> None:
-        name, store = stored.name, self.store
-        schedule, key = stored.schedule.begin_attempt(self._clock()), stored.next_key or generate_key_pem()
+        name = stored.name
+        store = self.store
+        schedule = stored.schedule.begin_attempt(self._clock())
+        key = stored.next_key or generate_key_pem()
         await store.save(replace(stored, schedule=schedule, next_key=key, error="the order was interrupted"))
         job = await self._make_job("order", stored.directory, name)
         job = replace(
@@ -289,7 +297,8 @@ class CertificateManager:
 
     def list_revocations(self) -> Iterator[DueRevocation]:
         """Yield the unexpired certificates that former gateways have published, whether revoked or not."""
-        registry, now_s = self._core().domains, self._clock()
+        registry = self._core().domains
+        now_s = self._clock()
         for domain in registry.list_all():
             for node in registry.list_former_gateways(domain):
                 yield from [

@@ -186,7 +186,8 @@ class HttpSolver:
         addresses = [one for one in host_names(await resolve(name, HTTP_PORT)) if is_public_ip(one)]
         if not addresses:
             return f"{name} has no public address in DNS"
-        addresses, core = addresses[:PROBED_ADDRESSES_MAX], self._core()
+        addresses = addresses[:PROBED_ADDRESSES_MAX]
+        core = self._core()
         own = core.domains.describe_gateway(core.identity.node).addresses
         trial = AcmeChallenge("http-01", name, secrets.token_hex(16), secrets.token_hex(16))
 

@@ -81,7 +81,8 @@ class DomainChecker:
     async def check(self, domain: GroupDomain) -> list[Finding]:
         """Return all findings about a domain. This takes seconds if something does not answer."""
         registry = self._core().domains
-        gateways, hosts = registry.list_gateways(domain), registry.list_certified_hosts(domain)
+        gateways = registry.list_gateways(domain)
+        hosts = registry.list_certified_hosts(domain)
         delegation, resolved, reports = await asyncio.gather(
             self._check_delegation(domain),
             _resolve_hosts(hosts),
@@ -109,7 +110,8 @@ class DomainChecker:
 
     def diagnose(self) -> list[Finding]:
         """Return the findings for `colla doctor`, which need no network."""
-        core, found = self._core(), []
+        core = self._core()
+        found = []
         for domain in core.domains.list_all():
             fixes = (Fix("check_domain", domain=domain.name),)
             if domain.settings.dns == DNS_MANUAL:
@@ -152,13 +154,16 @@ class DomainChecker:
             raise CollaError("not_allowed", "Guests cannot check a gateway.", "Ask a member.")
 
     async def _check_own_gateway(self, caller: NodeId, request: GatewayCheckRequest) -> list[Finding]:
-        core, service = self._core(), self._service
+        core = self._core()
+        service = self._service
         name = core.node_name(core.identity.node)
         await service.retry_start()
         if service.error is not None:
             return [Finding("problem", "gateways", f"{name}: {service.error.message}", service.error.hint)]
         domain = next((one for one in core.domains.list_served_here() if one.name == request.domain), None)
-        caddy, ports, addresses = service.caddy, service.ports, service.addresses
+        caddy = service.caddy
+        ports = service.ports
+        addresses = service.addresses
         if domain is None or caddy is None or ports is None or addresses is None:
             return [Finding("waiting", "gateways", f"{name} is opening its ports.")]
         service.certificates.retry_trials()
@@ -192,15 +197,21 @@ class DomainChecker:
         return found + self._check_certificates(domain) + self._check_revocations(domain)
 
     def _check_certificates(self, domain: GroupDomain) -> list[Finding]:
-        core, manager, now_s = self._core(), self._service.certificates, time.time()
-        node, found, valid = core.node_name(core.identity.node), [], []
+        core = self._core()
+        manager = self._service.certificates
+        now_s = time.time()
+        node = core.node_name(core.identity.node)
+        found = []
+        valid = []
         expiries = core.domains.describe_gateway(core.identity.node).expiries
         for name, order_s in manager.find_order_times(domain).items():
-            stored, obstacle = manager.store.certificates.get(name), manager.obstacles.get(name)
+            stored = manager.store.certificates.get(name)
+            obstacle = manager.obstacles.get(name)
             failure = stored.error if stored is not None and manager.ordering != name else ""
             is_new = stored is not None and stored.schedule.expires_s > now_s and not failure and not obstacle
             if obstacle is not None:
-                reason, hint = obstacle.reason, "Fix the records and ports. The node keeps trying by itself."
+                reason = obstacle.reason
+                hint = "Fix the records and ports. The node keeps trying by itself."
             elif failure or (order_s > now_s and not is_new and manager.ordering != name):
                 reason = failure or "the authority's weekly limit would be exceeded"
                 hint = f"The node tries again at {_format_time(max(order_s, now_s))}."
@@ -229,7 +240,8 @@ class DomainChecker:
         return found
 
     def _check_revocations(self, domain: GroupDomain) -> list[Finding]:
-        manager, found = self._service.certificates, {}
+        manager = self._service.certificates
+        found = {}
         for due in manager.list_revocations():
             stored = manager.store.revocations.get(due.digest)
             if due.domain == domain and not (stored and stored.is_done):
@@ -271,7 +283,8 @@ class DomainChecker:
         if not hosts:
             fix = Fix("add_host", domain=domain.name)
             return [Finding("warning", "services", "No service has a name in the domain yet.", fixes=(fix,))]
-        roots, limit = await asyncio.to_thread(load_trusted_roots), asyncio.Semaphore(CONCURRENT_HOSTS_MAX)
+        roots = await asyncio.to_thread(load_trusted_roots)
+        limit = asyncio.Semaphore(CONCURRENT_HOSTS_MAX)
         online = [
             one
             for gateway in core.domains.list_gateways(domain)
@@ -287,7 +300,8 @@ class DomainChecker:
         return [one for found in await asyncio.gather(*map(check_host, hosts)) for one in found]
 
     def _list_unapproved(self, domain: GroupDomain) -> list[Finding]:
-        core, found = self._core(), []
+        core = self._core()
+        found = []
         for host, claims in core.catalog.list_claims().items():
             if (
                 core.domains.find(host) == domain
@@ -316,7 +330,8 @@ def compare_records(
         wanted: The addresses of the working gateways.
         gateway_names: The name of the gateway for each address, including those of offline gateways.
     """
-    subject, found = ", ".join(hosts), []
+    subject = ", ".join(hosts)
+    found = []
     if listed is None:
         hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
         return [Finding("problem", "records", f"The DNS lookup of {subject} failed.", hint)]
@@ -347,7 +362,8 @@ def compare_records(
 async def _fetch_first_page(
     host: str, service: str, addresses: Sequence[str], roots: ssl.SSLContext
 ) -> list[Finding]:
-    found, url = [], f"https://{host}/"
+    found = []
+    url = f"https://{host}/"
     results = await asyncio.gather(*(probe(one, HTTPS_PORT, host, roots=roots) for one in addresses))
     for address, result in zip(addresses, results, strict=True):
         text = f"{url} cannot be opened at {address} from this computer: {result.describe_failure()}."

@@ -79,7 +79,8 @@ async def check_maintained_records(
     core: Core, domain: GroupDomain, resolved: Mapping[str, Sequence[str] | None]
 ) -> list[Finding]:
     """Return whether the hosts resolve to working gateways. `resolved` has None for a failed lookup."""
-    gateways, provider = core.domains.list_gateways(domain), domain.settings.provider
+    gateways = core.domains.list_gateways(domain)
+    provider = domain.settings.provider
     working = [each for one in gateways if one.is_online and one.is_listening for each in one.addresses]
     wrong = [
         host for host, found in resolved.items() if not found or any(one not in working for one in found)

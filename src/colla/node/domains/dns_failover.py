@@ -39,8 +39,10 @@ if TYPE_CHECKING:
 POLL_S = 0.5
 OFFLINE_PROBE_TIMEOUT_S = 2.5
 """This adds to the time for which a silent address stays in DNS."""
-ANSWERING_PROBE_S, SILENT_PROBE_S = 2.0, 10.0
-WITNESS_INTERVAL_S, WITNESS_RETRY_S = 60.0, 5.0
+ANSWERING_PROBE_S = 2.0
+SILENT_PROBE_S = 10.0
+WITNESS_INTERVAL_S = 60.0
+WITNESS_RETRY_S = 5.0
 WITNESS_FAILURES_MAX = 3
 NAME_SERVER_RETRY_S = 5.0
 
@@ -61,7 +63,8 @@ class ProviderWriter:
     """This node's updates of one domain's provider. `error` is that of the last update, if it failed."""
 
     def __init__(self, provider: DnsProvider) -> None:
-        self.provider, self.schedule = provider, ProviderSchedule(provider.kind == DYNDNS2)
+        self.provider = provider
+        self.schedule = ProviderSchedule(provider.kind == DYNDNS2)
         self.writers: list[NodeId] = []
         self.error: CollaError | None = None
         self.is_reported = False
@@ -78,7 +81,9 @@ class DnsFailover:
         self, core: Callable[[], Core], service: GatewayListenerView, notify: Callable[[LocalEvent], None]
     ) -> None:
         self.is_name_server = False
-        self._core, self._service, self._notify = core, service, notify
+        self._core = core
+        self._service = service
+        self._notify = notify
         self._answering: dict[str, bool] = {}
         """For each address of another gateway, whether it counts as answering if its gateway is offline."""
         self._probe_due_s: dict[str, float] = {}
@@ -86,7 +91,8 @@ class DnsFailover:
         self._roots: ssl.SSLContext | None = None
         self._writers: dict[str, ProviderWriter] = {}
         self._last_addresses: dict[str, tuple[str, ...]] = {}
-        self._name_server, self._name_server_lock = NameServerProcess(), asyncio.Lock()
+        self._name_server = NameServerProcess()
+        self._name_server_lock = asyncio.Lock()
         self._name_server_error: CollaError | None = None
         service.board.load_dns_challenges = self._load_zones
         self.loops = (self._probe_offline, self._ask_witnesses, self._update_providers, self._serve_zones)
@@ -111,7 +117,8 @@ class DnsFailover:
 
     async def _probe_offline(self) -> None:
         while True:
-            due, known = {}, {}
+            due = {}
+            known = {}
             for domain in self._list_domains():
                 for gateway in self._core().domains.list_gateways(domain):
                     for address in gateway.addresses:
@@ -149,16 +156,20 @@ class DnsFailover:
         return tuple(one for one in addresses if failures.get(one, untested) >= WITNESS_FAILURES_MAX)
 
     async def _ask_witnesses(self) -> None:
-        due_s, tested = 0.0, tuple[str, ...]()
+        due_s = 0.0
+        tested = tuple[str, ...]()
         while True:
             await asyncio.sleep(POLL_S)
-            caddy, addresses = self._service.caddy, self._service.addresses or ()
+            caddy = self._service.caddy
+            addresses = self._service.addresses or ()
             if caddy is None or not self._list_domains():
-                self._witness_failures, tested = {}, ()
+                self._witness_failures = {}
+                tested = ()
             elif addresses != tested or due_s <= time.monotonic():
                 ask = self._service.witnesses.probe_from_outside
                 results = await asyncio.gather(*(ask(one, HTTPS_PORT, caddy.nonce) for one in addresses))
-                before, tested = self._witness_failures, addresses
+                before = self._witness_failures
+                tested = addresses
                 # Without a node in another network, an address counts on its owner's word.
                 self._witness_failures = {
                     address: before.get(address, WITNESS_FAILURES_MAX) + 1
@@ -185,12 +196,15 @@ class DnsFailover:
             await asyncio.sleep(POLL_S)
 
     async def _update(self, domain: GroupDomain) -> None:
-        core, writer = self._core(), self._writers[domain.name]
-        gateways, schedule = core.domains.list_gateways(domain), writer.schedule
+        core = self._core()
+        writer = self._writers[domain.name]
+        gateways = core.domains.list_gateways(domain)
+        schedule = writer.schedule
         if (writers := list_writers(domain, gateways)) != writer.writers:
             # A gateway that returns may have been writing on the other side of a partition.
             is_new = any(one not in writer.writers for one in writers) or writers[:1] != writer.writers[:1]
-            writer.writers, schedule.written = writers, None if is_new else schedule.written
+            writer.writers = writers
+            schedule.written = None if is_new else schedule.written
         wanted = self._choose_addresses(domain)
         working = [each for one in gateways if one.is_online and one.is_listening for each in one.addresses]
         if writers[:1] != [core.identity.node]:
@@ -208,7 +222,8 @@ class DnsFailover:
                     self._notify(LocalEvent("dns_failed", str(writer.error)))
             else:
                 schedule.record_success(wanted, time.monotonic())
-                writer.error, writer.is_reported = None, False
+                writer.error = None
+                writer.is_reported = False
 
     # -- the own zone ---------------------------------------------------------------------------------------
 
@@ -219,14 +234,16 @@ class DnsFailover:
             except CollaError as error:
                 if self._name_server_error is None or self._name_server_error.code != error.code:
                     self._notify(LocalEvent("listener_failed", str(error)))
-                self._name_server_error, self.is_name_server = error, False
+                self._name_server_error = error
+                self.is_name_server = False
                 await asyncio.sleep(NAME_SERVER_RETRY_S)
             await asyncio.sleep(POLL_S)
 
     async def _load_zones(self) -> None:
         """Bring the name server up to date. Raises `CollaError` if it should run and does not."""
         async with self._name_server_lock:
-            core, zones = self._core(), {}
+            core = self._core()
+            zones = {}
             domains = self._list_domains(DNS_OWN_ZONE) if core.contribution.name_server is True else []
             challenges = self._service.board.list_pending("dns-01")
             # An empty answer would be cached, and is never better than the last one.
@@ -239,14 +256,16 @@ class DnsFailover:
                 known = [each for one in core.domains.list_gateways(domain) for each in one.addresses]
                 zones[domain.name] = build_zone(core, domain, self._last_addresses[domain.name] or known, own)
             await (self._name_server.load(zones, core.contribution) if zones else self._name_server.close())
-            self._name_server_error, self.is_name_server = None, bool(zones)
+            self._name_server_error = None
+            self.is_name_server = bool(zones)
 
     # -- findings -------------------------------------------------------------------------------------------
 
     def check(self, domain: GroupDomain) -> list[Finding]:
         """Return what this gateway knows about its own part in the domain's DNS."""
         core = self._core()
-        name, writer = core.node_name(core.identity.node), self._writers.get(domain.name)
+        name = core.node_name(core.identity.node)
+        writer = self._writers.get(domain.name)
         if domain.settings.dns == DNS_OWN_ZONE and core.contribution.name_server is True:
             if error := self._name_server_error:
                 fixes = (Fix("set_address", node=name),) if error.code == "address_not_fixed" else ()

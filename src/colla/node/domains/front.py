@@ -55,7 +55,8 @@ class HttpsFront:
     """The listeners on ports 80 and 443. Call `listen`, and always `close`."""
 
     def __init__(self, admission: LoadController, sockets: CaddySockets) -> None:
-        self._admission, self._sockets = admission, sockets
+        self._admission = admission
+        self._sockets = sockets
         self._pool = FairPool(fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR))
         limit = admission.settings.client_connections or CONNECTIONS_MAX
         self._client_max = min(limit, self._pool.capacity // 2)
@@ -95,7 +96,8 @@ class HttpsFront:
 
     def admit(self, connection: _VisitorSide) -> tuple[str, float] | None:
         """Count a new connection. Return its socket of Caddy and its delay in seconds, or None to refuse."""
-        client, now = connection.pooled.client, asyncio.get_running_loop().time()
+        client = connection.pooled.client
+        now = asyncio.get_running_loop().time()
         connections = self._by_client.get(client, {})
         if len(connections) >= self._client_max:
             self._admission.report_limit("too_many_requests", client, now)
@@ -121,7 +123,8 @@ class HttpsFront:
 
     def record_canceled(self, address: str, count: int) -> None:
         """Count requests that a visitor has canceled. If they are too many, end its HTTP/2 connections."""
-        address, now = normalize_address(address), asyncio.get_running_loop().time()
+        address = normalize_address(address)
+        now = asyncio.get_running_loop().time()
         usage = self._admission.find_client(address)
         self._admission.charge_canceled(usage, count, now)
         if self._admission.cancels_too_often(usage, now):
@@ -144,7 +147,9 @@ class _VisitorSide(asyncio.Protocol):
     transport: asyncio.Transport
 
     def __init__(self, front: HttpsFront, pool: FairPool, is_tls: bool) -> None:
-        self.pooled, self.is_tls, self.address = PooledConnection(self, pool), is_tls, ""
+        self.pooled = PooledConnection(self, pool)
+        self.is_tls = is_tls
+        self.address = ""
         self._front = front
         self._connecting: asyncio.Task[None] | None = None
         self._caddy: asyncio.Transport | None = None
@@ -216,7 +221,8 @@ class _CaddySide(asyncio.BufferedProtocol):
     """The connection to Caddy for one visitor."""
 
     def __init__(self, visitor: _VisitorSide, buffer: memoryview) -> None:
-        self._visitor, self._buffer = visitor, buffer
+        self._visitor = visitor
+        self._buffer = buffer
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)

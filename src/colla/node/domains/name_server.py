@@ -43,7 +43,8 @@ UDP_BYTES_MAX = 1232
 RESPONSES_PER_S = 50
 STALE_S = 60.0
 """If the node sends nothing for this long, it has hung, and resolvers should ask another name server."""
-TCP_CONNECTIONS_MAX, TCP_LIFETIME_S = 256, 10.0
+TCP_CONNECTIONS_MAX = 256
+TCP_LIFETIME_S = 10.0
 
 ZoneRecords = dict[dns.name.Name, dict[RdataType, dns.rrset.RRset]]
 
@@ -62,9 +63,11 @@ class ZoneResponder:
         A record with a name that is too long is left out, and so is a zone without an SOA record. Other nodes
         choose the names, and one of them must not stop every zone.
         """
-        self._zones, self._loaded_s = {}, time.monotonic()
+        self._zones = {}
+        self._loaded_s = time.monotonic()
         for zone, records in zones.items():
-            apex, names = dns.name.from_text(zone), ZoneRecords()
+            apex = dns.name.from_text(zone)
+            names = ZoneRecords()
             for text, ttl_s, kind, data in records:
                 try:
                     name, record = dns.name.from_text(text), dns.rdata.from_text("IN", kind, data)
@@ -102,7 +105,8 @@ class ZoneResponder:
 
     def _count_excess(self, network: str) -> int:
         if (now_s := time.monotonic()) - self._second_s >= 1:
-            self._second_s, self._responses = now_s, Counter()
+            self._second_s = now_s
+            self._responses = Counter()
         self._responses[network] += 1
         return max(0, self._responses[network] - RESPONSES_PER_S)
 
@@ -112,13 +116,15 @@ class ZoneResponder:
         if query.edns > 0:
             return dns.rcode.BADVERS
         question = query.question[0]
-        name, kind = question.name, question.rdtype
+        name = question.name
+        kind = question.rdtype
         zone = max((one for one in self._zones if name.is_subdomain(one)), key=len, default=None)
         if zone is None or question.rdclass != dns.rdataclass.IN or kind in (RdataType.AXFR, RdataType.IXFR):
             return dns.rcode.REFUSED
         if time.monotonic() - self._loaded_s > STALE_S:
             return dns.rcode.SERVFAIL
-        names, kind = self._zones[zone], RdataType.A if kind == RdataType.ANY else kind
+        names = self._zones[zone]
+        kind = RdataType.A if kind == RdataType.ANY else kind
         is_host = kind in (RdataType.A, RdataType.AAAA) and not any(b"_" in label for label in name.labels)
         response.flags |= dns.flags.AA
         if found := names.get(name, names[zone] if is_host else {}).get(kind):
@@ -135,7 +141,9 @@ def _widen_to_network(source: str) -> str:
 
 async def serve(sockets: Sequence[socket.socket]) -> None:
     """Answer on the sockets, and load zones from standard input until that ends."""
-    loop, responder, pool = asyncio.get_running_loop(), ZoneResponder(), FairPool(TCP_CONNECTIONS_MAX)
+    loop = asyncio.get_running_loop()
+    responder = ZoneResponder()
+    pool = FairPool(TCP_CONNECTIONS_MAX)
 
     def on_datagram(udp: socket.socket) -> None:
         with contextlib.suppress(OSError):  # A datagram may be lost.

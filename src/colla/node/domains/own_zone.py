@@ -36,8 +36,10 @@ from colla.node.links.addresses import host_names, is_public_ip, with_default_po
 from colla.node.links.port_mapping import default_routes
 
 DNS_PORT = 53
-ADDRESS_TTL_S, STABLE_TTL_S = 5, 3600
-LOAD_TIMEOUT_S, RELOAD_S = 30.0, 10.0
+ADDRESS_TTL_S = 5
+STABLE_TTL_S = 3600
+LOAD_TIMEOUT_S = 30.0
+RELOAD_S = 10.0
 LOOKUP_TIMEOUT_S = 10.0
 SRV_NAMES = {(25565, "tcp"): "_minecraft._tcp", (64738, "tcp"): "_mumble._tcp"}
 """The programs whose clients look up SRV records, by their usual port."""
@@ -68,7 +70,8 @@ def build_zone(
     core: Core, domain: GroupDomain, addresses: Sequence[str], challenges: Sequence[AcmeChallenge]
 ) -> list[ZoneRecord]:
     """Return all records of a domain's zone, given the gateways' addresses and the pending challenges."""
-    registry, name = core.domains, domain.name
+    registry = core.domains
+    name = domain.name
     gateways = registry.list_gateways(domain)
     primary = name_server_host(domain, core.identity.node)
     records = [
@@ -93,7 +96,8 @@ def _list_issuers(core: Core, domain: GroupDomain) -> list[str]:
     host = urlsplit(domain.settings.acme_directory).hostname or ""
     if not host.endswith(".letsencrypt.org"):
         return []  # The name by which another authority recognizes itself is not known.
-    prefix, accounts = f"https://{host}/acme/acct/", []
+    prefix = f"https://{host}/acme/acct/"
+    accounts = []
     for gateway in core.domains.list_gateways(domain):
         known = [one.account for one in core.domains.list_certificates(gateway.node) if one.expires_s]
         numbers = [one.removeprefix(prefix) for one in known if one.startswith(prefix)]
@@ -133,7 +137,9 @@ class NameServerProcess:
 
     def __init__(self) -> None:
         self._process: asyncio.subprocess.Process | None = None
-        self._loaded, self._loaded_s, self._routes = b"", 0.0, [""]
+        self._loaded = b""
+        self._loaded_s = 0.0
+        self._routes = [""]
 
     async def load(self, zones: dict[str, list[ZoneRecord]], contribution: Contribution) -> None:
         """Serve exactly these zones when this returns. Calls must not overlap.
@@ -141,7 +147,8 @@ class NameServerProcess:
         Raises:
             CollaError: The sockets cannot be opened, or the process does not respond. It is then stopped.
         """
-        line, routes = msgspec.json.encode(zones) + b"\n", [one.local_ip for one in default_routes()]
+        line = msgspec.json.encode(zones) + b"\n"
+        routes = [one.local_ip for one in default_routes()]
         if routes != self._routes or (self._process and self._process.returncode is not None):
             await self.close()
         if line == self._loaded and time.monotonic() - self._loaded_s < RELOAD_S:
@@ -149,7 +156,8 @@ class NameServerProcess:
         try:
             process = self._process or await self._start(contribution)
             assert process.stdin is not None and process.stdout is not None
-            self._process, self._routes = process, routes
+            self._process = process
+            self._routes = routes
             async with asyncio.timeout(LOAD_TIMEOUT_S):
                 process.stdin.write(line)
                 await process.stdout.readexactly(1)
@@ -160,7 +168,8 @@ class NameServerProcess:
         except asyncio.CancelledError:
             await self.close()  # Its acknowledgment would otherwise be taken for that of the next zones.
             raise
-        self._loaded, self._loaded_s = line, time.monotonic()
+        self._loaded = line
+        self._loaded_s = time.monotonic()
 
     async def _start(self, contribution: Contribution) -> asyncio.subprocess.Process:
         with contextlib.ExitStack() as stack:
@@ -174,7 +183,9 @@ class NameServerProcess:
 
     async def close(self) -> None:
         """Stop the process, if it runs."""
-        process, self._process, self._loaded = self._process, None, b""
+        process = self._process
+        self._process = None
+        self._loaded = b""
         if process is not None:
             await kill_process(process)
 
@@ -197,7 +208,8 @@ class ZoneSolver:
     kind = "dns-01"
 
     def __init__(self, core: Callable[[], Core], board: ChallengeBoard) -> None:
-        self._core, self._board = core, board
+        self._core = core
+        self._board = board
 
     def list_names(self, domain: GroupDomain, hosts: Sequence[str]) -> list[str]:
         return list(

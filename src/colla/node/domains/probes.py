@@ -22,7 +22,8 @@ from colla.node.links.addresses import format_address
 PROBE_HOST = "colla-probe.invalid"
 """A request for this host gets a gateway's nonce. The name exists nowhere (RFC 2606)."""
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
-HTTP_PORT, HTTPS_PORT = 80, 443
+HTTP_PORT = 80
+HTTPS_PORT = 443
 PROBE_TIMEOUT_S = 5.0
 BODY_BYTES_MAX = 256
 

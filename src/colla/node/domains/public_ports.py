@@ -121,7 +121,8 @@ class PublicPorts:
 
     def suggest_fix(self, public_port: int) -> str:
         """Return what the node's owner must do if `public_port` cannot be reached from the Internet."""
-        mapper, local_ip = self.mappers[public_port], default_routes()[0].local_ip
+        mapper = self.mappers[public_port]
+        local_ip = default_routes()[0].local_ip
         firewall = f"incoming TCP connections to port {mapper.port}"
         if mapper.mapping.double_nat_ip:
             return (

@@ -74,7 +74,10 @@ class PublishedPortManager:
         settings: SettingsStore,
         notify: Callable[[LocalEvent], None],
     ) -> None:
-        self._core, self._forwards, self._settings, self._notify = core, forwards, settings, notify
+        self._core = core
+        self._forwards = forwards
+        self._settings = settings
+        self._notify = notify
         self._open: dict[str, OpenPort] = {}
         self._failed: dict[str, tuple[CollaError, float]] = {}
         """Why a port could not be opened, and the monotonic time of the next attempt."""
@@ -87,12 +90,14 @@ class PublishedPortManager:
         self._failed = {key: one for key, one in self._failed.items() if key in wanted}
         for key, (port, name, target) in wanted.items():
             if key in self._open:
-                self._open[key].forward.host_name, self._open[key].forward.to = name, target
+                self._open[key].forward.host_name = name
+                self._open[key].forward.to = target
             elif key not in self._failed or self._failed[key][1] <= time.monotonic():
                 await self._try_to_open(port, name, target)
 
     def _list_wanted(self) -> dict[str, tuple[PublicPort, str, ContainerPort | None]]:
-        core, wanted = self._core(), dict[str, tuple[PublicPort, str, ContainerPort | None]]()
+        core = self._core()
+        wanted = dict[str, tuple[PublicPort, str, ContainerPort | None]]()
         is_allowed = IS_LINUX and core.contribution.public_ports is True
         for domain in core.domains.list_served_here() if is_allowed else ():
             for port in domain.settings.ports:
@@ -114,7 +119,8 @@ class PublishedPortManager:
             self._failed[port.label] = error, time.monotonic() + RETRY_S
             return
         self._failed.pop(port.label, None)
-        local, is_udp = listener.getsockname()[1], port.protocol == "udp"
+        local = listener.getsockname()[1]
+        is_udp = port.protocol == "udp"
         forward = (PublicUdpForward if is_udp else PublicTcpForward)(self._forwards, name, local, target)
         secret = self._core().identity.secret.seed
         mapper = PortMapper(local, "UDP" if is_udp else "TCP", secret, external_port=port.number)
@@ -139,7 +145,8 @@ class PublishedPortManager:
 
     def _check_port(self, domain: GroupDomain, port: PublicPort) -> Finding:
         core = self._core()
-        node, opened = core.node_name(core.identity.node), self._open.get(port.label)
+        node = core.node_name(core.identity.node)
+        opened = self._open.get(port.label)
         what = f"Port {port.label} of {node}"
         try:
             find_target(core.catalog.service(port.service), port)
@@ -172,7 +179,8 @@ def _is_behind_router() -> bool:
 def _listen(port: PublicPort, contribution: Contribution) -> socket.socket:
     """Return a socket on all addresses. Raises `CollaError` (`port_not_allowed` or `port_in_use`)."""
     is_shifted = port.number < UNPRIVILEGED_PORT_MIN and _is_behind_router()
-    number, has_ipv6 = port.number + LOW_PORT_OFFSET * is_shifted, socket.has_dualstack_ipv6()
+    number = port.number + LOW_PORT_OFFSET * is_shifted
+    has_ipv6 = socket.has_dualstack_ipv6()
     # The router sends ports 80 and 443 there, so this service would get the traffic of every domain.
     if port.protocol != "udp" and number in (contribution.https_ports or HIGH_PORTS):
         message = f"The node cannot listen on port {number}/tcp: the gateway needs it for HTTPS."

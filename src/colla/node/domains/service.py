@@ -189,7 +189,9 @@ class HttpsService:
         wanted = core.contribution.https_ports, found and found[1].sha256
         if not is_wanted or self._started_with != wanted:
             await self._stop_listening()
-            self._started_with, self.error, self._restart_s = wanted, None, 0.0
+            self._started_with = wanted
+            self.error = None
+            self._restart_s = 0.0
         if not is_wanted or (self.caddy is None and time.monotonic() < self._restart_s):
             return []
         served = self.certificates.list_served()
@@ -214,7 +216,8 @@ class HttpsService:
         self._restart_pause_s = min(2 * self._restart_pause_s, RESTART_PAUSE_MAX_S)
         if not IS_LINUX:
             raise CollaError("not_supported", "Only Linux nodes can be gateways.", "Choose another node.")
-        core, stack = self._core(), self._listening
+        core = self._core()
+        stack = self._listening
         program = await self._find_caddy()
         with contextlib.ExitStack() as sockets, translate_disk_errors(self._directory):
             listeners = [sockets.enter_context(one) for one in open_listeners(core.contribution)]
@@ -233,7 +236,8 @@ class HttpsService:
         use_router = self._settings.current.port_mapping
         self.ports = PublicPorts(local_ports, core.identity.secret.seed, use_router=use_router)
         stack.push_async_callback(self.ports.close)
-        self.caddy, self.board.web_root = caddy, caddy.directory / CHALLENGES_DIRECTORY
+        self.caddy = caddy
+        self.board.web_root = caddy.directory / CHALLENGES_DIRECTORY
         return caddy
 
     async def _find_caddy(self) -> Path:
@@ -250,7 +254,8 @@ class HttpsService:
         await self._listening.aclose()
 
     async def _publish(self, served: list[str]) -> None:
-        core, ports = self._core(), self.ports
+        core = self._core()
+        ports = self.ports
         # While the addresses are unknown, the last ones stay published, so that DNS records can be matched.
         addresses = core.domains.describe_gateway(core.identity.node).addresses
         if ports is not None and ports.is_settled:

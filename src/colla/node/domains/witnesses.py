@@ -63,9 +63,11 @@ class PortWitnesses:
 
     def _list_outside_nodes(self, address: str) -> list[NodeId]:
         """Return the online nodes that neither share the public `address` nor are linked through the LAN."""
-        core, found = self._core(), []
+        core = self._core()
+        found = []
         for node in core.context.online_peers():
-            path, entry = self._links.path(node), core.presence.entry(node)
+            path = self._links.path(node)
+            entry = core.presence.entry(node)
             linked = host_names([path.address]) if path is not None and path.direct else ()
             announced = host_names(entry.announcement.addresses) if entry is not None else ()
             if address not in (*linked, *announced) and all(map(is_public_ip, linked)):

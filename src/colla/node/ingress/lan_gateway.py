@@ -88,7 +88,8 @@ class LanGatewayManager:
         The result is empty if the token is invalid or this node has none of those addresses.
         """
         await self._refresh()
-        gateway, holder = self._gateway, self._access_tokens.find_holder(password)
+        gateway = self._gateway
+        holder = self._access_tokens.find_holder(password)
         if holder is None:
             return []
         return [

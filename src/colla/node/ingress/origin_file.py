@@ -32,7 +32,8 @@ class StoredOrigins(msgspec.Struct, frozen=True):
 
 def load_origin_history(directory: Path) -> OriginHistory:
     """Return the history that is stored in a group's directory, and that stores its changes there."""
-    path, lock = directory / ORIGINS_NAME, asyncio.Lock()
+    path = directory / ORIGINS_NAME
+    lock = asyncio.Lock()
 
     async def save(bindings: dict[str, OriginBinding]) -> None:
         async with lock:

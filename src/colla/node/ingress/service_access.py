@@ -362,9 +362,11 @@ class NodeTunnels:
         self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None
     ) -> ByteStream:
         connect = functools.partial(self._connect, header, port)
-        key, subject = self._token_of(header.replica), (peer, header)
+        key = self._token_of(header.replica)
+        subject = (peer, header)
 
-        policy, is_for_oidc = None, False
+        policy = None
+        is_for_oidc = False
         is_own = _is_own_request(self._core(), peer, header)
 
         def add_identity(head: bytes) -> bytes:
@@ -406,7 +408,8 @@ class NodeTunnels:
     def _verify_caller(self, peer: NodeId, header: TunnelHeader) -> tuple[Service, str]:
         """Return a tunnel's service and its caller's identity headers, which hold for this loop iteration."""
         core = self._core()
-        identity, service = build_identity_headers(core, peer, header), core.catalog.service(header.service)
+        identity = build_identity_headers(core, peer, header)
+        service = core.catalog.service(header.service)
         assert service is not None
         if not self._identities:
             asyncio.get_running_loop().call_soon(self._identities.clear)
@@ -498,7 +501,8 @@ def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> st
         RequestRejectedError: If the peer or service is unknown, or if the caller is anonymous and the service
             is not public.
     """
-    target, member = core.catalog.service(header.service), core.membership.owner_of(peer)
+    target = core.catalog.service(header.service)
+    member = core.membership.owner_of(peer)
     reason = "This service is only for members of its group. Access it through a member's local gateway."
     if target is None or member is None:
         raise RequestRejectedError(403, "not_allowed", reason)
@@ -511,7 +515,8 @@ def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> st
                 + _format_header("Member-Id", member.hex())
             )
         case ServiceCaller(service):
-            caller, is_own = core.catalog.service(service), _is_own_request(core, peer, header)
+            caller = core.catalog.service(service)
+            is_own = _is_own_request(core, peer, header)
             if caller is None or not (is_own or _may_act_for(core, peer, caller, target)):
                 reason = (
                     f"No service that this node may run lists {target.name} in `uses`. If it was just "
@@ -671,7 +676,8 @@ class GatewayListeners:
             lan_server = LanGateway(
                 self._resolver, self._tunnels, SystemRandom(), listener, self.access_tokens, self._origins
             )
-            lan_server.public, lan_server.dashboard = self.public, self.remote_dashboard
+            lan_server.public = self.public
+            lan_server.dashboard = self.remote_dashboard
             lan_server.requests = self._local.requests
             lan_server.deploy_handler = self.deploy_handler
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
@@ -697,7 +703,8 @@ class GatewayListeners:
 
     async def close_proxy_socket(self) -> None:
         """Close the socket of `open_proxy_socket` and its connections, if it is open."""
-        proxied, self._proxied = self._proxied, None
+        proxied = self._proxied
+        self._proxied = None
         if proxied is not None:
             await proxied.close()
 
@@ -710,7 +717,8 @@ class GatewayListeners:
             await self.public.access_log.close()
 
     async def _close_contributed(self) -> None:
-        contributed, self.lan_gateway = self.lan_gateway, None
+        contributed = self.lan_gateway
+        self.lan_gateway = None
         self._contribution = ()
         if contributed is not None:
             await contributed.close()

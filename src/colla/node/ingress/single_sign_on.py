@@ -50,7 +50,8 @@ _OIDC_PREFIX = f"{OIDC_PATH}/".encode()
 
 def describe_member_user(core: Core, member: MemberId) -> SignedInUser:
     """Return the user as whom single sign-on presents a member."""
-    name, info = core.member_name(member), core.membership.member(member)
+    name = core.member_name(member)
+    info = core.membership.member(member)
     return SignedInUser(member.hex(), name, name, str(info.role) if info else "", member)
 
 
@@ -160,18 +161,18 @@ class OidcProviders:
             return make_text_response(503, text)
         from colla.gateway.oidc import OidcContext
 
-        headers, specification = request.headers, service.specification
+        headers = request.headers
+        specification = service.specification
         origins = [f"https://{host}" for host in list_service_hosts(core, service)]
         if specification.base_url:
             origins.insert(0, specification.base_url)  # Gateways translate it into the visitor's own origin.
-        user, issuer = None, f"http://{headers.get('host', '')}"
+        user = None
+        issuer = f"http://{headers.get('host', '')}"
         if is_front:
             user = _find_user(core, headers.get("x-colla-member-id", ""), headers.get("x-colla-token-id", ""))
             origins.insert(0, f"{headers.get('x-forwarded-proto', 'http')}://{headers.get('host', '')}")
-            issuer, request = (
-                origins[0] + OIDC_PATH,
-                request._replace(target=request.target[len(OIDC_PATH) :]),
-            )
+            issuer = origins[0] + OIDC_PATH
+            request = request._replace(target=request.target[len(OIDC_PATH) :])
         origins = origins or [f"http://{core.display_name(service)}.localhost:{self.gateway_port}"]
         redirects = specification.oidc_redirects
         context = OidcContext(

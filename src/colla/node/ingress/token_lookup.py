@@ -113,7 +113,8 @@ class NodeAccessTokens:
         return self._describe(token) if token else None
 
     def _describe(self, token: AccessToken) -> TokenHolder:
-        core, grant = self._core(), token.grant
+        core = self._core()
+        grant = token.grant
         group = core.membership.group_name
         domain = core.domains.find(grant.operator_domain) if grant.operator_domain else None
         operates = (
@@ -134,7 +135,8 @@ class NodeAccessTokens:
     def list_accessible_services(self) -> dict[ServiceId, str]:
         core = self._core()
         scopes = [one.grant.services for one in core.access_tokens.list_all(now()) if one.state == "valid"]
-        named, grants_all = {service for one in scopes for service in one}, () in scopes
+        named = {service for one in scopes for service in one}
+        grants_all = () in scopes
         return {
             one.id: core.display_name(one) for one in core.catalog.services() if grants_all or one.id in named
         }
@@ -142,7 +144,8 @@ class NodeAccessTokens:
     # -- sessions over HTTPS
 
     def issue_session(self, key: bytes, service: ServiceId, host: str) -> bytes:
-        core, secret = self._core(), SecretKey(key)
+        core = self._core()
+        secret = SecretKey(key)
         domain = core.domains.find(host)
         listed = domain.settings.gateways if domain else ()
         gateways = list(dict.fromkeys((core.identity.node, *listed, *self._list_proxied_gateways())))
@@ -201,16 +204,19 @@ class NodeAccessTokens:
 
         Host names outside the group's domains follow if some gateway is behind a reverse proxy.
         """
-        core, holder = self._core(), self.find_holder(password)
+        core = self._core()
+        holder = self.find_holder(password)
         if holder is None:
             return []
-        links, has_proxy = [], bool(self._list_proxied_gateways())
+        links = []
+        has_proxy = bool(self._list_proxied_gateways())
         for domain in core.domains.list_all():
             hosted = reversed(self.list_hosted(domain.login_host).items())
             urls = {one.name: f"https://{host}/" for host, one in hosted if holder.may_use(one.id)}
             serving = core.domains.list_serving(domain, now())
             works = any(one.has_certificate(domain.login_host, now().wall_s) for one in serving)
-            text, fix = f"No gateway serves {domain.login_host} yet.", Fix("check_domain", domain=domain.name)
+            text = f"No gateway serves {domain.login_host} yet."
+            fix = Fix("check_domain", domain=domain.name)
             warning = Finding("warning", "domain_not_served", text, fixes=(fix,))
             if urls or holder.sees_dashboard:
                 link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"

@@ -27,7 +27,8 @@ class WatchedStream:
     __slots__ = ("_on_abort", "_stream", "delivery_reports")
 
     def __init__(self, stream: ByteStream, on_abort: Callable[[], None]) -> None:
-        self._stream, self._on_abort = stream, on_abort
+        self._stream = stream
+        self._on_abort = on_abort
         self.delivery_reports = False
 
     # These two return the inner coroutine, which saves a frame for every request.

@@ -37,7 +37,8 @@ def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[st
     Raises:
         OSError: The group directory could not be removed.
     """
-    directory, problems = directory.absolute(), []
+    directory = directory.absolute()
+    problems = []
     if IS_LINUX and (directory / CONTAINER_RUNTIME_NAME).is_dir():
         problems = _remove_from_engines(RuntimeDirectory(directory / CONTAINER_RUNTIME_NAME))
         _release_scope()
@@ -78,7 +79,8 @@ def _remove_from_engines(runtime: RuntimeDirectory) -> list[str]:
 
     runtime.kill_all()
     stop_podman_service(runtime)
-    replicas, problems = [paths.path.name for paths in runtime.list_replica_paths()], []
+    replicas = [paths.path.name for paths in runtime.list_replica_paths()]
+    problems = []
     for replica in replicas:
         remove_tree(get_secrets_dir(replica))
     try:

@@ -148,7 +148,10 @@ class InstallerServer:
         await self._bundles.close()
 
     async def _stop_listening(self) -> None:
-        listener, router, self._listener, self._port_mapper = self._listener, self._port_mapper, None, None
+        listener = self._listener
+        router = self._port_mapper
+        self._listener = None
+        self._port_mapper = None
         if listener is not None:
             listener.close()
         await self._connection_tasks.cancel_and_wait()
@@ -227,7 +230,8 @@ class InstallerServer:
         fetches = {one: self._bundles.start_fetch(one) for one in offered if not one.file}
         if fetches:
             await asyncio.wait(fetches.values(), timeout=FETCH_WAIT_S)
-        installers, warnings = [], []
+        installers = []
+        warnings = []
         for one in offered:
             result = fetches[one].result() if one in fetches and fetches[one].done() else one
             if isinstance(result, CollaError):

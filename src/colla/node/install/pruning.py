@@ -62,7 +62,8 @@ class UnusedFilePruner:
         images = await asyncio.to_thread(
             engine_images.list_reachable_images, engine_images.get_image_prefix()
         )
-        before, self._unused_images = self._unused_images, list(filter(self._is_unused, images))
+        before = self._unused_images
+        self._unused_images = list(filter(self._is_unused, images))
         for image in self._unused_images:
             # A replica may have started while the previous image was being removed.
             if image in before and self._is_unused(image):
@@ -85,7 +86,8 @@ class UnusedFilePruner:
         if (installation := find_installation()) is None:
             return
         unused = await asyncio.to_thread(list_prunable_programs, installation)
-        before, self._unused_programs = self._unused_programs, unused
+        before = self._unused_programs
+        self._unused_programs = unused
         for program in (one for one in unused if one in before):
             # A directory with a version's name must always be complete.
             doomed = program.rename(program.with_name(f"{UNPACKING_PREFIX}{os.urandom(4).hex()}"))

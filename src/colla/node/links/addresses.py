@@ -197,7 +197,8 @@ def is_on_lan(address: str) -> bool:
     parts = _split(address)
     if parts is None or (text := _usable_ip(parts[0])) is None:
         return False
-    ip, states = ipaddress.ip_address(text), read_interface_states()
+    ip = ipaddress.ip_address(text)
+    states = read_interface_states()
     for name, entries in psutil.net_if_addrs().items():
         is_lan = name in states and not states[name].is_point_to_point and (ip.is_private or ip.version == 6)
         for entry in entries:

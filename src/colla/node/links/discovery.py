@@ -134,8 +134,10 @@ class LanDiscovery:
 
     async def close(self) -> None:
         """Withdraw the announcement and stop listening. This never raises."""
-        zeroconf, self._zeroconf = self._zeroconf, None
-        browser, self._browser = self._browser, None
+        zeroconf = self._zeroconf
+        self._zeroconf = None
+        browser = self._browser
+        self._browser = None
         self._resolving.cancel()
         with contextlib.suppress(OSError, ZeroconfError, TimeoutError):
             async with asyncio.timeout(START_TIMEOUT_S):

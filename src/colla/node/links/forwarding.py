@@ -45,7 +45,8 @@ from colla.tasks import BackgroundTasks
 
 logger = logging.getLogger("colla.forwarding")
 
-TO_FORWARDER_STREAM, FROM_FORWARDER_STREAM = "forward", "forwarded"
+TO_FORWARDER_STREAM = "forward"
+FROM_FORWARDER_STREAM = "forwarded"
 FORWARDING_STREAMS = (TO_FORWARDER_STREAM, FROM_FORWARDER_STREAM)
 FORWARDED_PRIORITY = -1
 """The QUIC priority of packets that a node forwards for others. Its own streams have 0 or more."""
@@ -220,7 +221,9 @@ class PacketForwarding:
     # -- forwarding for others --------------------------------------------------------------------------
 
     def _forward(self, source: NodeId, packet: ForwardedPacket) -> None:
-        policy, me, target = self._policy, self._links.node_id, packet.node
+        policy = self._policy
+        me = self._links.node_id
+        target = packet.node
         is_permitted = policy.is_forwarder(me) and policy.is_member(source) and policy.is_member(target)
         if not is_permitted or target in (source, me):
             self._links.live_counters.count_drop("forwarding_refused")
@@ -302,7 +305,8 @@ class PacketForwarding:
 
         Silence is summed from the planned intervals, so that a suspension of this node does not count.
         """
-        before, self._silence = self._silence, {}
+        before = self._silence
+        self._silence = {}
         for peer, packets in self._links.count_received_packets().items():
             packets_before, silent_s = before.get(peer, (-1, 0.0))
             silent_s = silent_s + elapsed_s if packets == packets_before else 0.0
@@ -330,7 +334,8 @@ class PacketForwarding:
             return
         if route.forwarder is not None and now_s - route.replied_s > ROUTE_TIMEOUT_S:
             self._choose(peer, route, None)
-        probe, current = ForwardedPacket(PacketKind.PROBE, peer), route.forwarder
+        probe = ForwardedPacket(PacketKind.PROBE, peer)
+        current = route.forwarder
         is_working = now_s - route.working_s <= SILENT_AFTER_S
         if current is not None and not is_working:
             route.failed_s[current] = now_s
@@ -386,7 +391,8 @@ class PacketForwarding:
         ):
             return False
         self._dialed_s = {one: at_s for one, at_s in self._dialed_s.items() if now_s - at_s < DIAL_PAUSE_S}
-        self._dialed_s[node], self._dialing[node] = now_s, None
+        self._dialed_s[node] = now_s
+        self._dialing[node] = None
         self._tasks.spawn(self._links.dial(node, ())).add_done_callback(lambda _: self._dialing.pop(node))
         return True
 

@@ -45,7 +45,9 @@ class FrameReader:
     """
 
     def __init__(self, stream: LinkStream, idle_timeout_s: float | None, read_ahead_bytes: int = 0) -> None:
-        self._stream, self._idle_timeout_s, self._read_ahead_bytes = stream, idle_timeout_s, read_ahead_bytes
+        self._stream = stream
+        self._idle_timeout_s = idle_timeout_s
+        self._read_ahead_bytes = read_ahead_bytes
         self._buffer = b""
 
     async def has_more(self, timeout_s: float | None) -> bool:

@@ -123,10 +123,12 @@ class DirectStreamCalls:
 
     async def read(self, receiving: iroh.RecvStream, bytes_max: int) -> bytes:
         """Do the same as `receiving.read`. Raises `iroh.IrohError`."""
-        queue, status = self._queue, self._queue.status_pointer
+        queue = self._queue
+        status = self._queue.status_pointer
         handle = _lib.uniffi_iroh_ffi_fn_clone_recvstream(receiving._handle, status)
         del receiving  # The traceback of an error must not keep the handle, which keeps the UDP socket open.
-        call, key = _lib.uniffi_iroh_ffi_fn_method_recvstream_read(handle, bytes_max), next(_keys)
+        call = _lib.uniffi_iroh_ffi_fn_method_recvstream_read(handle, bytes_max)
+        key = next(_keys)
         _queues[key] = queue
         try:
             _lib.ffi_iroh_ffi_rust_future_poll_rust_buffer(call, _continuation, key)
@@ -147,7 +149,8 @@ class DirectStreamCalls:
 
     async def write(self, sending: iroh.SendStream, data: bytes) -> None:
         """Do the same as `sending.write_all`. Raises `iroh.IrohError`."""
-        queue, status = self._queue, self._queue.status_pointer
+        queue = self._queue
+        status = self._queue.status_pointer
         encoded = len(data).to_bytes(_LENGTH_BYTES) + data
         buffer = _make_buffer(_BytesView(len(encoded), encoded), status)
         del encoded  # A stalled write would keep this copy.
@@ -155,7 +158,8 @@ class DirectStreamCalls:
             queue.raise_error()
         handle = _lib.uniffi_iroh_ffi_fn_clone_sendstream(sending._handle, status)
         del sending
-        call, key = _lib.uniffi_iroh_ffi_fn_method_sendstream_write_all(handle, buffer), next(_keys)
+        call = _lib.uniffi_iroh_ffi_fn_method_sendstream_write_all(handle, buffer)
+        key = next(_keys)
         _queues[key] = queue
         try:
             _lib.ffi_iroh_ffi_rust_future_poll_void(call, _continuation, key)

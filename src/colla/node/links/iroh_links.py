@@ -680,7 +680,8 @@ class IrohLinks:
             self._counters.count_drop("link_closed", peer_state.drop_pending_frames())
             self._forget_if_untracked(peer_state)
             return
-        last_frames, peer_state.queue = peer_state.queue, FrameQueue()
+        last_frames = peer_state.queue
+        peer_state.queue = FrameQueue()
         link.closed = True
         self._closing_links.spawn(link.close_gracefully(reason, last_frames))
         self._on_link_gone(peer_state, reason)
@@ -765,7 +766,8 @@ class IrohLinks:
 
         Idempotent.
         """
-        endpoint, self._endpoint = self._endpoint, None
+        endpoint = self._endpoint
+        self._endpoint = None
         if endpoint is None:
             return
         self.close_all("the node has stopped")

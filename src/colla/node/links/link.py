@@ -394,7 +394,8 @@ class IrohStream:
         Pending reads and writes raise `LinkError(close_reason)`. A half that has already ended is returned as
         None. The halves must be let go of, because each one keeps the node's UDP socket open.
         """
-        sending, receiving = self._sending, self._receiving
+        sending = self._sending
+        receiving = self._receiving
         self._sending = self._receiving = None
         if not (self._finished and self._read_to_end):
             self.close_reason = close_reason
@@ -406,7 +407,8 @@ class IrohStream:
 
     def _notify_if_closed(self) -> None:
         if self._sending is None and self._receiving is None and self._on_end is not None:
-            on_end, self._on_end = self._on_end, None
+            on_end = self._on_end
+            self._on_end = None
             on_end(self)
 
     async def _run(self, operation: Coroutine[Any, Any, _Result]) -> _Result:

@@ -30,7 +30,8 @@ from colla.tasks import spawn_awaited
 
 PAYLOAD_BYTES_MAX = 64 * 1024 - 64
 """A payload and its header must fit into one message of iroh's relay protocol."""
-DATAGRAM_BYTES_MIN, DATAGRAM_BYTES_MAX = 20, 2048
+DATAGRAM_BYTES_MIN = 20
+DATAGRAM_BYTES_MAX = 2048
 BATCH_HEADER_BYTES = 3
 SMALL_BYTES_MAX = 600
 """Packets up to this size, such as acknowledgments and heartbeats, are not dropped for being late."""
@@ -82,7 +83,8 @@ class ForwardedPacket(NamedTuple):
         """Return the datagrams of a batch as separate packets, or else this packet alone."""
         if self.kind is not PacketKind.BATCH:
             return [self]
-        payload, size = self.payload, int.from_bytes(self.payload[1:BATCH_HEADER_BYTES])
+        payload = self.payload
+        size = int.from_bytes(self.payload[1:BATCH_HEADER_BYTES])
         return [
             ForwardedPacket(PacketKind.DATAGRAM, self.node, payload[:1] + payload[at : at + size])
             for at in range(BATCH_HEADER_BYTES, len(payload), size)
@@ -102,7 +104,8 @@ def decode_packet(record: bytes) -> ForwardedPacket | None:
         raise FrameError("a forwarded packet has no header")
     if record[0] > PacketKind.MARK:
         return None
-    kind, payload = PacketKind(record[0]), record[1 + KEY_BYTES :]
+    kind = PacketKind(record[0])
+    payload = record[1 + KEY_BYTES :]
     if kind is PacketKind.DATAGRAM:
         is_valid = 1 < len(payload) <= 1 + DATAGRAM_BYTES_MAX
     elif kind is PacketKind.BATCH:
@@ -240,7 +243,8 @@ class PacketSender:
 
     def _take(self) -> list[bytes]:
         """Remove the records for one write from the queue, dropping the large ones that would be late."""
-        now_s, bytes_left = self._clock(), self._write_bytes_max()
+        now_s = self._clock()
+        bytes_left = self._write_bytes_max()
         is_congested = bool(self._marks) and now_s - self._marks[0] > (self._rtt_min_s or 0.0) + DELAY_MAX_S
         records = []
         while self._queue and bytes_left > 0:

@@ -104,7 +104,8 @@ class PeerRpc:
     """The client and the server of all RPCs of one node."""
 
     def __init__(self, core: Callable[[], Core], links: Links) -> None:
-        self._core, self._links = core, links
+        self._core = core
+        self._links = links
         self._handlers: dict[str, _RpcHandler] = {}
         self._pending = FairPool(PENDING_CALLS_MAX, idle_s=math.inf)
         self._pools: dict[tuple[str, NodeId | None], FairPool] = {}
@@ -336,7 +337,8 @@ class _RpcChannel:
     """One end of a call's stream. Methods raise `LinkError`, `FrameError` and `TimeoutError`."""
 
     def __init__(self, stream: LinkStream, idle_timeout_s: float | None) -> None:
-        self._stream, self._idle_timeout_s = stream, idle_timeout_s
+        self._stream = stream
+        self._idle_timeout_s = idle_timeout_s
         self._reader = FrameReader(stream, idle_timeout_s=None)
         self.inputs_error: Exception | None = None
         """What the inputs raised, if `send_inputs` has aborted the stream for that reason."""

@@ -55,7 +55,8 @@ OTHER_PORTS_MAX = 3
 """How many other ports are tried through UPnP if another device on the LAN has mapped this one."""
 PMP_PORT = 5351
 SSDP_ADDRESS = ("239.255.255.250", 1900)
-ROUTES, ROUTES6 = Path("/proc/net/route"), Path("/proc/net/ipv6_route")
+ROUTES = Path("/proc/net/route")
+ROUTES6 = Path("/proc/net/ipv6_route")
 PORT_TAKEN, ONLY_PERMANENT_LEASES = "718", "725"
 """UPnP error codes."""
 _SERVICE = re.compile(r"urn:schemas-upnp-org:service:WAN(IP|PPP)Connection:\d")
@@ -260,7 +261,8 @@ class PortMapper:
     async def _upnp(
         self, route: DefaultRoute, control: _UpnpControl, lifetime_s: int
     ) -> tuple[str, int, int]:
-        port, lease_s = self._external_port, lifetime_s
+        port = self._external_port
+        lease_s = lifetime_s
         for _ in range(2 + OTHER_PORTS_MAX):
             mapping_key = {"RemoteHost": "", "ExternalPort": port, "Protocol": self._protocol}
             if not lifetime_s:

@@ -189,7 +189,8 @@ class Reachability:
         mapping = self._mapping
         targets = classify_addresses((self._configured_address, mapping.address, mapping.address6))
         resolved = [address for name in targets.names for address in await resolve(*name)]
-        before, self._candidates = self._candidates, (*targets.numeric, *resolved)[:EXTERNAL_MAX]
+        before = self._candidates
+        self._candidates = (*targets.numeric, *resolved)[:EXTERNAL_MAX]
         for address in dict.fromkeys((*before, *self._candidates)):
             if self._endpoint is None:
                 return

@@ -72,9 +72,20 @@ PROTOCOLS = ("iroh-relay-v2", "iroh-relay-v1")
 CHALLENGE_BYTES = 16
 CHALLENGE_CONTEXT = "iroh-relay handshake v1 challenge signature"
 
-SERVER_CHALLENGE, CLIENT_AUTH, CONFIRMED, DENIED = 0, 1, 2, 3
-CLIENT_DATAGRAM, CLIENT_BATCH, RELAYED_DATAGRAM, RELAYED_BATCH = 4, 5, 6, 7
-ENDPOINT_GONE, PING, PONG, HEALTH, RESTARTING, STATUS = 8, 9, 10, 11, 12, 13
+SERVER_CHALLENGE = 0
+CLIENT_AUTH = 1
+CONFIRMED = 2
+DENIED = 3
+CLIENT_DATAGRAM = 4
+CLIENT_BATCH = 5
+RELAYED_DATAGRAM = 6
+RELAYED_BATCH = 7
+ENDPOINT_GONE = 8
+PING = 9
+PONG = 10
+HEALTH = 11
+RESTARTING = 12
+STATUS = 13
 PING_BYTES = 8
 SAME_ENDPOINT_CONNECTED = 1
 
@@ -182,7 +193,8 @@ class RelayServer:
 
     async def close(self) -> None:
         """Disconnect every client and stop listening."""
-        runner, self._runner = self._runner, None
+        runner = self._runner
+        self._runner = None
         if self._listener is not None:
             self._listener.close()
         await asyncio.gather(*(client.socket.close() for client in self._clients.values()))
@@ -246,7 +258,9 @@ class RelayServer:
         # The message holds the key, followed by the length-prefixed signature.
         if len(data) != 2 + KEY_BYTES + SIGNATURE_BYTES or data[0] != CLIENT_AUTH:
             return None
-        key, length, signature = data[1 : 1 + KEY_BYTES], data[1 + KEY_BYTES], data[2 + KEY_BYTES :]
+        key = data[1 : 1 + KEY_BYTES]
+        length = data[1 + KEY_BYTES]
+        signature = data[2 + KEY_BYTES :]
         signed = blake3(challenge, derive_key_context=CHALLENGE_CONTEXT).digest()
         if length != SIGNATURE_BYTES or not verify(key, signed, signature):
             await _deny(socket, "the signature is invalid")
@@ -414,10 +428,12 @@ class RelayManager:
         old = None
         if self._relay is None or self._relay.port != port:
             new = await self._start_server(port) if url else None
-            old, self._relay = self._relay, new
+            old = self._relay
+            self._relay = new
         # Set this before closing the old relay, which can be slow. Otherwise `_reconcile_loop` would restart
         # it.
-        self._url, self.problem = url, ""
+        self._url = url
+        self.problem = ""
         if old is not None:
             await old.close()
 
@@ -493,7 +509,8 @@ class RelayManager:
         offered = self._offered_relays()
         before = self._checked_urls
         if time.monotonic() - self._checked_s > CHECK_CACHE_S:
-            self._checked_urls, self._checked_s = {}, time.monotonic()
+            self._checked_urls = {}
+            self._checked_s = time.monotonic()
         for url in offered:
             if url not in self._checked_urls and len(self._checked_urls) < OFFERS_MAX:
                 # A single DNS failure must not remove a relay.
@@ -507,7 +524,8 @@ class RelayManager:
     def _offered_relays(self) -> dict[str, bool]:
         """Map online nodes' sorted relays to whether this member offers each."""
         core = self._core()
-        me, owner_of = core.identity.node, core.membership.owner_of
+        me = core.identity.node
+        owner_of = core.membership.owner_of
         public_hosts = list(map(get_relay_host, list_known_public_relays(core, self._settings.current)))
         urls: dict[str, bool] = {}
         for node in core.presence.present():

@@ -101,7 +101,8 @@ def list_risks(
     core: Core, observed: GroupObservation, reports: Iterable[FaultToleranceInfo]
 ) -> dict[ServiceId, ServiceAtRisk]:
     """Return the active services that are down or, according to `reports`, may have no spare."""
-    forecasts, risks = {one.service: tuple(one.forecasts.values()) for one in reports}, {}
+    forecasts = {one.service: tuple(one.forecasts.values()) for one in reports}
+    risks = {}
     for service in (one for one in core.catalog.services() if one.active):
         name = core.display_name(service)
         if risk := find_risk(core.context, observed, service, name, forecasts.get(name, ())):
@@ -117,7 +118,8 @@ def find_risk(
     forecasts: Iterable[FailureForecastInfo],
 ) -> ServiceAtRisk | None:
     """Return why the active service `name` is down or has no spare, or None if it survives `forecasts`."""
-    volume, explain = observed.volumes.get(service.id), (Fix("explain_service"),)
+    volume = observed.volumes.get(service.id)
+    explain = (Fix("explain_service"),)
     trouble = volume.trouble if volume else ""
     if trouble or not observed.locations.get(service.id):
         if offline := list_missed_nodes(context, observed, service, ""):
@@ -136,7 +138,8 @@ def find_risk(
 def _find_obstacle(
     context: Context, observed: GroupObservation, service: Service, forecast: FailureForecastInfo
 ) -> RiskCause | None:
-    blocker, nodes = forecast.blocked_by, context.membership.nodes()
+    blocker = forecast.blocked_by
+    nodes = context.membership.nodes()
     if len(nodes) == 1:
         return RiskCause("single_node", "This group has only one node", fixes=(Fix("invite"),))
     if blocker and (offline := list_missed_nodes(context, observed, service, blocker)):
@@ -178,7 +181,8 @@ def _find_refusing_node(context: Context, service: Service) -> RiskCause | None:
 
 
 def _describe_refusal(context: Context, service: Service, node: NodeId, refusal: PolicyRefusal) -> RiskCause:
-    name, specification = context.node_name(node), service.specification
+    name = context.node_name(node)
+    specification = service.specification
     if refusal.code in REFUSAL_FIXES:
         predicate, fix = REFUSAL_FIXES[refusal.code]
         value = specification.environment * (fix.action == "allow_environment")
@@ -213,7 +217,8 @@ def group_by_cause(
 def _describe_offline(
     context: Context, observed: GroupObservation, offline: Mapping[NodeId, None], is_down: bool
 ) -> RiskCause:
-    names, sites = sorted(map(context.node_name, offline)), list(dict.fromkeys(map(context.site_of, offline)))
+    names = sorted(map(context.node_name, offline))
+    sites = list(dict.fromkeys(map(context.site_of, offline)))
     fixes = (Fix("explain_service"),) * is_down
     code = choose_cause(observed.offline_causes.get(node, "nodes_offline") for node in offline)
     online_sites = map(context.site_of, context.presence.present())

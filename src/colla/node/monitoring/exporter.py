@@ -62,8 +62,11 @@ class NodeMetricsCollector(Collector):
         history: AvailabilityHistory,
         now_ms: int,
     ) -> None:
-        self._core, self._sampler, self._requests = core, sampler, requests
-        self._history, self._now_ms = history, now_ms
+        self._core = core
+        self._sampler = sampler
+        self._requests = requests
+        self._history = history
+        self._now_ms = now_ms
         self._listed = [one for one in core.catalog.services() if not one.trashed_ms]
         self._services: dict[str, Service] = {
             core.display_name(one): one for one in self._listed[:SERVICES_MAX]
@@ -86,7 +89,8 @@ class NodeMetricsCollector(Collector):
         ]
 
     def _collect_node(self) -> Iterator[Metric]:
-        core, sampler = self._core, self._sampler
+        core = self._core
+        sampler = self._sampler
         info = GaugeMetricFamily("colla_node_info", "This node.", labels=["group", "node", "version"])
         info.add_metric([core.membership.group_name, core.node_name(core.identity.node), build_version()], 1)
         yield info
@@ -101,14 +105,16 @@ class NodeMetricsCollector(Collector):
         yield _make_gauge(
             "node_disk_size_bytes", "The size of the disk with colla's data.", sampler.totals[2]
         )
-        contributed_bytes, used_bytes = core.contribution.disk_bytes, core.holdings.bytes_given()
+        contributed_bytes = core.contribution.disk_bytes
+        used_bytes = core.holdings.bytes_given()
         yield _make_gauge(
             "node_contributed_disk_bytes", "Disk space offered to the group.", contributed_bytes
         )
         yield _make_gauge("node_contributed_disk_used_bytes", "The offered space that is in use.", used_bytes)
 
     def _collect_group(self) -> Iterator[Metric]:
-        core, services = self._core, self._services
+        core = self._core
+        services = self._services
         online = {one.name: core.presence.is_present(one.id) for one in core.membership.nodes()[:NODES_MAX]}
         yield _make_family("peer_online", "Whether this node sees that node online.", online, "peer")
         yield _make_gauge(
@@ -130,7 +136,8 @@ class NodeMetricsCollector(Collector):
         yield _make_family("service_incidents", "Incidents in the last 90 days.", incidents)
 
     def _collect_usage(self) -> Iterator[Metric]:
-        sampler, services = self._sampler, self._services
+        sampler = self._sampler
+        services = self._services
         readings = {
             name: sampler.readings[one.id] for name, one in services.items() if one.id in sampler.readings
         }

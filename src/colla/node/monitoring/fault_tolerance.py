@@ -116,7 +116,8 @@ async def describe_fault_tolerance(
             for service in services
         )
     )
-    sites, by_site = group_by_site(core.context), dict[bytes, dict[str, ServiceForecast]]()
+    sites = group_by_site(core.context)
+    by_site = dict[bytes, dict[str, ServiceForecast]]()
     for site, nodes in sites.items():
         for forecast in forecast_failure(core.context, observed, *nodes):
             by_site.setdefault(forecast.service, {})[site] = forecast
@@ -190,12 +191,14 @@ def _add_sites(
         text += f' `spread = "nodes"` keeps its volume at one site{fire}.'
     if not stopping or not service.spreads_over_sites:
         return replace(report, summary=f"{report.summary} {text}")
-    hint, fixes = "", list[Fix]()
+    hint = ""
+    fixes = list[Fix]()
     if first.blocked_by in ("data", "quorum", "disks") and service.volume_replicas:
         if service.volume_replicas == 1:
             fixes = [Fix("scale_volume", value="3")]
         elif len(eligible) < 3 and first.blocked_by != "data":
-            hint, fixes = "Automatic failover needs a third site.", [Fix("invite")]
+            hint = "Automatic failover needs a third site."
+            fixes = [Fix("invite")]
         else:
             hint = "Its copies spread by themselves over the sites that stay online and have room."
     return replace(
@@ -288,7 +291,8 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
 def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
     found: dict[ServiceId, tuple[DomainAccess, ...]] = {}
     for domain in core.domains.list_all():
-        gateways, is_own_zone = core.domains.list_gateways(domain), domain.settings.dns == DNS_OWN_ZONE
+        gateways = core.domains.list_gateways(domain)
+        is_own_zone = domain.settings.dns == DNS_OWN_ZONE
         servers = [one.node for one in gateways if one.is_online and one.is_name_server]
         access = DomainAccess(
             tuple(one.node for one in core.domains.list_serving(domain, now())),
@@ -309,7 +313,8 @@ async def _describe_tolerance(
     forecasts: dict[NodeId, ServiceForecast],
     without_unstable: Blocker,
 ) -> FaultToleranceInfo:
-    name, node_name = local.core.display_name(service), local.core.node_name
+    name = local.core.display_name(service)
+    node_name = local.core.node_name
     volume = observed.volumes.get(service.id)
     involved = [*observed.locations[service.id]]
     involved += [one.node for one in volume.replicas if one.role != "former"] if volume else []
@@ -366,7 +371,8 @@ def check_availability(name: str, volume: VolumeStatus) -> list[Finding]:
 
 async def _check_volume(local: ObservingNode, service: Service, volume: VolumeStatus) -> list[Finding]:
     """Return why writes wait, are refused soon, or may be on one disk against the owner's settings."""
-    name, by_code = local.core.display_name(service), {one.code: one for one in volume.findings}
+    name = local.core.display_name(service)
+    by_code = {one.code: one for one in volume.findings}
     capture = await fetch_capture_report(local.snapshot_service, service.id, volume.primary)
     over_limit = [one for one in check_capture(name, capture) if one.code == "over_limit"]
     has_standby = sum(one.role != "former" for one in volume.replicas) > 1
@@ -385,7 +391,8 @@ async def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:
     if lacks_job_quorum(local.core, service):
         with contextlib.suppress(CollaError):  # This node's copy of the ledger is reported instead.
             await local.core_client.submit(FetchJobLedger(service.id))
-    name, texts = local.core.display_name(service), list_job_problems(local.core, service, now().wall_s)
+    name = local.core.display_name(service)
+    texts = list_job_problems(local.core, service, now().wall_s)
     code = "jobs_skipped" if lacks_job_quorum(local.core, service) else "jobs_at_risk"
     return [warn_about_service(name, code, text, Fix("explain_service")) for text in texts]
 
@@ -435,7 +442,8 @@ def _check_runtimes(core: Core, service: Service) -> list[Finding]:
     )
     if not lacking:
         return []
-    name, steps = core.display_name(service), [f"{what} on {node}" for node, what in lacking]
+    name = core.display_name(service)
+    steps = [f"{what} on {node}" for node, what in lacking]
     text = f"To let more nodes run {name}, install {', '.join(steps[:NODES_NAMED_MAX])}."
     hint = explain_runtime_search(service.specification.runtimes or {})
     return [warn_about_service(name, "runtime_missing", text, hint=hint)]

@@ -44,7 +44,10 @@ from colla.node.storage.durable_files import replace_file, translate_disk_errors
 log = logging.getLogger(__name__)
 
 FORMAT_VERSION: Final = 2
-COLLECT_S, PUSH_S, SAVE_S, PULL_S = 2.0, 30.0, 300.0, 3600.0
+COLLECT_S = 2.0
+PUSH_S = 30.0
+SAVE_S = 300.0
+PULL_S = 3600.0
 SETTLE_S: Final = 10.0
 """After a start or a sleep, a node needs this long to learn who is online and what has changed."""
 RPC_TIMEOUT_S: Final = 3.0
@@ -96,7 +99,10 @@ class AvailabilityHistory:
     def __init__(
         self, directory: Path, core: Callable[[], Core], rpc: PeerRpc, clock: Callable[[], Instant]
     ) -> None:
-        self._directory, self._core, self._rpc, self._clock = directory, core, rpc, clock
+        self._directory = directory
+        self._core = core
+        self._rpc = rpc
+        self._clock = clock
         self._timelines: dict[ServiceId, list[AvailabilitySpan]] = {}
         self._unsaved: dict[ServiceId, bool] = {}
         """The timelines that differ from their files, and whether an incident is among the differences."""
@@ -123,13 +129,18 @@ class AvailabilityHistory:
 
     def collect(self) -> None:
         """Add what this node has observed since the last call."""
-        core, before, now = self._core(), self._last, self._clock()
-        self._last, passed_s = now, now.boot_s - before.boot_s
+        core = self._core()
+        before = self._last
+        now = self._clock()
+        self._last = now
+        passed_s = now.boot_s - before.boot_s
         if passed_s > SETTLE_S or abs(now.wall_s - before.wall_s - passed_s) > CLOCK_STEP_S:
             self._awake_s = now.boot_s
         is_witness = before.boot_s - self._awake_s >= SETTLE_S and self._may_contribute(core.identity.node)
-        collected, self._collected = self._collected, {}
-        stranded_ms, self._stranded_ms = self._stranded_ms, {}
+        collected = self._collected
+        self._collected = {}
+        stranded_ms = self._stranded_ms
+        self._stranded_ms = {}
         future_ms = now.wall_ms + CLOCK_SKEW_MS
         for service in core.catalog.services():
             # Erasing the whole future would lose the history whenever the clock is too slow for a while.
@@ -172,12 +183,14 @@ class AvailabilityHistory:
         return role is not None and role.allows_agent(AgentKind.DISPATCHER)
 
     def _merge(self, service: ServiceId, source: NodeId, spans: Sequence[AvailabilitySpan]) -> None:
-        core, last_ms = self._core(), self._clock().wall_ms + CLOCK_SKEW_MS
+        core = self._core()
+        last_ms = self._clock().wall_ms + CLOCK_SKEW_MS
         if core.catalog.service(service) is None or not self._may_contribute(source):
             return
         is_trusted = core.context.may_master(service, source)
         timeline = self._timelines.setdefault(service, [])
-        before, is_changed = _identify_incidents(timeline), False
+        before = _identify_incidents(timeline)
+        is_changed = False
         for span in spans:
             span = replace(span, end_ms=min(span.end_ms, last_ms), is_trusted=span.is_trusted and is_trusted)
             is_changed |= merge_span(timeline, span)
@@ -201,7 +214,8 @@ class AvailabilityHistory:
 
     async def push(self) -> None:
         """Send the observations since the last push to all online nodes. Those that miss them pull later."""
-        unpushed, self._unpushed = self._unpushed, {}
+        unpushed = self._unpushed
+        self._unpushed = {}
         spans = [(service, one) for service, timeline in unpushed.items() for one in timeline]
         for first in range(0, len(spans), PUSH_SPANS_MAX):
             request = TimelinePush(spans[first : first + PUSH_SPANS_MAX])
@@ -231,13 +245,16 @@ class AvailabilityHistory:
         That is all of them after either node was offline, and hourly from a random peer. A peer that does not
         respond is asked again in the next few calls.
         """
-        context, now_s = self._core().context, self._clock().boot_s
+        context = self._core().context
+        now_s = self._clock().boot_s
         peers = list(filter(self._may_contribute, context.online_peers()))[:PEERS_ASKED_MAX]
-        before, self._pulls_left = self._pulls_left, {}
+        before = self._pulls_left
+        self._pulls_left = {}
         chosen = SystemRandom().choice(peers) if peers and now_s >= self._pull_due_s else None
         self._pull_due_s = now_s + PULL_S if chosen else self._pull_due_s
         for peer in peers:
-            entry, has_responded = context.presence.entry(peer), True
+            entry = context.presence.entry(peer)
+            has_responded = True
             session = (context.start_number_of(peer), entry.since_s if entry else 0.0, self._awake_s)
             for service in context.catalog.services():
                 key = (peer, service.id, session)

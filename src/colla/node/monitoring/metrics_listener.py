@@ -44,7 +44,8 @@ class MetricsListener:
         self.token = token
         self.address = ""
         """The `ADDRESS:PORT` on which it listens."""
-        self._render, self._content_type = render, content_type
+        self._render = render
+        self._content_type = content_type
         self._server: asyncio.Server | None = None
         self._pool = FairPool(CONNECTIONS_MAX)
         self._tasks = BackgroundTasks()

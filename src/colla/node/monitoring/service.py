@@ -65,7 +65,8 @@ class MonitoringService:
         replicas: ReplicaManager,
         core_client: CoreClient,
     ) -> None:
-        self._core, self._core_client = core, core_client
+        self._core = core
+        self._core_client = core_client
         own = directory / "monitoring"
         self._settings_path = own / "endpoint.json"
         self.requests = RequestCounter()
@@ -166,13 +167,15 @@ class MonitoringService:
                 await self._close_listener()
                 await self._open_stored_endpoint()
                 raise
-            self.endpoint, self.endpoint_error = settings, ""
+            self.endpoint = settings
+            self.endpoint_error = ""
 
     async def disable_endpoint(self) -> None:
         """Close the endpoint and delete its token. Raises `CollaError` if the file cannot be deleted."""
         async with self._changing:
             await asyncio.to_thread(self._write_settings, None)
-            self.endpoint, self.endpoint_error = None, ""
+            self.endpoint = None
+            self.endpoint_error = ""
             await self._close_listener()
 
     def _write_settings(self, settings: MetricsEndpointSettings | None) -> None:
@@ -211,6 +214,7 @@ class MonitoringService:
         return listener.address
 
     async def _close_listener(self) -> None:
-        listener, self._listener = self._listener, None
+        listener = self._listener
+        self._listener = None
         if listener is not None:
             await listener.close()

@@ -38,10 +38,12 @@ def list_lan_neighbors(core: Core, links: Links) -> list[NodeId]:
 
 async def choose_site(get_core: Callable[[], Core], links: Links, post: Callable[[CoreEvent], None]) -> str:
     """Wait until this node has joined, and return the site of a stable node on its LAN, or else a new one."""
-    polls, site = 0, ""
+    polls = 0
+    site = ""
     while not site:
         core = get_core()
-        context, me = core.context, core.membership.node(core.identity.node)
+        context = core.context
+        me = core.membership.node(core.identity.node)
         if me is not None:
             polls += 1
             for node in context.online_peers()[:DIALED_MAX] if polls % 4 == 1 else ():
@@ -65,11 +67,13 @@ async def choose_site(get_core: Callable[[], Core], links: Links, post: Callable
 
 def check_site(core: Core, links: Links) -> list[Finding]:
     """Return a warning for `colla doctor` if a stable node of another site is on this node's LAN."""
-    own, site_of = core.own.announced.site, core.context.site_of
+    own = core.own.announced.site
+    site_of = core.context.site_of
     other = next((node for node in list_lan_neighbors(core, links) if site_of(node) not in ("", own)), None)
     if other is None or not own:
         return [Finding("ok", "site", f"This node is at the site {own}.")] if own else []
-    name, site = core.node_name(other), site_of(other)
+    name = core.node_name(other)
+    site = site_of(other)
     text = (
         f"This node is at the site {own}, but appears to share a LAN with {name} at the site {site}. colla "
         "assumes that two sites do not fail together."

@@ -21,7 +21,8 @@ def list_volume_nodes(observed: GroupObservation, service: Service) -> list[Node
 
 def list_standbys(core: Core, observed: GroupObservation, service: Service) -> tuple[StandbyInfo, ...]:
     """Return the nodes that store the service's volume or else its files, and that offer to run it."""
-    stored, found = list_volume_nodes(observed, service), []
+    stored = list_volume_nodes(observed, service)
+    found = []
     for node, report in observed.reports.items() if service.replicas == 1 else ():
         for one in report.services:
             if one.service != service.id or one.has_replica or not (one.accepts or one.is_doubtful):

@@ -28,7 +28,8 @@ def summarize_timeline(
     dates = [today - timedelta(days=ago) for ago in range(DAYS - 1, -1, -1)]
     starts = [int(datetime.combine(one, time()).timestamp() * 1000) for one in dates]
     days = tuple(map(_summarize_day, [timeline] * DAYS, dates, starts, [*starts[1:], now_ms]))
-    up_s, down_s = sum(one.up_s for one in days), sum(one.down_s for one in days)
+    up_s = sum(one.up_s for one in days)
+    down_s = sum(one.down_s for one in days)
     incidents = list_incidents(timeline, now_ms, is_active=is_active)
     recent = tuple(one for one in incidents if one.end_s * 1000 > starts[0])
     return UptimeResponse(name, up_s / (up_s + down_s) if up_s + down_s else None, days, recent)

@@ -41,7 +41,8 @@ PERIODS: Final[dict[UsagePeriod, tuple[int, int]]] = {"hour": (30, 120), "day": 
 """The seconds per step and the number of steps of each period."""
 FIELDS: Final = 5
 """The number of values in a sample. Their order is that of `ResourceUsage`."""
-SAMPLE_S, SAVE_S = 15.0, 3600.0
+SAMPLE_S = 15.0
+SAVE_S = 3600.0
 FRESH_S: Final = 2.0
 """A sample is reused for this long, which bounds the work that queries and scrapes can cause."""
 STATS_TIMEOUT_S: Final = 2.0
@@ -79,10 +80,12 @@ class UsageRing(msgspec.Struct, array_like=True):
             for skipped in range(max(low, high - steps + 1), high + 1):
                 for field in range(FIELDS):
                     values[skipped % steps * FIELDS + field] = math.nan
-            self.last_step, self.weights = step, [0.0] * FIELDS
+            self.last_step = step
+            self.weights = [0.0] * FIELDS
         for field, value in enumerate(sample):
             if value is not None:
-                place, before = step % steps * FIELDS + field, self.weights[field]
+                place = step % steps * FIELDS + field
+                before = self.weights[field]
                 self.weights[field] += weight
                 values[place] = (
                     (values[place] * before + value * weight) / (before + weight) if before else value
@@ -158,8 +161,12 @@ class UsageSampler:
         requests: RequestCounter,
         clock: Callable[[], Instant],
     ) -> None:
-        self._directory, self._path, self._core, self._clock = directory, path, core, clock
-        self._replicas, self._requests = replicas, requests
+        self._directory = directory
+        self._path = path
+        self._core = core
+        self._clock = clock
+        self._replicas = replicas
+        self._requests = requests
         self.current: dict[ServiceId, Sample] = {}
         self.readings: dict[ServiceId, ReplicaReading] = {}
         self.totals = (0, 0, 0)
@@ -189,7 +196,8 @@ class UsageSampler:
             found = await asyncio.gather(*map(self._read_replica, services))
             readings = {one.id: reading for one, reading in zip(services, found, strict=True) if reading}
             now = self._clock()
-            passed_s, self._sampled_s = now.boot_s - self._sampled_s, now.boot_s
+            passed_s = now.boot_s - self._sampled_s
+            self._sampled_s = now.boot_s
             interval_s = passed_s if passed_s <= 4 * SAMPLE_S else None
             self._forget_removed_services()
             self.current = self._measure(services, readings, interval_s)
@@ -227,21 +235,25 @@ class UsageSampler:
                 return None
             return round(max(0.0, now - before) / interval_s, 4)
 
-        counted, self._counted = self._counted, {}
+        counted = self._counted
+        self._counted = {}
         rates: dict[ServiceId, tuple[float | None, ...]] = {}
         for service, counts in self._requests.services.items():
             self._counted[service] = (sum(counts.by_status), counts.by_status[-1])
             rates[service] = tuple(map(per_second, self._counted[service], counted.get(service, (0, 0))))
         idle = (per_second(0, 0),) * 2
         total = tuple(sum(filter(None, column)) for column in zip(idle, *rates.values(), strict=True))
-        busy_s, self.busy_s = self.busy_s, _measure_busy_s()
-        memory, disk = psutil.virtual_memory(), psutil.disk_usage(str(self._directory))
+        busy_s = self.busy_s
+        self.busy_s = _measure_busy_s()
+        memory = psutil.virtual_memory()
+        disk = psutil.disk_usage(str(self._directory))
         # Like `df`, this leaves out the blocks that are reserved for root.
         self.totals = (psutil.cpu_count() or 1, memory.total, disk.used + disk.free)
         used = (per_second(self.busy_s, busy_s), memory.total - memory.available, disk.used)
         samples: dict[ServiceId, Sample] = {THIS_NODE: (*used, *(total if interval_s else idle))}
         for one in services:
-            reading, before = readings.get(one.id), self.readings.get(one.id)
+            reading = readings.get(one.id)
+            before = self.readings.get(one.id)
             disk_bytes = self._measure_disk(one)
             if len(samples) > SERVICES_MAX or not (reading or disk_bytes or one.id in rates):
                 continue
@@ -257,7 +269,8 @@ class UsageSampler:
 
     def _measure_disk(self, service: Service) -> int:
         """Return the bytes of the service's files and of its volume with its snapshots on this node."""
-        core, specification = self._core(), service.specification
+        core = self._core()
+        specification = service.specification
         controller = core.volumes.controllers.get(service.id)
         volume_bytes = controller.voter.contents.disk_bytes if controller is not None else 0
         return volume_bytes + (specification.object_bytes if core.holdings.holds(specification.object) else 0)
@@ -275,7 +288,8 @@ class UsageSampler:
     async def on_query(self, peer: NodeId, query: NodeUsageQuery) -> NodeUsageReport:
         """Return what the member who owns `peer` may see of this node's usage."""
         core = self._core()
-        member, is_owner = core.membership.owner_of(peer), self._has_same_owner(peer)
+        member = core.membership.owner_of(peer)
+        is_owner = self._has_same_owner(peer)
         await self.refresh()
         subjects = [THIS_NODE] + [
             one.id

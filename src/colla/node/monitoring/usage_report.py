@@ -72,7 +72,8 @@ async def collect_usage(
                 nodes.append(NodeUsageInfo(_sum_series(name, [(name, current, history)]), *report.totals))
             else:
                 parts.setdefault(subject, []).append((name, current, history))
-    me, services = core.membership.owner_of(core.identity.node), []
+    me = core.membership.owner_of(core.identity.node)
+    services = []
     for one in [service] if service else [one for one in core.catalog.services() if not one.trashed_ms]:
         found = parts.get(one.id, [])
         services.append(

@@ -373,7 +373,8 @@ class ChunkStore:
                 write_durably(temporary, data)
                 with self._lock:
                     # The reservation ends in the same step, or another thread would count the chunk twice.
-                    self._reserved_bytes, reserved = self._reserved_bytes - reserved, 0
+                    self._reserved_bytes = self._reserved_bytes - reserved
+                    reserved = 0
                     return self._install_chunk(chunk, temporary, len(data))
         finally:
             with self._lock:
@@ -396,7 +397,8 @@ class ChunkStore:
             self._on_chunk_missing(chunk)
             raise ChunkMissingError(chunk) from None
         except OSError as error:
-            data, reason = b"", f"it cannot be read: {error.strerror}"
+            data = b""
+            reason = f"it cannot be read: {error.strerror}"
         if digest(data) == chunk:
             return data
         self._on_corrupt_chunk(chunk, reason)

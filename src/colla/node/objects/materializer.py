@@ -220,10 +220,8 @@ class ObjectMaterializer:
         A standby compares its files when its node starts, so that a failover need not read them all.
         """
         if self._written_this_boot(object_id, target) is None:
-            marker, path = (
-                _TargetMarker(str(target), "", object_id, self._boot_id, True),
-                self._marker_path_for(target),
-            )
+            marker = _TargetMarker(str(target), "", object_id, self._boot_id, True)
+            path = self._marker_path_for(target)
             with ignore_disk_full():
                 path.write_bytes(msgspec.msgpack.encode(marker))
                 os.utime(path, ns=(began_ns, began_ns))
@@ -382,7 +380,8 @@ class _CachingChunkReader:
     def read(self, piece: ChunkSlice) -> memoryview:
         """Return the bytes of a slice of a chunk. Raises like `ChunkStore.read`, or `BadManifestError`."""
         if piece.chunk.id != self._id:
-            self._data, self._id = self._chunk_store.read(piece.chunk.id), piece.chunk.id
+            self._data = self._chunk_store.read(piece.chunk.id)
+            self._id = piece.chunk.id
         if len(self._data) != piece.chunk.size:
             raise BadManifestError("A chunk's size does not match the manifest.")
         return memoryview(self._data)[piece.start : piece.end]

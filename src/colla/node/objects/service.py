@@ -77,7 +77,11 @@ HOLDERS_MAX = 64
 """The maximum number of nodes that are asked for an object."""
 GET_ATTEMPTS_MAX = 3
 """How many times a get is attempted if local chunks turn out to be corrupt while the target is written."""
-STORING, COPYING, FETCHING, WRITING, CHECKING = "storing", "copying", "fetching", "writing", "checking"
+STORING = "storing"
+COPYING = "copying"
+FETCHING = "fetching"
+WRITING = "writing"
+CHECKING = "checking"
 
 
 @dataclass(slots=True, eq=False)
@@ -132,11 +136,14 @@ class ObjectTransfer:
 
     def enter_phase(self, phase: str, total_bytes: int = 0) -> None:
         """Start the next phase and reset the byte counts."""
-        self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes
+        self.phase = phase
+        self.done_bytes = 0
+        self.total_bytes = total_bytes
 
     def on_progress(self, progress: TransferProgress) -> None:
         """Update the byte counts of the current phase."""
-        self.done_bytes, self.total_bytes = progress.done_bytes, progress.total_bytes
+        self.done_bytes = progress.done_bytes
+        self.total_bytes = progress.total_bytes
 
 
 class TransferRegistry:

@@ -360,7 +360,8 @@ class _Fetch:
         try:
             await self._request_chunks(holder)
         except _HolderDroppedError as dropped:
-            holder.failure, holder.sent_wrong_data = str(dropped), dropped.sent_wrong_data
+            holder.failure = str(dropped)
+            holder.sent_wrong_data = dropped.sent_wrong_data
         except (LinkError, FrameError) as error:
             holder.failure = str(error) or type(error).__name__
         except TimeoutError:

@@ -72,7 +72,8 @@ class CustomEnvironments:
             )
         kind = await self._probe_kind(arguments)
         self._check_kind(kind)
-        before, current = self._settings.current.custom_environments, self._settings.current.contribution
+        before = self._settings.current.custom_environments
+        current = self._settings.current.contribution
         self._settings.update(custom_environments=(*before, CustomEnvironmentConfig(kind, arguments)))
         try:
             if kind not in current.environments:
@@ -91,7 +92,8 @@ class CustomEnvironments:
         Raises:
             CollaError: `not_found` if no custom environment has this kind.
         """
-        attached, current = self._settings.current.custom_environments, self._settings.current.contribution
+        attached = self._settings.current.custom_environments
+        current = self._settings.current.contribution
         programs = tuple(program for program in attached if program.kind != kind)
         if len(programs) == len(attached):
             hint = (

@@ -39,7 +39,8 @@ SHELL_SIGNAL_BASE: Final = 128
 
 def classify_exit(replica_exit: ReplicaExit, kind: str) -> FailureCode:
     """Return the code of a replica's failure. `kind` is the environment that ran it."""
-    reason, code = replica_exit.reason, replica_exit.code
+    reason = replica_exit.reason
+    code = replica_exit.code
     if replica_exit.cause is not None:
         return replica_exit.cause
     if reason == "out_of_memory":

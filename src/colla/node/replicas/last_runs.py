@@ -19,7 +19,8 @@ from colla.node.runner import now
 log = logging.getLogger(__name__)
 
 RUNS_NAME = "last-runs"
-UPDATE_INTERVAL_S, SAVE_INTERVAL_S = 3.0, 600.0
+UPDATE_INTERVAL_S = 3.0
+SAVE_INTERVAL_S = 600.0
 StoredRuns = dict[ServiceId, tuple[int, int]]
 """For each service, a version and when it last served (Unix time in milliseconds)."""
 
@@ -28,7 +29,8 @@ class LastRuns:
     """Remembers across restarts which version of each service last served on this node, and when."""
 
     def __init__(self, core: Callable[[], Core], directory: Path) -> None:
-        self._core, self._path = core, directory / RUNS_NAME
+        self._core = core
+        self._path = directory / RUNS_NAME
         self._runs: StoredRuns = {}
         with contextlib.suppress(OSError, *DECODE_ERRORS):  # Without the file, no run is claimed.
             self._runs = msgspec.msgpack.decode(self._path.read_bytes(), type=StoredRuns)

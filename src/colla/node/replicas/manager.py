@@ -182,7 +182,8 @@ class PrepareProgressLogger:
 
     def __init__(self, service: str, on_advance: Callable[[], None] = lambda: None) -> None:
         """`on_advance` is called for each report that is neither a keepalive nor a repetition."""
-        self._service, self._on_advance = service, on_advance
+        self._service = service
+        self._on_advance = on_advance
         self._last = protocol.PrepareProgress()
         self._last_logged_s = time.monotonic()
 
@@ -243,7 +244,8 @@ class ReplicaManager:
         self._command_for_kind = command_for_kind
         self._workload_access = workload_access
         self._secret = secret
-        self._volumes, self._is_trusted = volumes, is_trusted
+        self._volumes = volumes
+        self._is_trusted = is_trusted
         self._contributed_cpus = contributed_cpus
         self._errors: dict[str, str] = {}
         self._clients: dict[str, EnvironmentClient] = {}
@@ -403,10 +405,8 @@ class ReplicaManager:
         A `hidden` replica must later be passed to `reveal` or `remove_hidden`. Its changes to a volume belong
         to `trial`.
         """
-        specification, on_progress = (
-            effect.specification,
-            partial(self._post, ReplicaProgressed(effect.replica)),
-        )
+        specification = effect.specification
+        on_progress = partial(self._post, ReplicaProgressed(effect.replica))
         kind = choose_environment(specification, self._supervisors)
         client = self._clients.get(kind)
         if client is None:
@@ -417,7 +417,8 @@ class ReplicaManager:
         try:
             if effect.specification.volume is not None and any((self.directory / HIDDEN_DIRECTORY).glob("*")):
                 await self._list_and_adopt(kind, client)
-            files, has_volume = specification.object.hex(), specification.volume is not None
+            files = specification.object.hex()
+            has_volume = specification.volume is not None
             tracked = TrackedReplica(kind, effect.service, specification.version, files, has_volume)
             self._tracked[effect.replica] = tracked
             if hidden:
@@ -600,7 +601,8 @@ class ReplicaManager:
     ) -> tuple[protocol.ReplicaStatus, ...]:
         """List an environment's replicas. The first call adopts those from before the node's restart."""
         hidden = set(self._hidden)  # One of them may be revealed or removed while the list is on its way.
-        everything, listed = await client.list(), []
+        everything = await client.list()
+        listed = []
         for status in everything:
             if status.replica_id in hidden or status.replica_id in self._hidden:
                 continue
@@ -738,7 +740,8 @@ class ReplicaManager:
     async def _record_exit(
         self, replica: ReplicaId, replica_exit: protocol.ReplicaExit, code: FailureCode
     ) -> None:
-        output, client = replica_exit.last_lines, self._clients.get(self._tracked[replica].kind)
+        output = replica_exit.last_lines
+        client = self._clients.get(self._tracked[replica].kind)
         if client is not None and len(output) >= protocol.EXIT_LINES_MAX:
             # The cause often precedes a long stack trace, so fetch the full log if it is available quickly.
             with contextlib.suppress(CollaError, TimeoutError):
@@ -1090,5 +1093,6 @@ def _summarize_exit(replica_exit: protocol.ReplicaExit) -> str:
         label, separator, _ = line.partition(" | ")
         return not (separator and (label == RUN_LOG_LABEL or label.startswith(JOB_LOG_PREFIX)))
 
-    text, lines = replica_exit.message or replica_exit.reason, list(filter(is_own, replica_exit.last_lines))
+    text = replica_exit.message or replica_exit.reason
+    lines = list(filter(is_own, replica_exit.last_lines))
     return f"{text.rstrip('.')}: {lines[-1]}" if lines else text

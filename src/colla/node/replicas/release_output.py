@@ -26,7 +26,9 @@ log = logging.getLogger(__name__)
 LINES_MAX, LINE_CHARS_MAX = 1000, 1000
 """Only the last lines are kept, and each is cut to this length."""
 PROGRAM_LINES_MAX: Final = 100
-COMMAND_PREFIX, PROGRAM_PREFIX, WARNING_PREFIX = "[release] ", "[new version] ", "[warning] "
+COMMAND_PREFIX = "[release] "
+PROGRAM_PREFIX = "[new version] "
+WARNING_PREFIX = "[warning] "
 OUTPUT_FORMAT_VERSION: Final = 2
 
 
@@ -44,9 +46,12 @@ class ReleaseOutput:
     def __init__(
         self, path: Path, release_id: int, node_name: str, earlier: Sequence[ServiceLogLine]
     ) -> None:
-        self._path, self._release_id, self._node_name = path, release_id, node_name
+        self._path = path
+        self._release_id = release_id
+        self._node_name = node_name
         self._lines = list(earlier)
-        self._replica, self._count = f"{release_id:x}".ljust(32, "0"), earlier[-1].number if earlier else 0
+        self._replica = f"{release_id:x}".ljust(32, "0")
+        self._count = earlier[-1].number if earlier else 0
 
     async def add_command_lines(self, lines: AsyncIterator[ReplicaLogLine], last_number: int) -> int:
         """Add output of the release command, and return the number of its last line, or `last_number`."""

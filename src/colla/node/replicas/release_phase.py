@@ -60,7 +60,8 @@ COMMANDS_MAX: Final = 2
 TRIAL_MARGIN_S = 3600.0
 """How long the steps of a trial that have no limit of their own may take, such as its snapshot."""
 KEYS_WAIT_S: Final = 60.0
-REPORT_ATTEMPTS_MAX, REPORT_RETRY_S = 30, 1.0
+REPORT_ATTEMPTS_MAX = 30
+REPORT_RETRY_S = 1.0
 START_MARGIN_S: Final = 60.0
 """The environment's own limit for a command that never listens is this much longer than the time limit."""
 
@@ -92,8 +93,13 @@ class ReleasePhaseRunner:
         post: Callable[[CoreEvent], None],
     ) -> None:
         """`directory` holds the output of the latest phase of each service."""
-        self._core, self._replicas, self._volumes = core, replicas, volumes
-        self._files, self._snapshots, self._submit, self._post = files, snapshots, submit, post
+        self._core = core
+        self._replicas = replicas
+        self._volumes = volumes
+        self._files = files
+        self._snapshots = snapshots
+        self._submit = submit
+        self._post = post
         self.outputs = ReleaseOutputStore(directory)
         self._tasks = BackgroundTasks()
         self._commands: dict[ServiceId, asyncio.Task[None]] = {}
@@ -137,7 +143,8 @@ class ReleasePhaseRunner:
 
     async def _prepare_stateless(self, require_assignment: Callable[[], Service]) -> LaunchReplica:
         """Wait for the files and the keys of the secrets."""
-        service, core = require_assignment(), self._core()
+        service = require_assignment()
+        core = self._core()
         name = core.node_name(core.identity.node)
         try:
             await self._files.ensure_local(service.specification.object, core.identity.node)
@@ -203,10 +210,8 @@ class ReleasePhaseRunner:
 
     async def _run_trial(self, effect: LaunchReplica, release_id: int) -> bool:
         """Run the release command and the health check, commit, and return whether the replica now runs."""
-        trial, output = (
-            VolumeTrial(self._volumes.get_volume_replica(effect.service)),
-            self._begin_output(effect),
-        )
+        trial = VolumeTrial(self._volumes.get_volume_replica(effect.service))
+        output = self._begin_output(effect)
         snapshot = self._tasks.spawn(self._snapshots.take_before_release(self._require_version(effect)))
 
         def check() -> None:
@@ -320,7 +325,8 @@ class ReleasePhaseRunner:
         timeout_s = launch.specification.release_timeout_s
         launch = replace(launch, specification=_as_release_command(launch.specification))
         async with self._run_hidden(launch, trial, "The release command"):
-            deadline_s, number = time.monotonic() + timeout_s, 0
+            deadline_s = time.monotonic() + timeout_s
+            number = 0
             while True:
                 status = await self._poll(launch, check)
                 number = await output.add_command_lines(

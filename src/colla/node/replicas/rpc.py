@@ -141,7 +141,8 @@ def check_command(command: tuple[str, ...]) -> None:
 
 def check_exec_permission(core: Core, caller: NodeId, service_id: ServiceId) -> None:
     """Raise `CollaError` (`not_allowed`) unless `caller` may run commands in a service on this node."""
-    service, member = core.catalog.service(service_id), core.membership.owner_of(caller)
+    service = core.catalog.service(service_id)
+    member = core.membership.owner_of(caller)
     if service is None or member is None or not may_change(core.membership, member, service.owner):
         text = "Only the service's owner and administrators may run commands in its replicas."
         raise CollaError("not_allowed", text)
@@ -167,7 +168,8 @@ class ReplicaRpc:
         submit: Callable[[AuditExec], Awaitable[object]],
         start_job: Callable[[ServiceId, str], Awaitable[int]],
     ) -> None:
-        self._submit, self._start_job = submit, start_job
+        self._submit = submit
+        self._start_job = start_job
         self.run_inputs: dict[str, asyncio.Queue[TerminalInput]] = {}
         """The input of each `colla run` that a client of this node has started, by the client's ID for it."""
         self.read_release_output: Callable[[ServiceId, int], Sequence[ServiceLogLine]] = lambda *_: ()
@@ -240,7 +242,8 @@ class ReplicaRpc:
 
         The result is empty if the phase's node refuses or does not respond within five seconds.
         """
-        lines, node = list[ServiceLogLine](), service.release.node
+        lines = list[ServiceLogLine]()
+        node = service.release.node
         if self._core().presence.is_present(node):
             responses = self._rpc.stream(
                 node, READ_RELEASE_OUTPUT, ReleaseOutputRequest(service.id, after), None
@@ -253,7 +256,9 @@ class ReplicaRpc:
 
     def _follow_release_output(self, service: ServiceId) -> Callable[[], Awaitable[list[ServiceLogLine]]]:
         """Return a function that returns the release output that it has not returned yet."""
-        seen, after, due_s = None, 0, 0.0
+        seen = None
+        after = 0
+        due_s = 0.0
 
         async def fetch_new() -> list[ServiceLogLine]:
             nonlocal seen, after, due_s
@@ -356,7 +361,8 @@ class ReplicaRpc:
 
     def _allows_exec(self, node: NodeId, service_id: ServiceId) -> bool:
         core = self._core()
-        entry, service = core.presence.entry(node), core.catalog.service(service_id)
+        entry = core.presence.entry(node)
+        service = core.catalog.service(service_id)
         is_owner = service is not None and service.owner == core.membership.owner_of(core.identity.node)
         is_allowed = entry is not None and entry.announcement.contribution.allows_exec(
             is_service_owner=is_owner
@@ -427,7 +433,8 @@ class ReplicaRpc:
 
     def _may_manage(self, caller: NodeId, service_id: ServiceId, *, as_delegate: bool = False) -> bool:
         core = self._core()
-        service, member = core.catalog.service(service_id), core.membership.owner_of(caller)
+        service = core.catalog.service(service_id)
+        member = core.membership.owner_of(caller)
         if service is None or member is None:
             return caller == core.identity.node
         allowed = (service.owner, *(service.delegates if as_delegate else ()))

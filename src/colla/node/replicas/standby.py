@@ -76,9 +76,13 @@ class StandbyPreparer:
         warm_bytes: Callable[[], int],
         post: Callable[[StandbysChanged], object],
     ) -> None:
-        self._core, self._replicas, self._fetch, self._warm_bytes = core, replicas, fetch, warm_bytes
+        self._core = core
+        self._replicas = replicas
+        self._fetch = fetch
+        self._warm_bytes = warm_bytes
         self._states: dict[ServiceId, StandbyState] = {}
-        self._asked, self._post = asyncio.Event(), post
+        self._asked = asyncio.Event()
+        self._post = post
 
     def list_pinned(self) -> list[str]:
         """Return the hexadecimal IDs of the objects whose artifacts and images must stay."""
@@ -92,7 +96,8 @@ class StandbyPreparer:
         def complete(entry: ServiceReadiness) -> ServiceReadiness:
             version, ran_ms = runs.get(entry.service, (0, 0))
             entry = replace(entry, ran_ms=ran_ms if version == entry.version else 0)
-            service, state = self._core().catalog.service(entry.service), self._states.get(entry.service)
+            service = self._core().catalog.service(entry.service)
+            state = self._states.get(entry.service)
             if not service or not self._needs_preparation(service) or entry.serving_version == entry.version:
                 return entry
             problem = IN_PROGRESS if state is None else state.problem if state.fits else NO_SPACE
@@ -145,11 +150,13 @@ class StandbyPreparer:
             if state.fits:
                 free_bytes -= state.size_bytes
             else:
-                state.problem, state.due_s = IN_PROGRESS, -inf
+                state.problem = IN_PROGRESS
+                state.due_s = -inf
         return [services[key] for key, state in self._states.items() if state.fits]
 
     async def _prepare(self, service: Service) -> None:
-        state, specification = self._states[service.id], service.specification
+        state = self._states[service.id]
+        specification = service.specification
         repair = state.repair_due_s <= now().boot_s
         try:
             await self._fetch(specification.object, self._core().identity.node)

@@ -172,7 +172,8 @@ class WorkloadApiServer:
 
     async def close(self) -> None:
         """Stop listening on the socket."""
-        serving, self._server = self._server, None
+        serving = self._server
+        self._server = None
         if self._listener is not None:
             self._listener.close()
         if serving is not None:
@@ -193,10 +194,8 @@ class WorkloadApiServer:
                 )
             if connection := PooledConnection.find(request.transport):
                 connection.assign((SERVICES, found[1]))
-            running, left = (
-                self._active_requests[found[1]],
-                SHARED_REQUESTS_MAX - self._active_requests.total(),
-            )
+            running = self._active_requests[found[1]]
+            left = SHARED_REQUESTS_MAX - self._active_requests.total()
             if running >= max(GUARANTEED_REQUESTS, left):
                 raise CollaError(
                     "busy",
@@ -288,7 +287,8 @@ class WorkloadApiServer:
         after = request.query.get("start_after", "")
         found: list[protocol.WorkloadKeyInfo] = []
         for entry in self._core().names.entries(prefix + request.query.get("prefix", "")):
-            name, named = entry.path.removeprefix(prefix), entry.current.binding
+            name = entry.path.removeprefix(prefix)
+            named = entry.current.binding
             if named is None or name <= after or name.startswith(SNAPSHOTS_DIRECTORY):
                 continue
             if len(found) == KEYS_PER_PAGE_MAX:
@@ -456,7 +456,8 @@ class EgressServer:
             open_oidc: Returns a stream to a service's OpenID Connect provider.
             open_to_self: Opens a stream from a replica to itself, or raises `TunnelError`.
         """
-        self._open_oidc, self._open_to_self = open_oidc, open_to_self
+        self._open_oidc = open_oidc
+        self._open_to_self = open_to_self
         self._core = core
         self._replicas = replicas
         self._connect = connect
@@ -514,7 +515,8 @@ class EgressServer:
         self, service: ServiceId, destination: str, workload: SocketStream, slot: PoolSlot
     ) -> None:
         """Serve a connection to the egress proxy or to the DNS resolver."""
-        streams, find_block = (workload.reader, workload.writer), partial(self._find_block_reason, service)
+        streams = (workload.reader, workload.writer)
+        find_block = partial(self._find_block_reason, service)
         threads = self._resolver_threads.setdefault(
             service, ThreadPoolExecutor(RESOLVER_THREADS, "colla-egress")
         )

@@ -110,7 +110,8 @@ def create_group(
         )
     with _create_directory_atomically(data_dir, name) as directory:
         # The member's key signs only this once, and is never stored. See `GroupJoiner.run`.
-        member, node = SecretKey(os.urandom(KEY_BYTES)), generate_key(directory, NODE_KEY)
+        member = SecretKey(os.urandom(KEY_BYTES))
+        node = generate_key(directory, NODE_KEY)
         founded = bootstrap_group(
             name,
             ElectionKind(election),
@@ -254,7 +255,8 @@ def use_contacts_of_invite(join_token_text: str, invite_text: str) -> str:
     Raises:
         CollaError: `other_group` if they are for different groups, or an `invite_*` code if one is invalid.
     """
-    join_token, invite = decode_join_token(join_token_text), decode_join_token(invite_text)
+    join_token = decode_join_token(join_token_text)
+    invite = decode_join_token(invite_text)
     if invite.group != join_token.group:
         hint = f"Ask a member of {join_token.group_name} for an invite."
         raise CollaError("other_group", "The invite is for another group.", hint)
@@ -383,7 +385,8 @@ class GroupJoiner:
             except CollaError as error:
                 if str(error) != self.error_message:
                     log.error("joining failed: %s", error)
-                self.error_code, self.error_message = error.code, str(error)
+                self.error_code = error.code
+                self.error_message = str(error)
                 # The token has now expired on both nodes, whichever clock was wrong.
                 expired = (
                     error.code == CLOCKS_DIFFER
@@ -396,7 +399,9 @@ class GroupJoiner:
                 if error.code == NO_RESPONSE:
                     continue  # The attempt already waited.
             else:
-                self.error_code, self.error_message, self.retrying = "", "", False
+                self.error_code = ""
+                self.error_message = ""
+                self.retrying = False
                 return
             await asyncio.sleep(JOIN_RETRY_S)
 

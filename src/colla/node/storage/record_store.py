@@ -151,7 +151,8 @@ class RecordStore:
                     raise
                 self._repair(str(error))
                 durable = self._read()
-            self._failure, self._is_disk_full = "", False
+            self._failure = ""
+            self._is_disk_full = False
         return durable
 
     def persist(self, effect: Persist) -> asyncio.Future[PersistOutcome]:
@@ -196,7 +197,8 @@ class RecordStore:
     def _fail_batch(self, error: BaseException) -> None:
         """Fail the writes that the thread held when it crashed, and all later ones until `load` is called."""
         self._failure = f"internal error ({describe_failure(error)})"
-        batch, self._batch = self._batch, []
+        batch = self._batch
+        self._batch = []
         if batch:
             outcomes: list[PersistOutcome] = [PersistFailed(one[0].id, self._failure) for one in batch]
             batch[0][1].get_loop().call_soon_threadsafe(self._resolve_futures, batch, outcomes)
@@ -262,7 +264,8 @@ class RecordStore:
 
     def _try_commit(self, writes: Sequence[DiskWrite]) -> str:
         """Commit the writes atomically. Return the reason for a failure, or "" on success."""
-        connection, self._is_disk_full = self._connection, False
+        connection = self._connection
+        self._is_disk_full = False
         if connection is None:
             return "the database is not open"
         try:
@@ -365,7 +368,8 @@ class RecordStore:
         return backup.name
 
     def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             # A failed close is equivalent to a crash, from which the next start recovers.
             with contextlib.suppress(sqlite3.Error):

@@ -101,7 +101,8 @@ class WriteAheadLog:
             # With a corrupt header, SQLite would ignore the whole log. The header's values can be found
             # elsewhere.
             self.frames.append(WalFrame(0, 0, 0, valid=False))
-            order, page_bytes = ">" if sys.byteorder == "big" else "<", _page_bytes(database)
+            order = ">" if sys.byteorder == "big" else "<"
+            page_bytes = _page_bytes(database)
             salts = list(_FRAME_HEADER.unpack_from(data, _WAL_HEADER.size)[2:4])
         self.page_bytes = page_bytes
         step = _FRAME_HEADER.size + page_bytes
@@ -175,7 +176,8 @@ def _next_readable(connection: sqlite3.Connection, table: str, fields: str, afte
             break
     else:
         return None
-    bad, good = after + (1 << power) // 2, after + (1 << power)
+    bad = after + (1 << power) // 2
+    good = after + (1 << power)
     while good - bad > 1:
         middle = (bad + good) // 2
         bad, good = (bad, middle) if is_readable(middle) else (middle, good)

@@ -34,7 +34,8 @@ log = logging.getLogger(__name__)
 
 NO_NODE = NodeId(b"")
 REQUEST_S = 0.4
-REQUEST_CHUNKS_MIN, REQUEST_CHUNKS_MAX = 2, 64
+REQUEST_CHUNKS_MIN = 2
+REQUEST_CHUNKS_MAX = 64
 PARALLEL_REQUESTS = 2
 """A second request keeps the link busy during the round trip of the first."""
 UNACKNOWLEDGED_MAX = 256
@@ -125,9 +126,12 @@ class ChunkTransfer:
         """For each standby, what to call when it has fetched chunks, which is progress of its segment."""
         self._queues: dict[NodeId, PrecopyQueue] = {}
         self._served_bytes: Counter[NodeId] = Counter()
-        self._chosen_upstream, self._chosen_s, self._served_s = NO_NODE, 0.0, 0.0
+        self._chosen_upstream = NO_NODE
+        self._chosen_s = 0.0
+        self._served_s = 0.0
         # A standby's state.
-        self._cascade, self._cascade_until_s = wire.CascadeNotice(NO_NODE, ()), 0.0
+        self._cascade = wire.CascadeNotice(NO_NODE, ())
+        self._cascade_until_s = 0.0
         self._request_chunks = REQUEST_CHUNKS_MIN
         self._in_transit: set[bytes] = set()
         """The chunks that a pre-copy or a segment is fetching or storing, so that the other one does not."""
@@ -198,7 +202,8 @@ class ChunkTransfer:
 
     async def announce_to(self, node: NodeId) -> None:
         """As the primary, announce chunks to a standby that has caught up, until the stream fails."""
-        volume_replica, queue = self.volume_replica, PrecopyQueue()
+        volume_replica = self.volume_replica
+        queue = PrecopyQueue()
 
         async def receive_acks() -> None:
             while True:
@@ -214,11 +219,13 @@ class ChunkTransfer:
                 if self._queues.get(node) is queue:
                     del self._queues[node]
                 if self._chosen_upstream == node:
-                    self._chosen_upstream, self._chosen_s = NO_NODE, time.monotonic()
+                    self._chosen_upstream = NO_NODE
+                    self._chosen_s = time.monotonic()
                 volume_replica.notify_waiters()
 
     async def _send_notices(self, queue: PrecopyQueue, channel: wire.ReplicationChannel) -> None:
-        volume_replica, sent = self.volume_replica, (self._chosen_s, tuple[NodeId, ...]())
+        volume_replica = self.volume_replica
+        sent = (self._chosen_s, tuple[NodeId, ...]())
 
         def count_sendable() -> int:
             return min(len(queue.unsent), UNACKNOWLEDGED_MAX - queue.unacknowledged, REQUEST_CHUNKS_MAX)
@@ -246,21 +253,25 @@ class ChunkTransfer:
         self._served_bytes[node] += served_bytes
         is_due = not self._chosen_upstream or now_s - self._chosen_s > CASCADE_REPEAT_S
         if is_due and self._served_bytes[node] >= UPSTREAM_AFTER_BYTES:
-            self._chosen_upstream, self._chosen_s = node, now_s
+            self._chosen_upstream = node
+            self._chosen_s = now_s
             self.volume_replica.notify_waiters()
 
     # -- pre-copy on a standby ------------------------------------------------------------------------------
 
     async def receive_announcements(self, channel: wire.ReplicationChannel) -> None:
         """As a standby, fetch and stage the chunks that the primary announces, until the stream fails."""
-        volume_replica, primary = self.volume_replica, self.volume_replica.ballot.node
-        announced, sending = deque[bytes](), asyncio.Lock()
+        volume_replica = self.volume_replica
+        primary = self.volume_replica.ballot.node
+        announced = deque[bytes]()
+        sending = asyncio.Lock()
 
         async def receive() -> None:
             while True:
                 message = await channel.receive(wire.ReplicationMessage, None)
                 if isinstance(message, wire.CascadeNotice):
-                    self._cascade, self._cascade_until_s = message, time.monotonic() + CASCADE_VALID_S
+                    self._cascade = message
+                    self._cascade_until_s = time.monotonic() + CASCADE_VALID_S
                 elif isinstance(message, wire.PrecopyNotice) and len(announced) < UNACKNOWLEDGED_MAX:
                     announced.extend(message.chunks)
                     volume_replica.notify_waiters()
@@ -334,7 +345,9 @@ class ChunkTransfer:
             MalformedMessageError: The sender does not deliver one of them.
             OSError: The link to the sender failed.
         """
-        found, remaining, began_s = dict[bytes, VolumeChunk](), deque(names), time.monotonic()
+        found = dict[bytes, VolumeChunk]()
+        remaining = deque(names)
+        began_s = time.monotonic()
 
         async def work() -> None:
             while remaining:
@@ -354,7 +367,9 @@ class ChunkTransfer:
 
     async def _fetch_once(self, sender: NodeId, names: list[bytes]) -> dict[bytes, VolumeChunk]:
         """Ask the upstream, if there is one, and then the sender. Chunks that neither has are left out."""
-        found, began_s, upstream = dict[bytes, VolumeChunk](), time.monotonic(), self._cascade.upstream
+        found = dict[bytes, VolumeChunk]()
+        began_s = time.monotonic()
+        upstream = self._cascade.upstream
         if not names:
             return found
         if began_s < self._cascade_until_s and upstream not in (NO_NODE, self.volume_replica.context.node):
@@ -375,11 +390,10 @@ class ChunkTransfer:
     async def _request(
         self, node: NodeId, names: list[bytes], found: dict[bytes, VolumeChunk], idle_s: float
     ) -> None:
-        volume_replica, expected = self.volume_replica, deque(names)
-        request, loop = (
-            wire.VolumeChunkRequest(volume_replica.service, tuple(names)),
-            asyncio.get_running_loop(),
-        )
+        volume_replica = self.volume_replica
+        expected = deque(names)
+        request = wire.VolumeChunkRequest(volume_replica.service, tuple(names))
+        loop = asyncio.get_running_loop()
         async with asyncio.timeout(idle_s) as timeout, volume_replica.connect(node, request) as channel:
             last_chunk_s = loop.time()
             while expected:
@@ -391,7 +405,8 @@ class ChunkTransfer:
                 for chunk in await asyncio.to_thread(_decode_response, response):
                     last_chunk_s = loop.time()
                     if (name := expected.popleft()) == chunk.hash:
-                        found[name], self._received_s = chunk, time.monotonic()
+                        found[name] = chunk
+                        self._received_s = time.monotonic()
 
     # -- serving --------------------------------------------------------------------------------------------
 
@@ -403,8 +418,11 @@ class ChunkTransfer:
         self, node: NodeId, request: wire.VolumeChunkRequest, channel: wire.ReplicationChannel
     ) -> None:
         """Send the requested chunks. A standby waits for those that it lacks while it is itself fetching."""
-        volume_replica, names = self.volume_replica, list(request.chunks)
-        may_wait, began_s, served_bytes = self.is_downstream(node), time.monotonic(), 0
+        volume_replica = self.volume_replica
+        names = list(request.chunks)
+        may_wait = self.is_downstream(node)
+        began_s = time.monotonic()
+        served_bytes = 0
         channel.wait_for_turn = partial(volume_replica.give_way_to_writes, node)
         # A slow link must still deliver each response within the timeout for an upstream.
         bytes_max = BLOCK_BYTES * max(1, len(names) // 8)
@@ -443,7 +461,8 @@ def _split_into_chunks(data: bytes) -> list[VolumeChunk]:
 def _encode_response(
     store: VolumeStore, names: list[bytes], bytes_max: int, stop_at_missing: bool
 ) -> wire.ChunkResponse:
-    parts, size_bytes = list[bytes](), 0
+    parts = list[bytes]()
+    size_bytes = 0
     for name in names:
         if size_bytes >= bytes_max or ((chunk := store.chunks.get(name)) is None and stop_at_missing):
             break
@@ -453,7 +472,9 @@ def _encode_response(
 
 
 def _decode_response(response: wire.ChunkResponse) -> list[VolumeChunk]:
-    data, at, chunks = wire.decompress(response.data), 0, []
+    data = wire.decompress(response.data)
+    at = 0
+    chunks = []
     for size_bytes in response.sizes:
         chunks.append(VolumeChunk.from_data(data[at : at + size_bytes]))
         at += size_bytes

@@ -87,7 +87,9 @@ class ChunkTable:
         Args:
             expires_s: The Unix time until which the chunk is kept without a reference.
         """
-        name, page_hashes, execute = chunk.hash, b"".join(chunk.page_hashes), self._db.execute
+        name = chunk.hash
+        page_hashes = b"".join(chunk.page_hashes)
+        execute = self._db.execute
         row = execute("SELECT content FROM chunks WHERE hash = ?", (name,)).fetchone()
         if row is None:
             content = execute("INSERT INTO contents VALUES (NULL, ?)", (chunk.data,)).lastrowid

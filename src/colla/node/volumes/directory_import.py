@@ -70,7 +70,8 @@ class ImportSender:
     """Sends the entries that a volume lacks, and counts the outcomes. Reports name paths below `target`."""
 
     def __init__(self, target: bytes, *, overwrite: bool) -> None:
-        self._target, self._overwrite = target, overwrite
+        self._target = target
+        self._overwrite = overwrite
         self._wanted: list[FileEntry] = []
         self._unanswered: deque[FileEntry] = deque()
         """The entries that were sent and have no verdict yet."""
@@ -91,7 +92,8 @@ class ImportSender:
             if entry is None:
                 yield self._report("comparing")
             elif self._plan(entry, verdict) == ADDED:
-                added_bytes, added_entries = added_bytes + entry.size, added_entries + 1
+                added_bytes = added_bytes + entry.size
+                added_entries = added_entries + 1
         await perform(ImportCall(added_bytes=added_bytes, added_entries=added_entries))
         yield self._report("estimate")
         changes = itertools.chain.from_iterable(map(read, self._wanted))
@@ -203,7 +205,8 @@ class DirectoryImport(ImportSender):
         for count in range(1, len(names) + 1):
             yield FileEntry(b"/".join(names[:count]), DIRECTORY, 0o755)
         for path, found in tree.walk():
-            entry, target = tree.make_entry(path, found), self._target + b"/" + path
+            entry = tree.make_entry(path, found)
+            target = self._target + b"/" + path
             if entry is None or not is_valid_path(target):
                 self._omit("special" if entry is None else "blocked", target)
             else:

@@ -16,14 +16,16 @@ class ImportChannel:
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
         self.lock = asyncio.Lock()
-        self._number, self._is_closed = 0, False
+        self._number = 0
+        self._is_closed = False
         self._unsent: ImportRequest | None = None
         self._result = ImportResult(0)
 
     async def run(self, send: Callable[[bytes], Awaitable[None]]) -> None:
         """Send requests until canceled. A canceled import thus never leaves half a frame in the socket."""
         while await self._volume_replica.wait_until(lambda: self._unsent):
-            request, self._unsent = self._unsent, None
+            request = self._unsent
+            self._unsent = None
             assert request is not None
             await send(encode(request))
 

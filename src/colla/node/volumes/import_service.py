@@ -91,7 +91,8 @@ async def open_local_import(volumes: VolumeManager, service: ServiceId) -> Async
     ):
         text = "The service is not running on its primary."
         raise CollaError("not_running", text, "Check it with `colla why`.")
-    channel, transfer = ingest.imports, volumes.get_chunk_transfer(service)
+    channel = ingest.imports
+    transfer = volumes.get_chunk_transfer(service)
 
     async def perform(call: ImportCall) -> bytes:
         if call.step == SETTLE:
@@ -149,7 +150,8 @@ async def open_initial_import(
 
 
 def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_limit: bool = False) -> None:
-    totals, bytes_max = volume_replica.head.totals, volume_replica.context.bytes_max(volume_replica.service)
+    totals = volume_replica.head.totals
+    bytes_max = volume_replica.context.bytes_max(volume_replica.service)
     if is_over_limit or totals.size_bytes + call.added_bytes > bytes_max:
         text = (
             f"The files do not fit into the volume: it would hold {totals.size_bytes + call.added_bytes:,} "
@@ -181,7 +183,9 @@ class ImportService:
     """Connects imports to the node that runs their service."""
 
     def __init__(self, core: Callable[[], Core], volumes: VolumeManager, rpc: PeerRpc) -> None:
-        self._core, self._volumes, self._rpc = core, volumes, rpc
+        self._core = core
+        self._volumes = volumes
+        self._rpc = rpc
         rpc.register(IMPORT_FILES, self._perform_calls, authorize=self._authorize)
 
     @contextlib.asynccontextmanager

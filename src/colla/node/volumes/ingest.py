@@ -56,7 +56,8 @@ from colla.node.watchdog import ROUND_S
 
 log = logging.getLogger(__name__)
 
-RETRY_FIRST_S, RETRY_MAX_S = 0.02, 1.0
+RETRY_FIRST_S = 0.02
+RETRY_MAX_S = 1.0
 GATE_CLOSED_S_MAX = 15
 """How long a response waits at a closed output gate. This is longer than removing a dead voter takes."""
 LAST_BATCH_TIMEOUT_S = 10.0
@@ -72,7 +73,8 @@ BULK_BYTES = 1 << 20
 """A batch with this much content makes the volume lag if it takes `BULK_LAG_S` to be committed."""
 LARGE_VOLUME_BYTES = 32 << 20
 """A volume of this size also lags if a flush barrier takes `CAPTURE_LAG_S`. A smaller one is quickly read."""
-BULK_LAG_S, CAPTURE_LAG_S = 0.4, 0.6
+BULK_LAG_S = 0.4
+CAPTURE_LAG_S = 0.6
 LARGE_BODY_LAG_S = 1.0
 """How long the volume counts as lagging after the program has received a piece of a large request body."""
 GATE_POLL_S = 0.25
@@ -155,7 +157,8 @@ class ChangeIngest:
         self._is_discarding = trial is not None
         """Whether the changes of the current connection are discarded."""
         self.volume_replica = volume_replica = transfer.volume_replica
-        self._transfer, self._scrub = transfer, scrub
+        self._transfer = transfer
+        self._scrub = scrub
         self._precopy_request: bytes | None = None
         self._replica = replica
         self._meter = ProgressMeter(partial(volume_replica.context.post, ReplicaProgressed(replica)))
@@ -174,7 +177,8 @@ class ChangeIngest:
         self._is_waiting_for_sidecar = False
         self._sidecar_waits = 0
         """How many times the session has begun to wait for the sidecar."""
-        self._get_socket_path, self._path = get_socket_path, ""
+        self._get_socket_path = get_socket_path
+        self._path = ""
         self._generation = volume_replica.generation
         self._session: asyncio.Task[None] | None = None
         self._connected = self._ending = self._ended = False
@@ -242,7 +246,8 @@ class ChangeIngest:
         This waits up to 10 seconds for changes that are still in the socket. If this node is still the
         volume's primary, it then flushes the volume to disk. Finally it sets `finished`.
         """
-        volume_replica, self._ending = self.volume_replica, True
+        volume_replica = self.volume_replica
+        self._ending = True
         await volume_replica.wait_until(lambda: not self._connected, LAST_BATCH_TIMEOUT_S)
         if self._session is not None and self._session.cancel():
             await asyncio.wait([self._session])
@@ -473,16 +478,15 @@ class ChangeIngest:
     # -- the session ----------------------------------------------------------------------------------------
 
     async def _run_sessions(self, ballot: VolumeBallot) -> None:
-        volume_replica, pause_s = self.volume_replica, RETRY_FIRST_S
+        volume_replica = self.volume_replica
+        pause_s = RETRY_FIRST_S
         while volume_replica.ballot == ballot and not (self._ending or self._ended or self.superseded):
             try:
                 async with volume_replica.write_lock:
                     await self._connect(ballot)
             except (MalformedMessageError, CorruptPageError) as error:
-                self._failed_barrier, self._problem = (
-                    self._requested_barrier,
-                    f"the service's writes cannot be stored: {error}",
-                )
+                self._failed_barrier = self._requested_barrier
+                self._problem = f"the service's writes cannot be stored: {error}"
                 self._notice(f"The service's writes cannot be stored: {error}")
                 volume_replica.notify_waiters()
             except SESSION_ERRORS as error:
@@ -512,16 +516,12 @@ class ChangeIngest:
         """
         if self._requested_barrier <= self._completed_barrier:
             return
-        now_s, capture_error = (
-            self.volume_replica.context.boot_s(),
-            self.capture_status.error if self.capture_status else "",
-        )
+        now_s = self.volume_replica.context.boot_s()
+        capture_error = self.capture_status.error if self.capture_status else ""
         self._failing_since_s = self._failing_since_s or now_s
         if now_s - self._failing_since_s >= GATE_CLOSED_S_MAX:
-            self._failed_barrier, self._problem = (
-                self._requested_barrier,
-                capture_error or "the service's writes cannot be captured",
-            )
+            self._failed_barrier = self._requested_barrier
+            self._problem = capture_error or "the service's writes cannot be captured"
             self.volume_replica.notify_waiters()
 
     async def _connect(self, ballot: VolumeBallot) -> None:
@@ -540,7 +540,8 @@ class ChangeIngest:
             await volume_replica.run(volume_replica.store.discard)
             await volume_replica.refresh_and_sync()
             unrepaired, listed = volume_replica.unrepaired, set(corrupt := volume_replica.store.corrupt_pages)
-            cached_version, volume_replica.cached_version = volume_replica.cached_version, None
+            cached_version = volume_replica.cached_version
+            volume_replica.cached_version = None
             if hello.materialized:
                 await self._send(
                     connection,
@@ -577,7 +578,9 @@ class ChangeIngest:
             connection.socket.close()
             self.imports.close()
             self.sidecar_bytes_max, self.imports = 0, ImportChannel(volume_replica)
-            self._connected, self._batch_bytes, self._precopy_request = False, 0, None
+            self._connected = False
+            self._batch_bytes = 0
+            self._precopy_request = None
             volume_replica.notify_waiters()
 
     async def _send(self, connection: SidecarSocket, messages: Iterator[protocol.CaptureMessage]) -> None:
@@ -589,12 +592,10 @@ class ChangeIngest:
     async def _materialize(
         self, connection: SidecarSocket, head: VolumeVersion, *, from_warm_cache: bool
     ) -> None:
-        wanted, existing = (
-            await self.volume_replica.build_inventory(
-                head, invalidate_corrupt=False, on_progress=self._meter.advance
-            ),
-            VolumeInventory(),
+        wanted = await self.volume_replica.build_inventory(
+            head, invalidate_corrupt=False, on_progress=self._meter.advance
         )
+        existing = VolumeInventory()
         while True:
             message = await connection.receive()
             if (
@@ -698,7 +699,8 @@ class ChangeIngest:
                 self._failing_since_s = None
                 self._pending_since_s = time.monotonic() if self._requested_barrier > number else math.inf
                 if problem:
-                    self._failed_barrier, self._problem = number, problem
+                    self._failed_barrier = number
+                    self._problem = problem
                 else:
                     self._completed_barrier, self._barrier_segment = (
                         number,
@@ -747,7 +749,8 @@ async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate
         CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or this node has
             been forbidden to send responses for 15 seconds, for example for lack of a quorum.
     """
-    reason, closed_s = "", 0.0
+    reason = ""
+    closed_s = 0.0
 
     def decided() -> bool:
         nonlocal reason

@@ -74,7 +74,8 @@ class SourceListing(TarListing):
     def _list_files(self, source: InitialImportSource) -> Iterator[tarfile.TarInfo]:
         if not source.path:
             return
-        root, first_names = Path(source.path), dict[tuple[int, int], str]()
+        root = Path(source.path)
+        first_names = dict[tuple[int, int], str]()
         others = (
             ((f"/{one.path}", one.location) for one in walk(root, None))
             if root.is_dir()
@@ -122,14 +123,13 @@ def _open_file(path: Path) -> IO[bytes]:
 
 def _describe_file(name: str, path: Path) -> tuple[tarfile.TarInfo, os.stat_result]:
     """Return the member that `tar --xattrs` would make of a file, and the file's status."""
-    member, found = tarfile.TarInfo(name), path.lstat()
+    member = tarfile.TarInfo(name)
+    found = path.lstat()
     member.type = MEMBER_TYPES.get(stat.S_IFMT(found.st_mode), tarfile.FIFOTYPE)
-    member.mode, member.uid, member.gid, member.size = (
-        found.st_mode,
-        found.st_uid,
-        found.st_gid,
-        found.st_size,
-    )
+    member.mode = found.st_mode
+    member.uid = found.st_uid
+    member.gid = found.st_gid
+    member.size = found.st_size
     member.linkname = os.readlink(path) if member.issym() else ""  # noqa: PTH115 - pathlib would normalize it
     member.pax_headers = headers = {"mtime": str(Decimal(found.st_mtime_ns).scaleb(-9))}
     for key, value in read_xattrs(path).items():

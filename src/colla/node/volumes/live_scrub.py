@@ -69,7 +69,8 @@ class LiveScrub:
     """Finds the corrupt blocks in one volume's live directories, and remembers them until the next start."""
 
     def __init__(self, volume_replica: VolumeReplica, restart_program: Callable[[], object]) -> None:
-        self._volume_replica, self._restart_program = volume_replica, restart_program
+        self._volume_replica = volume_replica
+        self._restart_program = restart_program
         self.corrupt_blocks: set[tuple[int, bytes]] = set()
         """Each block's number and its hash in the store. A path would miss renames and other hard links."""
         self._result: ScrubResponse | None = None
@@ -107,21 +108,24 @@ class LiveScrub:
 
         The listing would otherwise hide them, because it takes the hashes of unchanged files from a cache.
         """
-        corrupt, self.corrupt_blocks = self.corrupt_blocks, set()
+        corrupt = self.corrupt_blocks
+        self.corrupt_blocks = set()
         for path, hashes in existing.hashes.items() if corrupt else ():
             blocks = enumerate(_split_hashes(hashes))
             existing.hashes[path] = b"".join(UNKNOWN_HASH if one in corrupt else one[1] for one in blocks)
 
     async def _scrub(self, session: ScrubSession) -> bool:
         """Compare the files with the store at a low rate, and return whether they are intact."""
-        volume_replica, repair_due_s = self._volume_replica, math.inf
+        volume_replica = self._volume_replica
+        repair_due_s = math.inf
         with volume_replica.pinned(volume_replica.head) as head:
             listed = (await volume_replica.build_inventory(head, invalidate_corrupt=False)).hashes
         for path, hashes in listed.items():
             for first in range(0, len(hashes) // HASH_BYTES, SCRUB_BLOCKS):
                 if first * BLOCK_BYTES >= DENSE_BYTES and hashes.startswith(HOLE_HASHES, first * HASH_BYTES):
                     continue  # A sparse file would take hours.
-                began_s, request = time.monotonic(), ScrubRequest(path, first)
+                began_s = time.monotonic()
+                request = ScrubRequest(path, first)
                 if corrupt := await self._find_corrupt_blocks(session, request, hashes):
                     self._report(request, is_first=repair_due_s == math.inf)
                     self.corrupt_blocks |= corrupt
@@ -182,7 +186,8 @@ class LiveScrub:
         return differences
 
     def _report(self, request: ScrubRequest, *, is_first: bool) -> None:
-        service, name = self._volume_replica.service, format_path(request.path)
+        service = self._volume_replica.service
+        name = format_path(request.path)
         log.warning("volume of %s: %r is corrupt near block %d", short_id(service), name, request.first_block)
         if is_first:
             text = (

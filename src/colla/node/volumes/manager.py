@@ -75,7 +75,8 @@ ENDED_REPLICAS_MAX = 1024
 OPEN_TIMEOUT_S = 10.0
 STREAMS_MAX = 48
 """How many streams one volume replica serves concurrently."""
-COMMIT_WAIT_S, CAPTURE_WAIT_S = 3.0, 10.0
+COMMIT_WAIT_S = 3.0
+CAPTURE_WAIT_S = 10.0
 SUSPEND_S = 600.0
 
 T = TypeVar("T")
@@ -88,7 +89,9 @@ class ReadView:
     """A read-only view of a volume at one point in time. Later writes do not affect it."""
 
     def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion) -> None:
-        self._volume_replica, self._store, self._version = volume_replica, volume_replica.store, version
+        self._volume_replica = volume_replica
+        self._store = volume_replica.store
+        self._version = version
         self.position = version.position
         self.size_bytes = version.totals.size_bytes
         self.version = version
@@ -122,7 +125,9 @@ class VolumeManager:
     def __init__(
         self, directory: Path, context: VolumeContext, submit: Callable[[CoreRequest], Awaitable[Any]]
     ) -> None:
-        self._directory, self._context, self._submit = directory, context, submit
+        self._directory = directory
+        self._context = context
+        self._submit = submit
         self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
         self._transfers: dict[ServiceId, ChunkTransfer] = {}
         self._snapshots: dict[ServiceId, RetainedSnapshots] = {}
@@ -292,11 +297,9 @@ class VolumeManager:
                 await volume_replica.sync()
             case ReplicateFromPrimary(ballot=ballot):
                 if not is_superseded():
-                    volume_replica.role, volume_replica.ballot, volume_replica.authorized_peers = (
-                        "follows",
-                        ballot,
-                        (ballot.node,),
-                    )
+                    volume_replica.role = "follows"
+                    volume_replica.ballot = ballot
+                    volume_replica.authorized_peers = (ballot.node,)
             case BecomePrimary(ballot=ballot, ancestors=ancestors):
                 if ancestors and ancestors[-1] != volume_replica.head.position:
                     # The store was found corrupt and reset after the election. Under the new ballot, its
@@ -319,7 +322,8 @@ class VolumeManager:
                 )
                 await volume_replica.refresh_and_sync()
                 if not is_superseded():
-                    volume_replica.role, volume_replica.ballot = "writes", ballot
+                    volume_replica.role = "writes"
+                    volume_replica.ballot = ballot
                     self._update_senders(volume_replica)
                     if ingest := self._latest_ingest.get(volume_replica.service):
                         ingest.resume()
@@ -356,13 +360,12 @@ class VolumeManager:
             self._background.spawn_restarting(self._warm_caches[volume_replica.service].run)
 
     def _update_senders(self, volume_replica: VolumeReplica) -> None:
-        wanted, senders = (
-            self._replication_targets.get(volume_replica.service),
-            self._senders[volume_replica.service],
-        )
+        wanted = self._replication_targets.get(volume_replica.service)
+        senders = self._senders[volume_replica.service]
         if wanted is None or volume_replica.role != "writes" or volume_replica.ballot != wanted.ballot:
             return
-        volume_replica.authorized_peers, volume_replica.low_priority = wanted.standbys, wanted.low_priority
+        volume_replica.authorized_peers = wanted.standbys
+        volume_replica.low_priority = wanted.low_priority
         volume_replica.notify_waiters()
         for node in [
             node for node, sender in senders.items() if node not in wanted.standbys or sender.done()
@@ -711,7 +714,8 @@ class VolumeManager:
         Raises:
             CollaError: The data is invalid or too large, the disk fails, or this node is no longer primary.
         """
-        volume_replica, directory = await self._open_existing(service), self._directory / _temporary_name()
+        volume_replica = await self._open_existing(service)
+        directory = self._directory / _temporary_name()
         staged = await volume_replica.run(partial(VolumeStore, directory / "staged.db"))
         try:
             version = await _stage(volume_replica, staged, full_tree)
@@ -727,7 +731,8 @@ def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
 
     They may hold the last intact copy of the data, and the next materialization would empty them.
     """
-    live, salvaged = volume_replica.directory / LIVE_DIRECTORY, volume_replica.directory / SALVAGED_DIRECTORY
+    live = volume_replica.directory / LIVE_DIRECTORY
+    salvaged = volume_replica.directory / SALVAGED_DIRECTORY
     if (
         volume_replica.head.position == NO_POSITION
         and (volume_replica.directory / CORRUPT_STORE_FILE).exists()
@@ -807,7 +812,8 @@ async def _stage(
     volume_replica: VolumeReplica, staged: VolumeStore, full_tree: AsyncIterable[FileChange]
 ) -> VolumeVersion:
     batch: list[FileChange] = []
-    bytes_max, batch_bytes = volume_replica.context.bytes_max(volume_replica.service), 0
+    bytes_max = volume_replica.context.bytes_max(volume_replica.service)
+    batch_bytes = 0
 
     async def flush() -> None:
         await volume_replica.run(partial(staged.write, batch, volume_replica.capacity_bytes))
@@ -822,7 +828,8 @@ async def _stage(
             batch.append(change)
             if (batch_bytes := batch_bytes + len(frame)) >= wire.PART_BYTES:
                 await flush()
-                batch, batch_bytes = [], 0
+                batch = []
+                batch_bytes = 0
         await flush()
     except MalformedMessageError as error:
         raise CollaError(
@@ -842,10 +849,8 @@ async def _replace(
     await volume_replica.run(partial(revoke_stat_cache, volume_replica.directory))
     await volume_replica.run(volume_replica.store.discard)
     await volume_replica.refresh_and_sync()
-    current, wanted = (
-        await volume_replica.build_inventory(volume_replica.head, invalidate_corrupt=True),
-        await volume_replica.build_inventory(version, invalidate_corrupt=False, store=staged),
-    )
+    current = await volume_replica.build_inventory(volume_replica.head, invalidate_corrupt=True)
+    wanted = await volume_replica.build_inventory(version, invalidate_corrupt=False, store=staged)
     async for batch in volume_replica.read(version, diff_inventories(current, wanted), staged):
         await volume_replica.write(partial(volume_replica.store.write, batch))
     name = await volume_replica.save_branch(reason) if volume_replica.head.position.number else ""

@@ -18,7 +18,8 @@ class ProgressMeter:
     """Counts the steps of an operation, and calls `report` when an attempt gets further than any other."""
 
     def __init__(self, report: Callable[[], None], clock: Callable[[], float] = time.monotonic) -> None:
-        self._report, self._clock = report, clock
+        self._report = report
+        self._clock = clock
         self._steps = self._steps_max = 0
         self._reported_s = -inf
 

@@ -79,7 +79,8 @@ class RelaxedRead:
         is_attachment = headers.get("content-disposition", "").startswith("attachment")
         media_type = headers.get("content-type", "").partition(";")[0].strip()
         is_event_stream = media_type in STREAMING_CONTENT_TYPES and not is_attachment
-        status, length = parse_status(head) or 0, headers.get("content-length", "")[:18]
+        status = parse_status(head) or 0
+        length = headers.get("content-length", "")[:18]
         self._is_never_exempt = is_event_stream or not is_complete or status < 200
         has_body = not self._is_head_request and status not in (204, 304)
         self._ends_at_close = has_body and not length and "transfer-encoding" not in headers

@@ -35,7 +35,8 @@ log = logging.getLogger(__name__)
 
 IN_FLIGHT_MAX = 16
 """The limit on unacknowledged segments per standby. Later writes are merged into one segment."""
-RETRY_FIRST_S, RETRY_MAX_S = 0.05, 2.0
+RETRY_FIRST_S = 0.05
+RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
 """The commit position is sent with the next segment, or on its own after this delay."""
 
@@ -55,8 +56,11 @@ class ReplicationSender:
     """
 
     def __init__(self, transfer: ChunkTransfer, node: NodeId) -> None:
-        self._transfer, volume_replica = transfer, transfer.volume_replica
-        self._volume_replica, self._node, self._ballot = volume_replica, node, volume_replica.ballot
+        self._transfer = transfer
+        volume_replica = transfer.volume_replica
+        self._volume_replica = volume_replica
+        self._node = node
+        self._ballot = volume_replica.ballot
         self._sent: deque[VolumeVersion] = deque()
         """The last acknowledged version and all versions sent since. They are pinned."""
         self._meter = _make_meter(volume_replica, node)
@@ -103,7 +107,8 @@ class ReplicationSender:
             self._volume_replica.pins[self._sent.popleft().number] -= 1
 
     async def _replicate(self, channel: ReplicationChannel) -> None:
-        receiver, caught_up = await _receive_digest(channel), asyncio.Event()
+        receiver = await _receive_digest(channel)
+        caught_up = asyncio.Event()
         base = self._volume_replica.find_by_digest(receiver.digest, *self._sent)
         self._unpin(len(self._sent))
         self._meter.begin_attempt()
@@ -126,7 +131,9 @@ class ReplicationSender:
         )
 
     async def _send(self, channel: ReplicationChannel) -> None:
-        volume_replica, sent, announced = self._volume_replica, self._sent, -1
+        volume_replica = self._volume_replica
+        sent = self._sent
+        announced = -1
 
         def can_send() -> bool:
             return volume_replica.head != sent[-1] and len(sent) <= IN_FLIGHT_MAX
@@ -217,11 +224,9 @@ async def send_first_segment(
             name_chunks,
         )
         return
-    wanted, remote, frames = (
-        await volume_replica.build_inventory(head, invalidate_corrupt=False, on_progress=on_progress),
-        VolumeInventory(),
-        CaptureFrameDecoder(),
-    )
+    wanted = await volume_replica.build_inventory(head, invalidate_corrupt=False, on_progress=on_progress)
+    remote = VolumeInventory()
+    frames = CaptureFrameDecoder()
 
     def is_last_part(listing: wire.InventoryPart) -> bool:
         return any(map(remote.receive, frames.feed(wire.decompress(listing.frames))))
@@ -264,7 +269,8 @@ async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChan
     Runs until the channel closes.
     """
     volume_replica = transfer.volume_replica
-    ballot, segment_complete = volume_replica.ballot, asyncio.Event()
+    ballot = volume_replica.ballot
+    segment_complete = asyncio.Event()
     meter = _make_meter(volume_replica, ballot.node)
 
     def on_progress() -> None:
@@ -362,11 +368,14 @@ async def _apply_part(
     on_progress: Callable[[], None],
 ) -> bool:
     """Apply one part of a segment, after fetching its chunks. Return whether it was the last part."""
-    volume_replica, store, end = transfer.volume_replica, transfer.volume_replica.store, part.end
+    volume_replica = transfer.volume_replica
+    store = transfer.volume_replica.store
+    end = part.end
     fetched: dict[bytes, VolumeChunk] = {}
 
     def apply(capacity_bytes: int) -> VolumeVersion | list[bytes]:
-        head, changes = store.metadata.head, wire.decode_part(store, part)
+        head = store.metadata.head
+        changes = wire.decode_part(store, part)
         # This check and the write are one step on the store's thread, so no chunk is collected in between.
         if missing := [name for name in store.find_missing_chunks(changes) if name not in fetched]:
             return missing

@@ -100,7 +100,8 @@ class BlockExtractor:
         """Take the next bytes of the body, and return runs of blocks, whole except at a file's end."""
         skipped = min(self._skip_bytes, len(data))
         self._skip_bytes -= skipped
-        buffer, runs = self._buffer, list[bytes]()
+        buffer = self._buffer
+        runs = list[bytes]()
         buffer += data[skipped:]
         if len(buffer) < BLOCK_BYTES + len(self._delimiter) and not is_last:
             return []
@@ -123,7 +124,8 @@ class BlockExtractor:
             if self._is_file and end > PAGE_BYTES:
                 runs.append(bytes(buffer[:end]))
             del buffer[: end + len(self._delimiter)]
-            self._in_part_head, self._is_file = True, False
+            self._in_part_head = True
+            self._is_file = False
         end = (
             len(buffer)
             if is_last
@@ -161,8 +163,11 @@ class VolumeRequestPolicy:
         has_relaxed_reads: Callable[[], bool],
         gateway: bytes = b"",
     ) -> None:
-        self._ingest, self._transfer, self._connect = ingest, transfer, connect
-        self._has_relaxed_reads, self._gateway = has_relaxed_reads, gateway
+        self._ingest = ingest
+        self._transfer = transfer
+        self._connect = connect
+        self._has_relaxed_reads = has_relaxed_reads
+        self._gateway = gateway
         self._relaxed_read: RelaxedRead | None = None
         self._is_small_write = False
         """Whether the current request may write and is not an upload, which counts only at its end."""
@@ -174,7 +179,8 @@ class VolumeRequestPolicy:
         return self._stream
 
     async def _wait_replicated(self, chunk: bytes, silent_s: float) -> None:
-        read, ingest = self._relaxed_read, self._ingest
+        read = self._relaxed_read
+        ingest = self._ingest
         await ingest.wait_replicated(
             exempt_before_s=read.classify_chunk(chunk, silent_s, ingest.write_request_s)
             if read
@@ -227,7 +233,8 @@ class UnsavedWriteStream:
     """
 
     def __init__(self, gated: ByteStream, on_input: Callable[[], None]) -> None:
-        self._gated, self._on_input = gated, on_input
+        self._gated = gated
+        self._on_input = on_input
         self.has_response = False
         """Whether part of the current request's response has left, so that it cannot be replaced."""
         self._substitute: bytes | None = None
@@ -244,7 +251,8 @@ class UnsavedWriteStream:
                 self._substitute = _over_limit_error(
                     "The service handled the request, but its changes are not saved yet and may be lost,"
                 ).response
-        data, self._substitute = self._substitute[:max_bytes], self._substitute[max_bytes:]
+        data = self._substitute[:max_bytes]
+        self._substitute = self._substitute[max_bytes:]
         return data
 
     async def write(self, data: bytes) -> None:
@@ -333,14 +341,18 @@ class StreamedUpload:
     def __init__(
         self, request: RequestSummary, ingest: ChangeIngest, transfer: ChunkTransfer, connect: Connector
     ) -> None:
-        self._ingest, self._transfer, self._connect = ingest, transfer, connect
+        self._ingest = ingest
+        self._transfer = transfer
+        self._connect = connect
         self._extractor: BlockExtractor | None = BlockExtractor(request)
         self._chunks = ChunkedDecoder()
         self._program: ByteStream | None = None
         self._is_connected = asyncio.Event()
         """Set when `_program` is set, or when the stream has ended without a connection."""
         self._aborted = False
-        self._delivered_bytes, self._next_pause_bytes, self._barrier_s = 0, LARGE_BODY_BYTES, time.monotonic()
+        self._delivered_bytes = 0
+        self._next_pause_bytes = LARGE_BODY_BYTES
+        self._barrier_s = time.monotonic()
         self._received_bytes = 0
 
     async def write(self, data: bytes) -> None:
@@ -405,10 +417,8 @@ class StreamedUpload:
                     await self._disconnect()
                     raise ConnectionResetError(error.message) from error
                 # The body advances even if one barrier follows another.
-                self._next_pause_bytes, self._barrier_s = (
-                    self._delivered_bytes + 4 * STEP_BYTES,
-                    time.monotonic(),
-                )
+                self._next_pause_bytes = self._delivered_bytes + 4 * STEP_BYTES
+                self._barrier_s = time.monotonic()
         if reason := self._ingest.gate_closed_reason():
             await self._disconnect()
             raise ConnectionResetError(reason)
@@ -454,9 +464,12 @@ class SpooledUpload(StreamedUpload):
         client: Hashable,
     ) -> None:
         super().__init__(request, ingest, transfer, connect)
-        self._length, self._head, self._unwritten = request.length or 0, b"", bytearray()
+        self._length = request.length or 0
+        self._head = b""
+        self._unwritten = bytearray()
         self._delivery: asyncio.Task[None] | None = None
-        self._spool, self._is_evicted = Spool(client, self._evict), False
+        self._spool = Spool(client, self._evict)
+        self._is_evicted = False
         self._own_response, self._has_head = b"", asyncio.Event()
         """What the node sends in place of the program: 100 Continue, or the refusal after an eviction."""
         try:
@@ -485,7 +498,8 @@ class SpooledUpload(StreamedUpload):
         is_last = self._spool.size_bytes + len(self._unwritten) >= self._length
         if len(self._unwritten) < STEP_BYTES and not is_last:
             return
-        content, self._unwritten = bytes(self._unwritten), bytearray()
+        content = bytes(self._unwritten)
+        self._unwritten = bytearray()
         await self._check_open()
         _check_room(self._ingest, self._length)
         await self._grow_spool(len(content))
@@ -500,7 +514,8 @@ class SpooledUpload(StreamedUpload):
 
     async def _grow_spool(self, added_bytes: int) -> None:
         """Count more bytes as spooled, and evict other spools until all fit. May raise a 507."""
-        ingest, spool = self._ingest, self._spool
+        ingest = self._ingest
+        spool = self._spool
         try:
             usage = await asyncio.to_thread(shutil.disk_usage, ingest.volume_replica.directory)
         except OSError as error:
@@ -510,7 +525,8 @@ class SpooledUpload(StreamedUpload):
         await self._check_open()
         if disk_bytes < self._length:
             raise _disk_full_error()
-        spool.size_bytes, spool.advanced_s = spool.size_bytes + added_bytes, time.monotonic()
+        spool.size_bytes = spool.size_bytes + added_bytes
+        spool.advanced_s = time.monotonic()
         total_bytes_max = min(2 * _count_free_bytes(ingest), ingest.volume_replica.capacity_bytes, disk_bytes)
         while not self._aborted and (other := choose_spool_to_evict(ingest.spools, spool, total_bytes_max)):
             await other.evict()
@@ -538,14 +554,16 @@ class SpooledUpload(StreamedUpload):
             if fits or total_bytes == self._length:
                 break
             await asyncio.sleep(GATE_POLL_S)
-        self._spool.unanswered_bytes, self._spool.advanced_s = self._length, time.monotonic()
+        self._spool.unanswered_bytes = self._length
+        self._spool.advanced_s = time.monotonic()
 
     async def read(self, max_bytes: int) -> bytes:
         await self._has_head.wait()
         if not self._own_response:
             await self._is_connected.wait()
         if self._own_response or self._is_evicted:
-            data, self._own_response = self._own_response[:max_bytes], self._own_response[max_bytes:]
+            data = self._own_response[:max_bytes]
+            self._own_response = self._own_response[max_bytes:]
             return data
         try:
             return await super().read(max_bytes)

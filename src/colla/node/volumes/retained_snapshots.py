@@ -57,14 +57,16 @@ class RetainedSnapshots:
     """
 
     def __init__(self, transfer: ChunkTransfer) -> None:
-        self._transfer, self.volume_replica = transfer, transfer.volume_replica
+        self._transfer = transfer
+        self.volume_replica = transfer.volume_replica
         self.named: Collection[bytes] = ()
         self.allowed_nodes: Collection[NodeId] = ()
         self._unnamed_since_s: dict[bytes, float] = {}
         self._receivers: Counter[NodeId] = Counter()
         self._backfill_lock = asyncio.Lock()
         self._interruptions = 0
-        self._declined_position, self._declined_until_s = NO_POSITION, 0.0
+        self._declined_position = NO_POSITION
+        self._declined_until_s = 0.0
 
     @property
     def digests(self) -> tuple[bytes, ...]:
@@ -83,7 +85,8 @@ class RetainedSnapshots:
         Raises:
             CollaError: `too_many` at the limit on snapshots.
         """
-        volume_replica, store = self.volume_replica, self.volume_replica.store
+        volume_replica = self.volume_replica
+        store = self.volume_replica.store
 
         def add() -> None:
             if self.find(version.totals.digest) is None:
@@ -145,7 +148,8 @@ class RetainedSnapshots:
 
     async def prune(self, version: VolumeVersion, reason: str) -> None:
         """Delete this node's copy of a snapshot now, and decline offers of it for a day."""
-        volume_replica, digest = self.volume_replica, version.totals.digest
+        volume_replica = self.volume_replica
+        digest = version.totals.digest
         self._decline(version)
         await self.release([digest])
         await self.abandon_backfill()
@@ -188,7 +192,8 @@ class RetainedSnapshots:
 
         The caller must have checked that `node` may store the volume. A failure is logged.
         """
-        volume_replica, digest = self.volume_replica, version.totals.digest
+        volume_replica = self.volume_replica
+        digest = version.totals.digest
         request = wire.SnapshotOffer(volume_replica.service, version.position, digest)
         self._receivers[node] += 1
         try:
@@ -271,21 +276,24 @@ class RetainedSnapshots:
     async def _backfill(
         self, sender: NodeId, offer: wire.SnapshotOffer, channel: wire.ReplicationChannel
     ) -> None:
-        volume_replica, backfill = self.volume_replica, self.volume_replica.store.backfill
+        volume_replica = self.volume_replica
+        backfill = self.volume_replica.store.backfill
         async with self._backfill_lock:
             if self.find(offer.digest):
                 return
             # An interrupted write may still be running on the store's thread.
             if not (await volume_replica.run(lambda: backfill.open_version)).totals.entries:
                 await self._copy_base(offer)
-            state, is_partial = backfill.open_version, backfill.metadata.uncommitted is not None
+            state = backfill.open_version
+            is_partial = backfill.metadata.uncommitted is not None
             digest = b"" if is_partial or backfill.corrupt_pages else state.totals.digest
             await channel.send(wire.ReceiverDigest(digest))
             if (await channel.receive(wire.TransferStart)).compare:
                 await replication.send_inventory(volume_replica, channel, state, lambda: None)
             while True:
                 # The sender may compare two large inventories before its first part.
-                part, began_s = await channel.receive(wire.SegmentPart, None), time.monotonic()
+                part = await channel.receive(wire.SegmentPart, None)
+                began_s = time.monotonic()
                 await self._apply_part(sender, part)
                 if part.end is not None:
                     break
@@ -297,7 +305,8 @@ class RetainedSnapshots:
 
     async def _copy_base(self, offer: wire.SnapshotOffer) -> None:
         """Start the backfill from a local version near the snapshot, so that only the difference is sent."""
-        volume_replica, store = self.volume_replica, self.volume_replica.store
+        volume_replica = self.volume_replica
+        store = self.volume_replica.store
         older = [one for one in store.snapshots if one.position <= offer.position]
         base = older[-1] if older else next(iter(store.snapshots), volume_replica.head)
         batches = wire.PlanBatches[PlannedChange](store.plan_changes(0, base.number))
@@ -322,7 +331,8 @@ class RetainedSnapshots:
         await volume_replica.run(partial(store.backfill.commit, base.position))
 
     async def _apply_part(self, sender: NodeId, part: wire.SegmentPart) -> None:
-        backfill, fetched = self.volume_replica.store.backfill, dict[bytes, VolumeChunk]()
+        backfill = self.volume_replica.store.backfill
+        fetched = dict[bytes, VolumeChunk]()
 
         def apply(capacity_bytes: int) -> list[bytes]:
             changes = wire.decode_part(backfill, part)

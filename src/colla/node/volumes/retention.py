@@ -15,7 +15,8 @@ DAY_S: Final = 24 * HOUR_S
 WEEK_S: Final = 7 * DAY_S
 NEWEST_KEPT: Final = 5
 """This many of the newest entries are retained, whatever their dates."""
-JUMP_BACK_S, JUMP_FORWARD_S = HOUR_S, 4 * WEEK_S
+JUMP_BACK_S = HOUR_S
+JUMP_FORWARD_S = 4 * WEEK_S
 
 
 def select_retained(times_s: Sequence[float], periods: Iterable[tuple[int, int]]) -> set[int]:

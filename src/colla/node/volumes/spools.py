@@ -43,7 +43,8 @@ def choose_spool_to_evict(spools: Sequence[Spool], growing: Spool, total_bytes_m
     A client that holds more than half of that space loses its spools first, so that it cannot displace those
     of others by advancing more often. Otherwise the least recently advanced spool goes.
     """
-    spools, held_bytes = [spool for spool in spools if not spool.reserved_bytes], Counter[Hashable]()
+    spools = [spool for spool in spools if not spool.reserved_bytes]
+    held_bytes = Counter[Hashable]()
     for spool in spools:
         held_bytes[spool.client] += spool.size_bytes
     if held_bytes.total() <= total_bytes_max:

@@ -257,7 +257,8 @@ class VolumeStore:
         backfill: The writer for snapshots that this store does not have as versions of its own.
     """
 
-    _record, _origin = _HEAD_RECORD, 0
+    _record = _HEAD_RECORD
+    _origin = 0
     _never: int | None = None
     """The value of `died` in the rows of the open version."""
     _current = "died IS NULL"
@@ -374,9 +375,12 @@ class VolumeStore:
                 missing, or the volume has too many files.
             CollaError: `disk_full` if the database would outgrow `capacity_bytes` or the disk is nearly full.
         """
-        totals, self._changed = self.open_version.totals, False
+        totals = self.open_version.totals
+        self._changed = False
         self._sum = int.from_bytes(totals.digest)
-        self._size, self._entries, self._listed = totals.size_bytes, totals.entries, totals.listed_bytes
+        self._size = totals.size_bytes
+        self._entries = totals.entries
+        self._listed = totals.listed_bytes
         adds = False
         with self.transaction():
             for chunk in supplied:
@@ -490,7 +494,8 @@ class VolumeStore:
         return int(self._query_value(query))
 
     def _write_entry(self, entry: FileEntry) -> None:
-        path, version = entry.path, self.metadata.head.number + 1
+        path = entry.path
+        version = self.metadata.head.number + 1
         old = self.get_entry(version, path)
         if old == entry:
             return
@@ -523,15 +528,19 @@ class VolumeStore:
             or (end % PAGE_BYTES and end != entry.size)
         ):
             raise MalformedMessageError("the pages do not lie within a file")
-        first, at = pages.first_page, 0
+        first = pages.first_page
+        at = 0
         while at < len(pages.data):
             size_bytes = (BLOCK_PAGES - first % BLOCK_PAGES) * PAGE_BYTES
             self._write_within_block(entry, first, VolumeChunk.from_data(pages.data[at : at + size_bytes]))
-            first, at = first + size_bytes // PAGE_BYTES, at + size_bytes
+            first = first + size_bytes // PAGE_BYTES
+            at = at + size_bytes
 
     def _write_within_block(self, entry: FileEntry, first: int, new: VolumeChunk) -> None:
         """Write pages of one block: as a chunk if they replace all of it, and otherwise as page rows."""
-        path, start, pages = entry.path, first - first % BLOCK_PAGES, list(enumerate(new.page_hashes, first))
+        path = entry.path
+        start = first - first % BLOCK_PAGES
+        pages = list(enumerate(new.page_hashes, first))
         for page, value in pages if self.corrupt_pages else ():
             if (path, page, value) in self.corrupt_pages:
                 self.repair_page((path, page, value), new.get_page(page - first))
@@ -563,8 +572,10 @@ class VolumeStore:
 
     def _copy_file(self, copy: FileCopy, capacity_bytes: int) -> None:
         """Give a file the rows that another one has in the newest committed version. Chunks are not read."""
-        head, path = self.metadata.head.number, copy.path
-        source, entry = self.get_entry(head, copy.source), self.get_entry(head + 1, path)
+        head = self.metadata.head.number
+        path = copy.path
+        source = self.get_entry(head, copy.source)
+        entry = self.get_entry(head + 1, path)
         if not (source and entry and source.kind == entry.kind == FILE and source.size == entry.size):
             raise MalformedMessageError("a copy does not match its source")
         self._end_rows("path = ?2 AND page >= 0", path)
@@ -589,7 +600,8 @@ class VolumeStore:
             self.repair_page(name, chunk.get_page(chunk.page_hashes.index(name[2])))
 
     def _put_chunk_row(self, path: bytes, start: int, page_hashes: list[bytes]) -> None:
-        version, value = self.metadata.head.number + 1, _encode_chunk_row(path, start, page_hashes)
+        version = self.metadata.head.number + 1
+        value = _encode_chunk_row(path, start, page_hashes)
         if self._row(version, path, start)[1] == value:
             return
         # The reference comes first, so that the count does not pass through zero if the old row has one too.
@@ -622,7 +634,8 @@ class VolumeStore:
         return {page: value for page, value in pages if value != ZERO_PAGE_HASH}
 
     def _put(self, path: bytes, page: int, value: bytes | None, data: bytes = b"") -> None:
-        version, execute = self.metadata.head.number + 1, self._db.execute
+        version = self.metadata.head.number + 1
+        execute = self._db.execute
         born, old = self._row(version, path, page)
         if old == value:
             return
@@ -643,7 +656,8 @@ class VolumeStore:
         self._end_rows("path > ?2 AND path < ?3", path + b"/", path + b"0")  # "0" comes after "/".
 
     def _end_rows(self, where: str, *values: object) -> None:
-        values, execute = (self.metadata.head.number + 1, *values), self._db.execute
+        values = (self.metadata.head.number + 1, *values)
+        execute = self._db.execute
         found = False
         for path, page, value in execute(
             f"SELECT path, page, value FROM items WHERE {where} AND {self._current}", values
@@ -734,7 +748,8 @@ class VolumeStore:
 
     def find_missing_chunks(self, changes: Iterable[object]) -> list[bytes]:
         """Return the hashes of the chunks that must be supplied with `changes`: missing or corrupt ones."""
-        named, corrupt = [one for one in changes if isinstance(one, ChunkWrite)], self._list_corrupt_blocks()
+        named = [one for one in changes if isinstance(one, ChunkWrite)]
+        corrupt = self._list_corrupt_blocks()
         return list(
             {
                 one.chunk: None
@@ -813,7 +828,8 @@ class VolumeStore:
     def _find_chunks_with(self, name: PageKey) -> Iterator[VolumeChunk]:
         """Yield the chunks of all stored versions that have the page with this path, number and hash."""
         path, page, value = name
-        index, query = page % BLOCK_PAGES, "SELECT DISTINCT value FROM items WHERE path = ? AND page = ?"
+        index = page % BLOCK_PAGES
+        query = "SELECT DISTINCT value FROM items WHERE path = ? AND page = ?"
         for (row,) in self._db.execute(query, (path, page - index)).fetchall():
             chunk = self.chunks.get(row[:HASH_BYTES]) if _is_chunk_row(row, page) else None
             if chunk is not None and chunk.page_hashes[index : index + 1] == [value]:
@@ -827,7 +843,8 @@ class VolumeStore:
         self._db.execute(query, (data, *name))
         at = name[1] % BLOCK_PAGES * PAGE_BYTES
         for chunk in self._find_chunks_with(name):
-            before, after = chunk.data[:at].ljust(at, b"\0"), chunk.data[at + PAGE_BYTES :]
+            before = chunk.data[:at].ljust(at, b"\0")
+            after = chunk.data[at + PAGE_BYTES :]
             self.chunks.put(chunk._replace(data=before + data.ljust(PAGE_BYTES, b"\0") + after))
         self.corrupt_pages.pop(name, None)
         return True
@@ -864,7 +881,8 @@ class VolumeStore:
         total = count = 0
         corrupt_blocks = self._list_corrupt_blocks() if invalidate_corrupt else set()
         for path, rows in groupby(self._rows(f"+{_VISIBLE}", version.number), lambda row: row[0]):
-            pages, hashes = 0, bytearray()
+            pages = 0
+            hashes = bytearray()
             for block, group in groupby(rows, lambda row: row[1] // BLOCK_PAGES):
                 values = {page: value for _, page, value in group}
                 total += sum(_row_hash(path, page, value) for page, value in values.items())
@@ -872,7 +890,8 @@ class VolumeStore:
                     entry = into.entries[path] = _decode_entry(path, values.get(ENTRY_PAGE, b""))
                     if entry.size < 0 or measure_listed_bytes(entry) > version.totals.listed_bytes:
                         raise CorruptStoreError("a file is larger than the whole volume")
-                    pages, hashes = -(-entry.size // PAGE_BYTES), hash_zeros(entry.size)
+                    pages = -(-entry.size // PAGE_BYTES)
+                    hashes = hash_zeros(entry.size)
                 elif _is_chunk_row(value := values.get(block * BLOCK_PAGES), block):
                     is_corrupt = (path, block) in corrupt_blocks
                     hashes[locate_hash(block)] = bytes(HASH_BYTES) if is_corrupt else value[:HASH_BYTES]
@@ -902,7 +921,8 @@ class VolumeStore:
         """
         older, newer = sorted((base or (BACKFILL_ORIGIN if version < 0 else 0), version))
         for path, keys in groupby(self._changed_keys(older, newer), lambda key: key[0]):
-            old, entry = self.get_entry(base, path), self.get_entry(version, path)
+            old = self.get_entry(base, path)
+            entry = self.get_entry(version, path)
             if entry is None:
                 if old is not None:
                     yield PathDeletion(path)
@@ -926,7 +946,8 @@ class VolumeStore:
         The pages that only got rows of their own, because their chunk in `base` was split, are left out.
         """
         for block, group in groupby(keys, lambda key: key[1] // BLOCK_PAGES):
-            rows, start = [key[1:] for key in group], block * BLOCK_PAGES
+            rows = [key[1:] for key in group]
+            start = block * BLOCK_PAGES
             if any(_is_chunk_row(value, page) for page, value in rows):
                 old = self.chunks.get_page_hashes(self.get_chunk_name(base, path, start)) or ()
                 unchanged = {page for page, _ in set(rows).intersection(enumerate(old, start))}
@@ -970,12 +991,18 @@ class BackfillStore(VolumeStore):
     methods are meant to be called here: the main store reads and collects the versions of both.
     """
 
-    _record, _origin, _never = _BACKFILL_RECORD, BACKFILL_ORIGIN, 0
+    _record = _BACKFILL_RECORD
+    _origin = BACKFILL_ORIGIN
+    _never = 0
     _current = "+died = 0"  # The unary plus makes SQLite search by path.
 
     def __init__(self, main: VolumeStore) -> None:
-        self._main, self._db, self.path = main, main._db, main.path
-        self.chunks, self.corrupt_pages, self.used_bytes = main.chunks, main.corrupt_pages, 0
+        self._main = main
+        self._db = main._db
+        self.path = main.path
+        self.chunks = main.chunks
+        self.corrupt_pages = main.corrupt_pages
+        self.used_bytes = 0
         self._load_metadata()
 
     @contextlib.contextmanager
@@ -997,15 +1024,14 @@ def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iter
     for path in sorted(existing.entries.keys() - wanted.entries.keys(), reverse=True):
         yield PathDeletion(path)
     for path, entry in wanted.entries.items():
-        before, old, new = (
-            existing.entries.get(path),
-            existing.hashes.get(path, b""),
-            wanted.hashes.get(path, b""),
-        )
+        before = existing.entries.get(path)
+        old = existing.hashes.get(path, b"")
+        new = wanted.hashes.get(path, b"")
         if (before, old) == (entry, new):
             continue
         yield entry
-        blocks, kept = range(count_blocks(entry.size)), count_blocks(before.size) if before else 0
+        blocks = range(count_blocks(entry.size))
+        kept = count_blocks(before.size) if before else 0
         for stored, part in (old, blocks[:kept]), (hash_zeros(entry.size), blocks[kept:]):
             for block in find_differing_blocks(stored, new, part):
                 yield PageSpan(path, block * BLOCK_PAGES, min(BLOCK_BYTES, entry.size - block * BLOCK_BYTES))
@@ -1062,7 +1088,8 @@ def _encode_chunk_row(path: bytes, start: int, page_hashes: list[bytes]) -> byte
     With the correction, the row adds to the digest exactly what rows for its pages would add. A listing thus
     needs one hash per block, and a corrupt path, page number or chunk hash still changes the result.
     """
-    name, pages = combine_page_hashes(page_hashes), enumerate(page_hashes, start)
+    name = combine_page_hashes(page_hashes)
+    pages = enumerate(page_hashes, start)
     total = sum(_row_hash(path, page, value) for page, value in pages if value != ZERO_PAGE_HASH)
     return name + _digest(total - _row_hash(path, start, name))
 

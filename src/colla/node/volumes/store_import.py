@@ -59,7 +59,8 @@ class StoreImporter:
     """One attempt to import the volume paths `targets`. All methods raise `CollaError`."""
 
     def __init__(self, volume_replica: VolumeReplica, volume: VolumeSpec, targets: Sequence[str]) -> None:
-        self._volume_replica, self._position = volume_replica, volume_replica.head.position
+        self._volume_replica = volume_replica
+        self._position = volume_replica.head.position
         self._scope = VolumeScope([to_volume_path(one) for one in volume.paths], volume.exclude)
         self._targets = [os.fsencode(to_volume_path(one)) for one in targets]
         self._kept: list[bytes] = []
@@ -112,7 +113,8 @@ class StoreImporter:
         return not self._has_other_data if path.startswith(PREFIX) else _is_within(path, self._targets)
 
     def _compare(self, entry: FileEntry) -> int:
-        path, known = entry.path, self._entries.get(entry.path)
+        path = entry.path
+        known = self._entries.get(entry.path)
         if not self._scope.includes(path):
             return EXCLUDED
         if not self._is_writable(path):
@@ -134,11 +136,13 @@ class StoreImporter:
             if isinstance(change, FileEntry) and not self._unfinished:
                 if self._compare(change) not in (ADDED, REPLACED):
                     raise MalformedMessageError("an entry is not part of the import")
-                entry, end = change, 0
+                entry = change
+                end = 0
                 # A file gets its time after its last page, so that the next attempt recognizes a partial one.
                 written += [dataclasses.replace(entry, mtime_ns=MTIME_NS_MIN)] * bool(entry.size)
             elif isinstance(change, PageWrite) and self._unfinished and self._unfinished.path == change.path:
-                entry, end = self._unfinished, change.first_page * PAGE_BYTES + len(change.data)
+                entry = self._unfinished
+                end = change.first_page * PAGE_BYTES + len(change.data)
                 written.append(change)
             else:
                 raise MalformedMessageError("a file's content is out of order")
@@ -150,7 +154,8 @@ class StoreImporter:
         return bytes([ADDED]) * complete
 
     async def _commit(self, changes: list[FileChange], unconfirmed_max: int = UNCONFIRMED_MAX) -> None:
-        volume_replica, store = self._volume_replica, self._volume_replica.store
+        volume_replica = self._volume_replica
+        store = self._volume_replica.store
 
         async def commit() -> None:
             await volume_replica.run(store.discard)

@@ -62,7 +62,8 @@ from colla.tasks import BackgroundTasks, spawn_awaited
 
 log = logging.getLogger(__name__)
 
-STORE_FILE, CORRUPT_STORE_FILE = "store.db", "corrupt.db"
+STORE_FILE = "store.db"
+CORRUPT_STORE_FILE = "corrupt.db"
 RECENT_MAX, RECENT_S = 64, 20.0
 """How many recent versions are retained, and for how long.
 
@@ -134,7 +135,9 @@ class VolumeReplica:
             total_used_bytes: Returns the disk space that all volume replicas on this node use.
             drop_staged_chunks: Deletes the staged chunks of all of them, which share that space.
         """
-        self.service, self.directory, self.context = service, directory, context
+        self.service = service
+        self.directory = directory
+        self.context = context
         self.role: Literal["fenced", "follows", "writes"] = "fenced"
         self.ballot = NO_VOLUME_BALLOT
         self.low_priority: NodeId | None = None
@@ -157,14 +160,16 @@ class VolumeReplica:
         self.pins: Counter[int] = Counter()
         self.prune_for_space: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
         """Deletes a snapshot on this node when a write does not fit, and returns whether there was one."""
-        self._total_used_bytes, self._drop_staged_chunks = total_used_bytes, drop_staged_chunks
+        self._total_used_bytes = total_used_bytes
+        self._drop_staged_chunks = drop_staged_chunks
         self._store: VolumeStore | None = None
         self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
         self._thread = WatchedThread("volume")
         self._sync_thread = WatchedThread("volume-sync")
         self._maintenance = BackgroundTasks()
-        self._open_lock, self._branch_lock = asyncio.Lock(), asyncio.Lock()
+        self._open_lock = asyncio.Lock()
+        self._branch_lock = asyncio.Lock()
         self._corrupt = self._warned = False
 
     # -- waiting --------------------------------------------------------------------------------------------
@@ -237,7 +242,8 @@ class VolumeReplica:
         It gives the last batch of writes that is flushed to disk, the sizes of the data and of the database,
         and the most recent named states that were saved after a divergence or before a restore.
         """
-        reported, synced = tuple(branch for branch, _ in self.branches[-BRANCHES_REPORTED_MAX:]), self.synced
+        reported = tuple(branch for branch, _ in self.branches[-BRANCHES_REPORTED_MAX:])
+        synced = self.synced
         return VolumeContents(
             synced.position, synced.totals.size_bytes, self.disk_bytes, synced.written_ms, reported
         )
@@ -341,14 +347,16 @@ class VolumeReplica:
         self, head: VolumeVersion, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]
     ) -> None:
         self.head = self.synced = head
-        self.committed, self.branches = EMPTY_VERSION, branches
+        self.committed = EMPTY_VERSION
+        self.branches = branches
         self._recent.clear()
 
     async def close(self) -> None:
         """Stop background maintenance and close the store file."""
 
         def close_store() -> None:
-            store, self._store = self._store, None
+            store = self._store
+            self._store = None
             if store is not None:
                 store.close()
 
@@ -365,7 +373,9 @@ class VolumeReplica:
         The tasks that accept writes or replicate are canceled, and no peer is authorized anymore. The stored
         data is kept. The copy stays inactive until the node's state machine gives it a new role.
         """
-        self.role, self.ballot, self.authorized_peers = "fenced", NO_VOLUME_BALLOT, ()
+        self.role = "fenced"
+        self.ballot = NO_VOLUME_BALLOT
+        self.authorized_peers = ()
         self.fenceable_tasks.cancel()
         self.notify_waiters()
 
@@ -507,7 +517,8 @@ class VolumeReplica:
             plan: The changes, in which file data is only named by page ranges.
             store: The database to read instead of this volume's own.
         """
-        batches, source = wire.PlanBatches(plan), store or self.store
+        batches = wire.PlanBatches(plan)
+        source = store or self.store
         while not batches.exhausted:
             yield await self.run(lambda: source.load_changes(version.number, batches.current()))
             batches.advance()
@@ -551,7 +562,8 @@ class VolumeReplica:
                     remaining.remove(expiring)
                 position = head.position
                 name = f"branch-{position.ballot.term}-{position.number}-{head.totals.digest[:2].hex()}"
-                created_ms, size_bytes = int(time.time() * 1000), head.totals.size_bytes
+                created_ms = int(time.time() * 1000)
+                size_bytes = head.totals.size_bytes
                 branch = VolumeBranch(
                     name, head.position, created_ms, reason[:600], acknowledged_writes, size_bytes, until_ms
                 )
@@ -594,14 +606,17 @@ class VolumeReplica:
             self._maintenance.cancel()
 
     async def _maintenance_loop(self) -> None:
-        reported, collected, collected_s = self.contents, set[int](), time.monotonic()
+        reported = self.contents
+        collected = set[int]()
+        collected_s = time.monotonic()
         while self.exists:
             try:
                 await self.drop_branches(lambda branch: 0 < branch.until_ms <= time.time() * 1000)
                 while self._recent and self._recent[0][0] < time.monotonic() - RECENT_S:
                     self._recent.popleft()
                 if collected != self._versions_in_use() or time.monotonic() - collected_s > EXPIRE_INTERVAL_S:
-                    collected, collected_s = self._versions_in_use(), time.monotonic()
+                    collected = self._versions_in_use()
+                    collected_s = time.monotonic()
                     await self.collect_garbage()
             except CollaError as error:
                 log.warning("volume of %s: maintenance failed: %s", short_id(self.service), error)

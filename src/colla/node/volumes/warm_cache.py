@@ -30,7 +30,8 @@ from colla.platforms import get_user_id
 
 log = logging.getLogger(__name__)
 
-LIVE_DIRECTORY, CACHE_DIRECTORY = "live", "standby"
+LIVE_DIRECTORY = "live"
+CACHE_DIRECTORY = "standby"
 SCRUB_MARKER = "standby-scrubbed"
 REVOKED_MARKER = "stat-cache-revoked"
 """This file means that the volume has changed to a state that the live directories' program did not write."""
@@ -41,7 +42,9 @@ HEADROOM_BYTES = 256 << 20
 
 Creating a cache requires twice as much.
 """
-REFRESH_INTERVAL_S, SAVE_INTERVAL_S, AFTER_FAILURE_S = 5.0, 30.0, 600.0
+REFRESH_INTERVAL_S = 5.0
+SAVE_INTERVAL_S = 30.0
+AFTER_FAILURE_S = 600.0
 
 
 class WarmCache:
@@ -63,12 +66,10 @@ class WarmCache:
             free_bytes: Returns the contributed disk space that no volume replica or warm cache uses.
             is_idle: Returns whether no replica of the service is running on this node.
         """
-        self._volume_replica, self._free_bytes, self._is_idle, self._delete_in_background = (
-            volume_replica,
-            free_bytes,
-            is_idle,
-            delete_in_background,
-        )
+        self._volume_replica = volume_replica
+        self._free_bytes = free_bytes
+        self._is_idle = is_idle
+        self._delete_in_background = delete_in_background
         self._root = volume_replica.directory / CACHE_DIRECTORY
         self._tree = WarmTree(self._root)
         self._cached: tuple[VolumeStore, VolumeVersion] | None = None
@@ -101,7 +102,8 @@ class WarmCache:
                 await asyncio.sleep(AFTER_FAILURE_S)
 
     async def _refresh(self) -> None:
-        volume_replica, tally = self._volume_replica, self._volume_replica.head.totals
+        volume_replica = self._volume_replica
+        tally = self._volume_replica.head.totals
         size_bytes = stat_cache.measure_read_cost(tally.size_bytes, tally.entries)
         if not self.size_bytes and self._tree.has_stat_cache:
             self.size_bytes = (
@@ -172,7 +174,8 @@ class WarmCache:
         self._cached = cached
 
     async def _catch_up(self) -> VolumeVersion:
-        volume_replica, store = self._volume_replica, self._volume_replica.store
+        volume_replica = self._volume_replica
+        store = self._volume_replica.store
         with volume_replica.pinned(volume_replica.head) as head, self._discard_on_error():
             if self._cached is not None and self._cached[0] is store:
                 plan = self._plan_changes(store, self._cached[1].number, head.number)
@@ -233,13 +236,17 @@ class WarmCache:
 
     async def _maintain(self) -> None:
         """Scrub the files and save their stat cache, if that is due. The slow parts run without the lock."""
-        volume_replica, cached, tree = self._volume_replica, self._cached, self._tree
+        volume_replica = self._volume_replica
+        cached = self._cached
+        tree = self._tree
         scrub = not compute_scrub_delay_s(marker := volume_replica.directory / SCRUB_MARKER)
         has_unsaved = tree.unsaved_bytes >= stat_cache.UNSAVED_BYTES_MAX
         is_due = not tree.has_stat_cache or (has_unsaved and time.monotonic() >= self._save_due_s)
         if cached is None or not (scrub or is_due):
             return
-        (store, version), began_s, on_block = cached, time.monotonic(), self._make_scan_callback(cached)
+        (store, version) = cached
+        began_s = time.monotonic()
+        on_block = self._make_scan_callback(cached)
         try:
             with volume_replica.pinned(version):
                 wanted = await volume_replica.build_inventory(version, invalidate_corrupt=False, store=store)
@@ -287,7 +294,8 @@ def revoke_stat_cache(volume_directory: Path) -> None:
 
 def remove_untrusted_caches(volume_directory: Path, delete_in_background: Callable[[Path], None]) -> None:
     """Delete a revoked stat cache and a stale `WARM_MARKER` from live directories that no program uses."""
-    live, marker = volume_directory / LIVE_DIRECTORY, volume_directory / REVOKED_MARKER
+    live = volume_directory / LIVE_DIRECTORY
+    marker = volume_directory / REVOKED_MARKER
     # A root that belongs to a pod's user is closed to this process, and no container can reach it either.
     if live.exists() and live.stat().st_uid == get_user_id():
         try:

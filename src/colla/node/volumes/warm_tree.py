@@ -43,7 +43,8 @@ class WarmTree:
     """The plain files of one warm cache, below `root`."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self._prefix = root, os.fsencode(root) + b"/"
+        self.root = root
+        self._prefix = os.fsencode(root) + b"/"
         self.unsaved_bytes = 0
         """The cost of reading the files that the stat cache lacks."""
         self._saved_ns = 0
@@ -63,7 +64,8 @@ class WarmTree:
             for path, found in tree.walk():
                 if path.startswith(LOCAL_PREFIX):
                     continue
-                entry, is_file = wanted.entries.get(path), stat.S_ISREG(found.st_mode)
+                entry = wanted.entries.get(path)
+                is_file = stat.S_ISREG(found.st_mode)
                 if entry is None or entry.kind != FILE or not is_file:
                     is_directory = (
                         entry is not None and entry.kind == DIRECTORY and stat.S_ISDIR(found.st_mode)
@@ -153,7 +155,8 @@ class WarmTree:
                 if found and _has_stamp_of(found, entry) and stat_cache.is_past(make_stamp(found), clock_ns):
                     yield make_stamp(found), contents.hashes.get(path, b"")
 
-        self._saved_ns, self.unsaved_bytes = max(self._saved_ns, clock_ns), 0
+        self._saved_ns = max(self._saved_ns, clock_ns)
+        self.unsaved_bytes = 0
         with contextlib.closing(FileTree(str(self.root))) as tree:
             stat_cache.write_stat_cache(tree, stat_cache.ANY_BOOT, list_records())
 

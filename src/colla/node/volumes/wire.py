@@ -366,7 +366,8 @@ class ReplicationChannel:
     """
 
     def __init__(self, stream: LinkStream, upload: UploadLimiter) -> None:
-        self._stream, self._upload = stream, upload
+        self._stream = stream
+        self._upload = upload
         self._reader = FrameReader(stream, IDLE_TIMEOUT_S, READ_AHEAD_BYTES)
         self.accept_timeout_s: float | None = IDLE_TIMEOUT_S
         """How long the peer may take to accept what is sent to it, or None for as long as the link lives."""
@@ -437,7 +438,8 @@ class PlanBatches(Generic[C]):
 
     def advance(self) -> None:
         """Discard the current batch of volume changes, so that `current` returns the next batch to send."""
-        self._batch, self._size_bytes = [], 0
+        self._batch = []
+        self._size_bytes = 0
 
 
 def name_chunks(
@@ -544,7 +546,8 @@ def decode_part(store: VolumeStore, part: SegmentPart) -> list[FileChange | Chun
     ):
         raise MalformedMessageError("the part's page ranges exceed the limits")
     old = [_read_reference(store, store.metadata.head.number, span) for span in spans]
-    data, at = decompress(part.pages, b"".join(old)), 0
+    data = decompress(part.pages, b"".join(old))
+    at = 0
     if len(data) != size_bytes:
         raise MalformedMessageError("the part's page data does not match its plan")
     decoded: list[FileChange | ChunkWrite] = []

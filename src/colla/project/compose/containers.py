@@ -159,7 +159,8 @@ def read_image_source(
     Raises:
         ComposeValueError: The service names no image, or its build is not supported.
     """
-    name, build = as_text(service.get("image")).strip(), as_mapping(service.get("build"))
+    name = as_text(service.get("image")).strip()
+    build = as_mapping(service.get("build"))
     named = ImageSource(name, as_text(service.get("platform")))
     if not build:
         if not name:
@@ -233,8 +234,11 @@ class ContainerTranslator:
         services: Mapping[str, YamlMapping],
         name: str,
     ) -> None:
-        self._compose_context, self._variables, self._services = compose_context, variables, services
-        self._name, self._service = name, services[name]
+        self._compose_context = compose_context
+        self._variables = variables
+        self._services = services
+        self._name = name
+        self._service = services[name]
 
     def read(self) -> ContainerSpec:
         """Translate the Compose service's keys into a container specification, without its image and mounts.
@@ -319,9 +323,11 @@ class ContainerTranslator:
         return {"healthcheck": health}
 
     def _read_deploy(self, raw: Any) -> YamlMapping:
-        deploy, service = as_mapping(raw), self._service
+        deploy = as_mapping(raw)
+        service = self._service
         resources = as_mapping(deploy.get("resources"))
-        limits, reserved = as_mapping(resources.get("limits")), as_mapping(resources.get("reservations"))
+        limits = as_mapping(resources.get("limits"))
+        reserved = as_mapping(resources.get("reservations"))
         if reserved.get("devices") or reserved.get("generic_resources"):
             raise ComposeValueError(NO_DEVICES)
         for key in deploy:

@@ -25,7 +25,8 @@ from colla.project.sizes import parse_size
 
 YamlMapping = dict[str, Any]
 FILE_BYTES_MAX: Final = 1 << 20
-PATH_BYTES_MAX, NAME_BYTES_MAX = 2048, 255
+PATH_BYTES_MAX = 2048
+NAME_BYTES_MAX = 255
 EXTENSION_KEY: Final = "x-colla"
 UNKNOWN_KEY_MESSAGE: Final = "colla does not support this key"
 _TIME: Final = re.compile(r"(\d{1,9}(?:\.\d+)?)(h|ms|m|s|us|ns|$)")
@@ -157,7 +158,8 @@ class ComposeContext:
             or max(map(len, encoded.split(b"/"))) > NAME_BYTES_MAX
         ):
             raise ComposeValueError(f"{named[:100]!r} is not a valid path")
-        path, confined_to = ((directory or self.directory) / named).resolve(), self.inputs.confined_to
+        path = ((directory or self.directory) / named).resolve()
+        confined_to = self.inputs.confined_to
         if confined_to is not None and not path.is_relative_to(confined_to.resolve()):
             raise ComposeValueError(f"{named} is outside the app's own files")
         if confined_to is None and os.path.lexists(path):

@@ -56,7 +56,8 @@ class ComposeLoader:
     """Loads and merges the files of one Compose project."""
 
     def __init__(self, compose_context: ComposeContext, variables: ComposeVariables) -> None:
-        self._compose_context, self._variables = compose_context, variables
+        self._compose_context = compose_context
+        self._variables = variables
         self._values_left = VALUES_MAX
         self._parsed: dict[Path, YamlMapping] = {}
 
@@ -66,7 +67,8 @@ class ComposeLoader:
         Raises:
             CollaError: `bad_compose` if a file is invalid, or `not_installed` if PyYAML is missing.
         """
-        compose_context, path = self._compose_context, self._compose_context.path
+        compose_context = self._compose_context
+        path = self._compose_context.path
         overrides = [
             f"{path.stem}.override{suffix}" for suffix in (".yaml", ".yml") if path.name in COMPOSE_NAMES
         ]
@@ -89,10 +91,12 @@ class ComposeLoader:
     def _load_project(
         self, paths: list[Path], env_files: list[Path], depth: int, directory: Path | None = None
     ) -> YamlMapping:
-        compose_context, variables = self._compose_context, self._variables
+        compose_context = self._compose_context
+        variables = self._variables
         if depth > DEPTH_MAX or not paths:
             raise ComposeValueError("an `include` is circular or names no file")
-        directory, outer = directory or paths[0].parent, variables.dotenv
+        directory = directory or paths[0].parent
+        outer = variables.dotenv
         usual = compose_context.resolve_path(".env", directory)
         for path in env_files or ([usual] if usual.is_file() else []):
             variables.dotenv = variables.dotenv | variables.read_env(path) | outer
@@ -197,7 +201,8 @@ class ComposeLoader:
             .replace(" ", "")
             .split(",")
         )
-        chosen, others = {}, set[str]()
+        chosen = {}
+        others = set[str]()
         for name, service in services.items():
             profiles = as_texts(service.get("profiles"))
             if profiles and not set(active_profiles) & {"*", *profiles}:

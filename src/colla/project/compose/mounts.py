@@ -75,7 +75,9 @@ class ComposeMounts:
         document: YamlMapping,
         extension: YamlMapping,
     ) -> None:
-        self._compose_context, self._variables, self._document = compose_context, variables, document
+        self._compose_context = compose_context
+        self._variables = variables
+        self._document = document
         self.files: dict[str, Path | bytes] = {}
         self.volumes: dict[str, str] = {}
         self.data: dict[str, LocalData] = {}
@@ -138,7 +140,8 @@ class ComposeMounts:
             borrowers: In recursive calls, the services that include this one through `volumes_from`. It
                 detects cycles.
         """
-        service, found = self._services[name], list[ContainerMount]()
+        service = self._services[name]
+        found = list[ContainerMount]()
         with self._compose_context.collect_errors(f"{name}.volumes_from"):
             for entry in as_texts(service.get("volumes_from")):
                 lender, _, how = entry.partition(":")
@@ -167,7 +170,9 @@ class ComposeMounts:
         return mounts
 
     def _read_volume(self, name: str, entry: Any) -> Iterator[ContainerMount]:
-        kind, source, options = entry["type"], entry["source"], as_mapping(entry.get("volume"))
+        kind = entry["type"]
+        source = entry["source"]
+        options = as_mapping(entry.get("volume"))
         mount = ContainerMount(
             "volume", _target(entry.get("target")), read_only=parse_bool(entry.get("read_only"))
         )
@@ -218,14 +223,16 @@ class ComposeMounts:
 
     def _add_directory(self, volume: str, name: str, source: str) -> None:
         """List the directory `source` as a volume's data. An untrusted file gets none from outside."""
-        compose_context, is_outside = self._compose_context, source.startswith(("/", "~"))
+        compose_context = self._compose_context
+        is_outside = source.startswith(("/", "~"))
         if not (is_outside and compose_context.inputs.confined_to):
             outside = Path.home() / source[2:] if source.partition("/")[0] == "~" else Path("/", source)
             path = Path(os.path.realpath(outside)) if is_outside else compose_context.resolve_path(source)
             self.data.setdefault(volume, LocalData(name, f"{VOLUMES}/{volume}", path, needs_grant=is_outside))
 
     def _read_bind(self, source: str, mount: ContainerMount, entry: YamlMapping) -> Iterator[ContainerMount]:
-        compose_context, content = self._compose_context, entry.get("content", self._inline.get(source))
+        compose_context = self._compose_context
+        content = entry.get("content", self._inline.get(source))
         source = _normalize_source(source)
         is_directory = parse_bool(entry.get("is_directory", entry.get("isDirectory")))
         is_file = not is_directory and _FILE_NAME.fullmatch(source) and _FILE_NAME.fullmatch(mount.target)
@@ -303,7 +310,8 @@ class ComposeMounts:
             return True
         if self._is_inside_data(path.parents):
             return True
-        directory, written = self._compose_context.resolve_path(source), self._writable_targets[source]
+        directory = self._compose_context.resolve_path(source)
+        written = self._writable_targets[source]
         if not has_entries(directory):
             return True
         return bool(written) and not is_source_code(directory, (source, *written))

@@ -69,12 +69,10 @@ class ComposePorts:
         name: str,
         extension: YamlMapping,
     ) -> None:
-        self._compose_context, self._variables, self._services, self._name = (
-            compose_context,
-            variables,
-            services,
-            name,
-        )
+        self._compose_context = compose_context
+        self._variables = variables
+        self._services = services
+        self._name = name
         self._declared: dict[str, tuple[str, int]] = {}
         found: list[tuple[int, ContainerPort]] = []
         with compose_context.collect_errors("x-colla.port"):

@@ -227,12 +227,14 @@ def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeP
 
 class _ProjectReader:
     def __init__(self, compose_context: ComposeContext, *, minimize_secrets: bool) -> None:
-        self.compose_context, self.inputs = compose_context, compose_context.inputs
+        self.compose_context = compose_context
+        self.inputs = compose_context.inputs
         self.variables = variables = ComposeVariables(compose_context, minimize_secrets=minimize_secrets)
         document = ComposeLoader(compose_context, variables).read()
         if len(document["services"]) > PROGRAMS_MAX:
             raise ComposeValueError(f"it has more than {PROGRAMS_MAX} services")
-        self.name, self.extension = _choose_name(compose_context, document), self._read_extension(document)
+        self.name = _choose_name(compose_context, document)
+        self.extension = self._read_extension(document)
         for name, service in document["services"].items():
             service["environment"] = read_environment(compose_context, variables, name, service)
         self.ports = ComposePorts(compose_context, variables, document["services"], self.name, self.extension)
@@ -361,11 +363,10 @@ class _ProjectReader:
                     container.env[key] = value
 
     def _read_volume_settings(self) -> VolumeSettings:
-        requested, extension = self.inputs.options, self.extension
-        volume_replicas, bytes_max = (
-            requested.replicas or parse_int(extension.get("volume.replicas")),
-            parse_size_bytes(extension.get("volume.size")),
-        )
+        requested = self.inputs.options
+        extension = self.extension
+        volume_replicas = requested.replicas or parse_int(extension.get("volume.replicas"))
+        bytes_max = parse_size_bytes(extension.get("volume.size"))
         return VolumeSettings(
             VOLUMES,
             requested.consistency or as_text(extension.get("volume.consistency")),
@@ -379,7 +380,9 @@ class _ProjectReader:
         )
 
     def build_project(self) -> ComposeProject:
-        compose_context, requested, extension = self.compose_context, self.inputs.options, self.extension
+        compose_context = self.compose_context
+        requested = self.inputs.options
+        extension = self.extension
         if not compose_context.requests:  # Otherwise the user first gets all requests in one list.
             compose_context.raise_errors()
         volume_settings = self._read_volume_settings()
@@ -436,7 +439,9 @@ class _ProjectReader:
         )
 
     def _build_specification(self) -> Specification:
-        requested, extension, ports = self.inputs.options, self.extension, self.ports.ports
+        requested = self.inputs.options
+        extension = self.extension
+        ports = self.ports.ports
         written = [
             msgspec.json.encode(self.containers),
             *(one for one in self.mounts.files.values() if isinstance(one, bytes)),
@@ -525,7 +530,8 @@ class _ProjectReader:
         return parse_seconds(f"{text}s" if text[-1:].isdigit() else text, 0.0) if text else default_s
 
     def _read_uses(self) -> tuple[str, ...]:
-        uses, internet = as_texts(self.extension.get("uses")), self.inputs.options.internet
+        uses = as_texts(self.extension.get("uses"))
+        internet = self.inputs.options.internet
         for name in uses:
             if not USED_PATTERN.fullmatch(name) and name != EGRESS_USE:
                 self.compose_context.add_error(
@@ -536,7 +542,8 @@ class _ProjectReader:
         return (*(one for one in uses if one != EGRESS_USE), *([EGRESS_USE] if internet else ()))
 
     def _compute_limits(self) -> ResourceLimits:
-        inputs, each = self.inputs, [one.limits for one in self.containers]
+        inputs = self.inputs
+        each = [one.limits for one in self.containers]
         unbounded = sum(not one.memory_bytes for one in each)
         guessed = (unbounded + bool(unbounded)) * DEFAULT_CONTAINER_MEMORY_BYTES
         memory = sum(one.memory_bytes for one in each) + guessed * (
@@ -596,7 +603,8 @@ def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iter
         data = next((read_head(path.resolve(), FILE_BYTES_MAX) for path in paths if path.is_file()), b"")
         return decode_text(data, "replace")
 
-    context, recipe = image.context, image.dockerfile
+    context = image.context
+    recipe = image.dockerfile
     names = [recipe] if isinstance(recipe, Path) else DOCKERFILE_NAMES[::-1]
     if not _COPY_ALL.search(recipe if isinstance(recipe, str) else read(*(context / one for one in names))):
         return
@@ -677,7 +685,8 @@ def _stage_images(
             warnings += pull_variants(image.name, target, report, platforms)
         else:
             with _open_context(image, image.context, report, warnings) as context:
-                build, name = partial(_build, image, context, report), image.name or str(image.context)
+                build = partial(_build, image, context, report)
+                name = image.name or str(image.context)
                 if image.platform:
                     build(target, image.platform)
                 else:

@@ -91,10 +91,8 @@ class ComposeVariables:
 
     def __init__(self, compose_context: ComposeContext, *, minimize_secrets: bool) -> None:
         self._compose_context = compose_context
-        self._explicit, self._stored = (
-            compose_context.inputs.options.env,
-            compose_context.inputs.stored_secrets,
-        )
+        self._explicit = compose_context.inputs.options.env
+        self._stored = compose_context.inputs.stored_secrets
         self._minimize_secrets = minimize_secrets
         self._characters_left = EXPANDED_CHARACTERS_MAX
         self._defaults: dict[str, str] = {}
@@ -187,7 +185,8 @@ class ComposeVariables:
         return self._interpolate(raw_text, self.resolve, 0)
 
     def _interpolate(self, raw_text: str, value_of: Callable[[str], str | None], depth: int) -> str:
-        chunks, at = [], 0
+        chunks = []
+        at = 0
         while use := _REFERENCE.search(raw_text, at):
             end = _find_closing_brace(raw_text, use.end()) if use[3] else use.end()
             if use[5] or (use[3] and end == len(raw_text)):

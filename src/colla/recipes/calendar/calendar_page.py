@@ -73,7 +73,8 @@ class Web(internal.Web):
             calendar = calendars.get(change["calendar"]) if "href" in change else default
             if calendar is None:
                 return refuse("There is no calendar for it. Create one under Manage calendars.")
-            href, old = change.get("href", f"{uuid.uuid4()}.ics"), None
+            href = change.get("href", f"{uuid.uuid4()}.ics")
+            old = None
             if "href" in change:
                 old = dict(calendar.get_multi([href]))[href]
                 if old is None or old.etag != change["etag"]:

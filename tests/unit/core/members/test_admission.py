@@ -128,10 +128,12 @@ def contact(node: SimHost) -> JoinContact:
 def test_create_group_join_and_add_second_node_of_same_member() -> None:
     group = SimGroup(1)
     ada = group[0]
-    (member,), (node,) = ada.core.membership.members(), ada.core.membership.nodes()
+    (member,) = ada.core.membership.members()
+    (node,) = ada.core.membership.nodes()
     assert (member.name, member.role, member.seniority) == ("m0", "administrator", 0)
     assert (node.id, node.name, node.member) == (ada.node, "n0", member.id)
-    bob, laptop = group.join(), group.join_own_host(ada)
+    bob = group.join()
+    laptop = group.join_own_host(ada)
     eve = group.join(inviter=laptop)
     group.run(3.0)
     assert ada.core.membership.owner_of(laptop.node) == member.id
@@ -168,7 +170,8 @@ def test_new_member_sends_proof_to_node_that_does_not_know_it() -> None:
 
 def test_unknown_peer_is_rejected_and_nothing_is_stored() -> None:
     group, ears = make_connected_group()
-    ada, before = group[0], membership_records(group[0])
+    ada = group[0]
+    before = membership_records(group[0])
     unknown_node = group.add_unjoined_host()
     unknown_node.settings.peers = ((ada.node, (ada.address,)),)
     unknown_node.start()
@@ -234,7 +237,8 @@ def test_overlapping_protocol_versions_interoperate() -> None:
 def test_pending_handshakes_are_limited_in_total_and_per_address() -> None:
     limits = msgspec.structs.replace(LIMITS, peers_pending_max=3, untrusted_per_address_max=2)
     group, ears = make_connected_group(1, limits)
-    ada, keys = group[0], [SecretKey(bytes([number + 1]) * 32) for number in range(7)]
+    ada = group[0]
+    keys = [SecretKey(bytes([number + 1]) * 32) for number in range(7)]
     for number, key in enumerate(keys[:4]):
         connect_and_send(ada, by=key, address=f"10.1.0.{number}:1")
     assert closed_links(ears) == [(NodeId(keys[3].public), "busy")]
@@ -266,7 +270,8 @@ def test_lost_greetings_and_proofs_are_retransmitted(count: int) -> None:
 def test_peer_restart_on_same_link_is_reported() -> None:
     group, _ = make_connected_group()
     ada, bob = group.hosts
-    admission, now = ada.core.admission, ada.clock.now()
+    admission = ada.core.admission
+    now = ada.clock.now()
     start = bob.core.outbox.start_number
     assert admission.on_message(bob.node, greeting(group, by=bob.node, start_number=start), now) == []
     again = greeting(group, by=bob.node, start_number=start + 1)
@@ -374,7 +379,8 @@ def test_guest_node_admits_nobody() -> None:
 
 def test_restarted_node_admits_joiner_once_it_may_write() -> None:
     group, ears = make_connected_group()
-    ada, join_token = group[0], make_join_token(group[0], group)
+    ada = group[0]
+    join_token = make_join_token(group[0], group)
     group.run(1.0)
     ada.kill()
     ada.start()
@@ -418,7 +424,8 @@ def test_joiner_rejects_fake_group() -> None:
 
 def test_unauthenticated_peer_learns_nothing_and_is_ignored() -> None:
     group, ears = make_connected_group(1)
-    ada, elsewhere = group[0], JoinContact(NodeId(OWNER.public), ("10.8.8.8:1",))
+    ada = group[0]
+    elsewhere = JoinContact(NodeId(OWNER.public), ("10.8.8.8:1",))
     nowhere = JoinContact(ada.node, ("10.9.9.8:1",))
     joiner = group.prepare_join(encode_join_token(make_join_token(ada, group, contacts=(nowhere,))))
     joiner.start()

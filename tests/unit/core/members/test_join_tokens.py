@@ -125,7 +125,8 @@ def test_join_token_contacts_are_limited() -> None:
 
 def test_changing_any_claim_field_invalidates_signature() -> None:
     join_token = make_join_token()
-    secret, member = SecretKey(bytes([1]) * 32), SecretKey(bytes([2]) * 32)
+    secret = SecretKey(bytes([1]) * 32)
+    member = SecretKey(bytes([2]) * 32)
     node = NodeId(secret.public)
     claim = add_node_signature(
         join_token.group, join_token.make_claim(node, "bobs-laptop", member, "bob"), secret
@@ -149,8 +150,10 @@ def test_changing_any_claim_field_invalidates_signature() -> None:
 
 @pytest.mark.parametrize("name", ["", "Ada", "a--b", "-a", "a-", "ä", "a b", "a" * 64, "a.b"])
 def test_invalid_names_are_rejected_on_create_and_join(name: str) -> None:
-    rng, now = Random(1), Instant(0.0, 1.0)
-    member, node = SecretKey(bytes([1]) * 32), SecretKey(bytes([2]) * 32)
+    rng = Random(1)
+    now = Instant(0.0, 1.0)
+    member = SecretKey(bytes([1]) * 32)
+    node = SecretKey(bytes([2]) * 32)
     for names in ((name, "ada", "desk"), ("club", name, "desk"), ("club", "ada", name)):
         with pytest.raises(CollaError) as caught:
             bootstrap_group(names[0], ElectionKind.HASHING, member, node, names[1], names[2], rng, now)

@@ -34,7 +34,9 @@ from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_CATALOG, TOPIC_MEMBERSHIP, Record, RecordKey, encode_body
 from lab.membership import MembershipCase, MembershipNode, MembershipWorld
 
-ADMINISTRATOR, MEMBER, GUEST = Role.ADMINISTRATOR, Role.MEMBER, Role.GUEST
+ADMINISTRATOR = Role.ADMINISTRATOR
+MEMBER = Role.MEMBER
+GUEST = Role.GUEST
 
 
 class SyncedGroup:
@@ -162,7 +164,8 @@ def test_roles_determine_permissions() -> None:
     group = SyncedGroup(MEMBER, GUEST)
     ada, ben, gus = group.people
     assert group.roles() == {"m0": "a", "m1": "m", "m2": "g"}
-    bens, gusts = ben.core.administering, gus.core.administering
+    bens = ben.core.administering
+    gusts = gus.core.administering
     assert (
         error_codes(
             (
@@ -339,7 +342,8 @@ def test_group_always_has_an_administrator() -> None:
 def test_last_administrator_must_name_successor_before_leaving() -> None:
     group = SyncedGroup(MEMBER)
     ada, ben = group.people
-    administering, mine = ada.core.administering, member_of(ada, ada)
+    administering = ada.core.administering
+    mine = member_of(ada, ada)
     now = group.world.now
     assert (
         error_codes(
@@ -465,7 +469,8 @@ def test_copied_join_token_cannot_change_node_owner() -> None:
 def test_record_of_unknown_kind_is_ignored() -> None:
     group = SyncedGroup()
     (ada,) = group.people
-    before, body = ada.membership.nodes(), encode_body(TokenHolderBody(bytes(32), ada.id)) + b"x"
+    before = ada.membership.nodes()
+    body = encode_body(TokenHolderBody(bytes(32), ada.id)) + b"x"
     ada.write_record(TOPIC_MEMBERSHIP, RecordKey("removed", digest(body)[:16]), body)
     assert ada.membership.nodes() == before
 
@@ -513,8 +518,11 @@ def test_backdated_rename_cannot_take_existing_name(victim: int) -> None:
     """Names matter for security: services receive them, and owners use them to restrict placement."""
     group = SyncedGroup(MEMBER)
     group.join(inviter=1)
-    gil, ada, bearer = group.join(Role.GUEST), group.people[0], group.people[victim]
-    today, group.world.now = group.world.now, group.world.now.later(-100.0)
+    gil = group.join(Role.GUEST)
+    ada = group.people[0]
+    bearer = group.people[victim]
+    today = group.world.now
+    group.world.now = group.world.now.later(-100.0)
     for subject, is_member, name in (
         (member_of(gil, gil), True, f"m{victim}"),
         (gil.id, False, f"n{victim}"),
@@ -569,7 +577,8 @@ def test_loser_of_join_token_race_cannot_stay_by_removing_inviter() -> None:
     ada, ben, eve = group.people
     join_token = group.create_join_token(ada)
     group.synchronize()
-    loser, winner = group.redeem(join_token, ben), group.redeem(join_token, eve)
+    loser = group.redeem(join_token, ben)
+    winner = group.redeem(join_token, eve)
     assert loser is not None and winner is not None
     seen = tuple(
         sorted(LogPosition(log, number) for log, number in loser.core.record_set.log_positions([ada.id]))
@@ -636,7 +645,8 @@ def _join_token_key(join_token: Any) -> bytes:
 
 def test_nodes_per_member_are_limited() -> None:
     group = SyncedGroup()
-    ada, own = group.people[0], member_of(group.people[0], group.people[0])
+    ada = group.people[0]
+    own = member_of(group.people[0], group.people[0])
     all_of_her = [ada, *(group.join(member=own) for _ in range(3))]
     assert [ada.membership.is_within_node_limit(one.id, 3) for one in all_of_her] == [True, True, True, False]
     claim = make_signed_claim(group, group.create_join_token(ada, member=own))
@@ -647,7 +657,8 @@ def test_nodes_per_member_are_limited() -> None:
 
 def test_invalid_rename_with_the_highest_revision_does_not_block_later_ones() -> None:
     group = SyncedGroup(MEMBER)
-    gil, ada = group.join(Role.GUEST), group.people[0]
+    gil = group.join(Role.GUEST)
+    ada = group.people[0]
     group.write(gil, RenameBody(ada.id, False, "mine", NUMBER_MAX, gil.membership.heads()))
     group.synchronize()
     for name in ("first", "second"):

@@ -59,7 +59,8 @@ def restarted(outbox: Outbox, durable: DurableState) -> SubscriberCursors:
 
 
 def test_cursors_survive_restart_and_never_move_back() -> None:
-    outbox, durable = Outbox(1), DurableState({}, {})
+    outbox = Outbox(1)
+    durable = DurableState({}, {})
     subscribers = SubscriberCursors(3, outbox, durable)
     assert subscribers.get_or_create("shop", 5) == 5
     assert subscribers.get_or_create("shop", 9) == 5, "only a new one begins at the end"

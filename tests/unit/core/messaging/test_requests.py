@@ -87,7 +87,8 @@ def test_pages_are_limited_by_count_and_bytes(group: SimGroup) -> None:
         group.call(group[0], PublishEvent("shop", b"%d" % number))
     for _ in range(3):
         group.call(group[0], PublishEvent("shop", b"1" * 80))
-    sizes, after = [], 0
+    sizes = []
+    after = 0
     while True:
         found = group.call(group[1], ListEvents(after=after, topics=("shop",), limit=1000))
         assert isinstance(found, EventPage)

@@ -182,7 +182,8 @@ def test_placement_completes_once_with_as_many_copies_as_possible(fates: list[st
 
 
 def test_concurrent_copy_requests_share_one_fetch() -> None:
-    outbox, holdings = Outbox(1), LocalObjects([])
+    outbox = Outbox(1)
+    holdings = LocalObjects([])
     keeping = CopyReceiver(CONFIG, outbox, holdings, lambda: 1000)
     keeping.on_request(node(1), StoreCopyRequest(OBJECT, 10, (node(1),), 7), NOW)
     keeping.on_request(node(2), StoreCopyRequest(OBJECT, 10, (node(1),), 8), NOW)
@@ -226,7 +227,8 @@ def test_pending_copies_count_against_disk_quota() -> None:
 
 
 def test_own_objects_count_against_quota_only_once_group_relies_on_them() -> None:
-    outbox, holdings = Outbox(1), LocalObjects([])
+    outbox = Outbox(1)
+    holdings = LocalObjects([])
     keeping = CopyReceiver(CONFIG, outbox, holdings, lambda: 25)
     holdings.add(OBJECT, 20, own=True)
     large = ObjectId(b"l" * 32)
@@ -250,7 +252,8 @@ def test_own_objects_count_against_quota_only_once_group_relies_on_them() -> Non
 
 
 def test_object_is_deleted_only_after_continuous_unreferenced_period() -> None:
-    outbox, holdings = Outbox(1), LocalObjects([(OBJECT, 10)])
+    outbox = Outbox(1)
+    holdings = LocalObjects([(OBJECT, 10)])
     upkeep = ObjectGarbageCollector(CONFIG, outbox, holdings)
     upkeep.collect([], NOW)
     upkeep.collect([OBJECT], NOW.later(CONFIG.unreferenced_kept_s - 1))
@@ -462,7 +465,8 @@ def test_progress_report_extends_placement_timeout() -> None:
     placed: list[CopyPlacementResult] = []
     world.placing.begin(OBJECT, SIZE, 2, [B, C, D], [], (A,), placed.append, START)
     nonce = Outbox(1).new_id()
-    almost, over = START.later(REPAIR.put_timeout_s - 1), START.later(REPAIR.put_timeout_s)
+    almost = START.later(REPAIR.put_timeout_s - 1)
+    over = START.later(REPAIR.put_timeout_s)
     world.placing.on_progress(B, CopyProgress(OBJECT, nonce, 40), almost)
     world.on_request()
     world.placing.on_timer(CopyPlacementDue(nonce, 1), 0.0, over)

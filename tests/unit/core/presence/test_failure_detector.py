@@ -67,7 +67,9 @@ def test_only_group_agents_watch_unless_there_are_none() -> None:
 
 @pytest.mark.parametrize("share", [1.0, 0.5, 0.05, 0.0])
 def test_incremental_rings_equal_rebuilt_rings(share: float) -> None:
-    rng, places, everybody = Random(7), RingPositions(4), nodes(90)
+    rng = Random(7)
+    places = RingPositions(4)
+    everybody = nodes(90)
     rings = None
     for _ in range(40):
         present = sorted(rng.sample(everybody, rng.randint(80, 90)))

@@ -8,7 +8,8 @@ from colla.core.contract.time import Instant
 from colla.core.presence.last_seen import LAST_SEEN_ENTRY, LastSeen
 from colla.model.ids import NodeId
 
-ONE, TWO = NodeId(b"1" * 32), NodeId(b"2" * 32)
+ONE = NodeId(b"1" * 32)
+TWO = NodeId(b"2" * 32)
 
 
 def at(seconds: float) -> Instant:
@@ -16,7 +17,8 @@ def at(seconds: float) -> Instant:
 
 
 def test_last_seen_survives_restart() -> None:
-    outbox, durable = Outbox(1), DurableState({}, {})
+    outbox = Outbox(1)
+    durable = DurableState({}, {})
     seen = LastSeen(outbox, durable)
     assert seen.at_s(ONE) == 0.0
     seen.record([ONE], [ONE, TWO], at(1.0))

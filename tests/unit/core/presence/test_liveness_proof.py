@@ -16,7 +16,8 @@ from colla.core.presence.liveness_proof import EchoTracker
 from colla.core.presence.messages import Heartbeat
 from colla.model.ids import NodeId
 
-ME, PEER = NodeId(b"m" * 32), NodeId(b"p" * 32)
+ME = NodeId(b"m" * 32)
+PEER = NodeId(b"p" * 32)
 ECHO_S = CoreConfig().presence.echo_s
 
 
@@ -30,7 +31,8 @@ def node(seed: int = 1) -> EchoTracker:
 
 @given(st.integers(0, 2**32), st.floats(0.0, 1e8))
 def test_echoed_nonce_proves_that_peer_receives(seed: int, now_s: float) -> None:
-    one, other = node(seed), node(seed + 1)
+    one = node(seed)
+    other = node(seed + 1)
     other.on_frame(ME, one.make_proof(PEER, at(now_s)), at(now_s))
     assert other.age_s(ME, now_s) == inf, "it was told nothing that it said itself"
     one.on_frame(PEER, other.make_proof(ME, at(now_s + 1.0)), at(now_s + 1.2))
@@ -38,7 +40,8 @@ def test_echoed_nonce_proves_that_peer_receives(seed: int, now_s: float) -> None
 
 
 def test_proof_ages_when_peer_sends_but_stops_receiving() -> None:
-    one, other = node(), node(2)
+    one = node()
+    other = node(2)
     other.on_frame(ME, one.make_proof(PEER, at(10.0)), at(10.0))
     for tenth in range(100, 300):
         now = at(tenth / 10)

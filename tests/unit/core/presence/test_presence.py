@@ -30,7 +30,8 @@ from sim.network import MessageLossRule, NetworkProfile
 
 LOSSY = NetworkProfile(delay_s=0.01, jitter_s=0.04, loss=0.025)
 UDP_AND_QUIC_BYTES = 75
-SUSPECTED, OFFLINE = PresencePhase.SUSPECTED, PresencePhase.OFFLINE
+SUSPECTED = PresencePhase.SUSPECTED
+OFFLINE = PresencePhase.OFFLINE
 
 
 def make_lossy_group(
@@ -72,7 +73,8 @@ def test_crashes_and_shutdowns_are_detected_by_all_nodes() -> None:
     assert group[0].core.presence.entry(group[29].node).announcement.addresses == (group[29].address,)
     assert len(group[0].core.presence.nodes_with_agent(AgentKind.GROUP)) == 30
     for number, phase, within_s in ((3, OFFLINE, 6.0), (7, PresencePhase.LEFT, 2.0), (12, OFFLINE, 6.0)):
-        gone, since_s = group[number], group.world.now_s
+        gone = group[number]
+        since_s = group.world.now_s
         if phase is OFFLINE:
             gone.power_off()
         else:
@@ -100,7 +102,8 @@ def test_two_second_stall_is_not_reported_as_absence() -> None:
 
 def test_stalled_node_does_not_blame_peers_for_silence() -> None:
     group = make_lossy_group(5)
-    slow, victim = group[0], group[1]
+    slow = group[0]
+    victim = group[1]
     victim.power_off()
     group.run(2.9)
     slow.stall(1.0)
@@ -170,7 +173,8 @@ def test_node_rejoins_after_sleep_without_false_absences() -> None:
 
 def test_restart_is_reported_even_if_crash_went_undetected() -> None:
     group = make_lossy_group(5)
-    node, since_s = group[0], group.world.now_s
+    node = group[0]
+    since_s = group.world.now_s
     before = group[1].core.presence.entry(node.node).announcement.start
     node.kill()
     group.run(1.0)
@@ -190,7 +194,8 @@ def test_restart_is_reported_even_if_crash_went_undetected() -> None:
 def test_node_restored_from_old_disk_rejoins() -> None:
     group = make_lossy_group(5)
     node = group[0]
-    old, objects = node.disk.snapshot(), dict(node.objects.sizes)
+    old = node.disk.snapshot()
+    objects = dict(node.objects.sizes)
     for _ in range(3):
         node.kill()
         node.start()
@@ -255,7 +260,8 @@ def test_only_group_agents_watch_and_sole_agent_is_watched() -> None:
 @pytest.mark.extended
 def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
     group = make_lossy_group(30, settle_s=40.0)
-    ears, seconds = EffectRecorder(group), 60.0
+    ears = EffectRecorder(group)
+    seconds = 60.0
     group.run(seconds)
     each = len(group.hosts) * seconds
     messages = [message for *_, message in ears.record_outbound(*PRESENCE_MESSAGES)]
@@ -272,7 +278,8 @@ def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
 @pytest.mark.extended
 def test_partners_exchange_liveness_proofs_every_second() -> None:
     group = make_lossy_group(12, settle_s=30.0)
-    master, executor = group[2], group[9]
+    master = group[2]
+    executor = group[9]
 
     def pair(purpose: str, *, ended: bool = False) -> None:
         for one, other in ((master, executor), (executor, master)):
@@ -335,7 +342,8 @@ def test_forged_announcements_and_impossible_claims_are_ignored() -> None:
 def test_false_claim_is_refuted_before_absence_is_reported() -> None:
     group = make_lossy_group(8)
     node, victim, liar = group.hosts[:3]
-    since_s, announced = group.world.now_s, node.core.presence.entry(victim.node).announcement
+    since_s = group.world.now_s
+    announced = node.core.presence.entry(victim.node).announcement
     inject_message(
         node,
         liar.node,
@@ -402,7 +410,8 @@ def test_views_converge_after_any_fault_sequence(
 ) -> None:
     group = make_lossy_group(NODES, seed, settle_s=5.0)
     for fault, first, second, wait_s in faults:
-        node, other = group[first], group[second]
+        node = group[first]
+        other = group[second]
         rest = [one for one in group.hosts if one not in (node, other)]
         match fault:
             case "power off":

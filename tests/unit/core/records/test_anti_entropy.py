@@ -149,7 +149,8 @@ def test_missing_record_below_equal_frontiers_is_found(lab: ModuleType) -> None:
     """A node receives a record that its frontier covers but that it does not hold."""
     group = lab.Lab(2)
     first, second = group.boxes
-    two, three = lab.forge(5, 2, lab.key("b")), lab.forge(5, 3, lab.key("c"))
+    two = lab.forge(5, 2, lab.key("b"))
+    three = lab.forge(5, 3, lab.key("c"))
     segment = LogSegment(lab.name_of(three), 0, 3)
     first.book.receive([three.signed], (segment,), (NOTES,))
     second.book.receive([two.signed, three.signed], (segment,), (NOTES,))
@@ -274,7 +275,8 @@ def test_lost_opening_does_not_block_peer(lab: ModuleType) -> None:
     """In either direction, the node that opens second gets its session without waiting for a timeout."""
     for place in (0, 1):
         group = lab.Lab(2)
-        first, second = group.boxes[place], group.boxes[1 - place]
+        first = group.boxes[place]
+        second = group.boxes[1 - place]
         add_records(first, lab.forge(5, 1, lab.key("a")))
         group.lose = lambda sender, receiver, message: True
         first.open_session(second)
@@ -336,7 +338,8 @@ def test_slow_peer_does_not_time_out_while_it_progresses(lab: ModuleType) -> Non
     add_records(first, *[lab.forge(5, number, lab.key(str(number))) for number in range(1, 8)])
     second.open_session(first)
     group.perform_all()
-    run, group.run = group.run, group.perform_all
+    run = group.run
+    group.run = group.perform_all
     while group.wire:
         group.deliver()
         group.perform_all()
@@ -411,7 +414,8 @@ def open_session(lab: ModuleType, config: RecordConfig | None = None) -> tuple[A
 
 
 def test_invalid_responses_end_session(lab: ModuleType) -> None:
-    name, other = b"n" * 16, b"o" * 16
+    name = b"n" * 16
+    other = b"o" * 16
     hashed = LogFrontier(name, 0, b"h" * 16)
     signed = tuple(lab.forge(6, number, lab.key(str(number))).signed for number in (1, 2, 3))
     summary = ("summary", 1, (LogFrontier(name, 9),))

@@ -142,7 +142,9 @@ def test_causal_order_overrides_stamps(lab: ModuleType) -> None:
 
 def test_causal_order_is_transitive(lab: ModuleType) -> None:
     """Record b has seen a, and c has seen b, so c supersedes a in any order of arrival."""
-    one, two, three = lab.make_book(1), lab.make_book(2), lab.make_book(3)
+    one = lab.make_book(1)
+    two = lab.make_book(2)
+    three = lab.make_book(3)
     about = lab.key("a")
     (a,), _ = one.write(NOTES, [(about, b"a")], lab.instant())
     two.receive([a.signed])
@@ -237,7 +239,8 @@ def test_unsigned_segment_claim_does_not_advance_frontier(lab: ModuleType) -> No
 
 def test_segment_with_forged_record_does_not_advance_frontier(lab: ModuleType) -> None:
     book = lab.make_book()
-    one, three = lab.forge(1, 1, lab.key("a")), lab.forge(1, 3, lab.key("c"))
+    one = lab.forge(1, 1, lab.key("a"))
+    three = lab.forge(1, 3, lab.key("c"))
     bad = lab.tamper(lab.forge(1, 2, lab.key("b")), body=b"forged")
     received = book.receive([one.signed, bad, three.signed], (LogSegment(log_name_of(one), 0, 3),), (NOTES,))
     assert received.rejected == 1

@@ -18,7 +18,8 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot
 
 SERVICE = ServiceId(b"s" * 16)
-ME, PEER = NodeId(b"m" * 32), NodeId(b"p" * 32)
+ME = NodeId(b"m" * 32)
+PEER = NodeId(b"p" * 32)
 
 
 def at(seconds: float) -> Instant:

@@ -111,7 +111,8 @@ class CandidateHarness:
     """A dispatcher that considers the service masterless, while an executor vouches for the old master."""
 
     def __init__(self, *, dispatchers: tuple[NodeId, ...]) -> None:
-        config, presence = CoreConfig(), SimpleNamespace(echo_age_s=lambda node, now_s: inf)
+        config = CoreConfig()
+        presence = SimpleNamespace(echo_age_s=lambda node, now_s: inf)
         context: Any = SimpleNamespace(
             me=ME,
             config=config,

@@ -330,7 +330,8 @@ def test_records_apply_once_author_becomes_known(
 ) -> None:
     service = ada.create("calendar")
     late = FakeMembership(lab)
-    owners, late.owners = late.owners, {}
+    owners = late.owners
+    late.owners = {}
     other = CatalogNode(lab, 2, late)
     assert other.sync_from(ada) == []
     assert other.catalog.services() == ()

@@ -60,7 +60,10 @@ def orders() -> OrderHarness:
 
 
 def test_orders_are_checked_by_ballot_sender_and_liveness_proof(orders: OrderHarness) -> None:
-    one, other, low, high = orders.one, orders.other, orders.low, orders.high
+    one = orders.one
+    other = orders.other
+    low = orders.low
+    high = orders.high
     orders.group.block_one_way([orders.executor], [one])
     orders.group.run(4.0)
     assert orders.code("offer", one, low) == "echo", "who does not hear it may have been replaced long ago"

@@ -65,7 +65,8 @@ class Contender:
 
 def negotiate(waits: list[float], deaf: set[int], seed: int) -> list[int]:
     """Let all dispatchers contend at once, with random message order. Return those that did not yield."""
-    now, rng = Instant(1.0, 1.0), Random(seed)
+    now = Instant(1.0, 1.0)
+    rng = Random(seed)
     contenders = {
         c.id: c for c in (Contender(n, wait_s, n in deaf, len(waits)) for n, wait_s in enumerate(waits))
     }
@@ -84,7 +85,8 @@ def negotiate(waits: list[float], deaf: set[int], seed: int) -> list[int]:
             ]
         rng.shuffle(waiting)
         for sender, effect, proof in waiting:
-            receiver, message = contenders[effect.to], effect.message
+            receiver = contenders[effect.to]
+            message = effect.message
             if receiver.deaf:
                 continue
             assert isinstance(message, ContentionBid)
@@ -106,7 +108,8 @@ def test_contender_that_cannot_receive_suppresses_nobody(seed: int) -> None:
 
 def test_idle_dispatcher_yields_only_to_contender_with_liveness_proof() -> None:
     now = Instant(5.0, 5.0)
-    quiet, peer = Contender(1, 0.0, deaf=False), NodeId(b"p" * 32)
+    quiet = Contender(1, 0.0, deaf=False)
+    peer = NodeId(b"p" * 32)
     assert quiet.receive(peer, ContentionBid(SERVICE, 0.3), LivenessProof(1, 0), now) == -inf
     proof = LivenessProof(1, quiet.echoes.make_proof(peer, now).nonce)
     assert 5.3 < quiet.receive(peer, ContentionBid(SERVICE, 0.3), proof, now) < 6.5

@@ -30,8 +30,11 @@ from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.location import ReplicaPhase
 from colla.model.service import ResourceLimits, SignedSpecification
 
-ME, OTHER = MemberId(b"m" * 32), MemberId(b"o" * 32)
-SERVICE, REPLICA, NODE = ServiceId(b"s" * 16), ReplicaId(b"r" * 16), NodeId(b"n" * 32)
+ME = MemberId(b"m" * 32)
+OTHER = MemberId(b"o" * 32)
+SERVICE = ServiceId(b"s" * 16)
+REPLICA = ReplicaId(b"r" * 16)
+NODE = NodeId(b"n" * 32)
 GIVES = full_contribution(2.0, 1000, 1000, ("static",))
 FREE = ExecutorCapacity(2.0, 0.0, 1000, 0, 1000, 0, 4)
 SPECIFICATION = SignedSpecification(
@@ -258,6 +261,7 @@ def test_replica_status_reports_phase_and_truncates_detail() -> None:
     own = table.add(REPLICA, SERVICE, SPECIFICATION, ReplicaStage.READY)
     assert table.to_report(own, NODE, draining=False).phase is ReplicaPhase.READY
     assert table.to_report(own, NODE, draining=True).phase is ReplicaPhase.DRAINING
-    own.stage, own.detail = ReplicaStage.UNHEALTHY, "x" * 99
+    own.stage = ReplicaStage.UNHEALTHY
+    own.detail = "x" * 99
     shown = table.to_report(own, NODE, draining=True)
     assert shown.phase is ReplicaPhase.UNHEALTHY and len(shown.detail) == 10

@@ -63,10 +63,13 @@ class SecretsNode:
     """The records, catalog, keyring and secret writer of one node."""
 
     def __init__(self, lab: ModuleType, number: int, durable: DurableState | None = None) -> None:
-        self.lab, self.members = lab, FakeMembership(lab)
+        self.lab = lab
+        self.members = FakeMembership(lab)
         identity = NodeIdentity(lab.GROUP, lab.secret(number))
-        self.node, self.me = identity.node, self.members.owners[identity.node]
-        self.outbox, self.durable = Outbox(1), durable or DurableState({}, {})
+        self.node = identity.node
+        self.me = self.members.owners[identity.node]
+        self.outbox = Outbox(1)
+        self.durable = durable or DurableState({}, {})
         rng = Random(number)
         self.book = RecordSet(identity, RecordConfig(), rng, self.outbox, DurableState({}, {}))
         register_catalog(self.book)

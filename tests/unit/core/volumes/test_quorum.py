@@ -50,16 +50,15 @@ def test_joint_configuration_needs_both_voter_sets() -> None:
 
 
 def test_descendant_wins_over_ancestor_with_higher_ballot() -> None:
-    idle, busy = (BallotRange(ONE, 5, 5, 5), BallotRange(TWO, 5)), (BallotRange(ONE, 6, 5, 5),)
+    idle = (BallotRange(ONE, 5, 5, 5), BallotRange(TWO, 5))
+    busy = (BallotRange(ONE, 6, 5, 5),)
     assert branches.outweighs(busy, idle) and not branches.outweighs(idle, busy)
     assert branches.describe_loss(idle, busy) is None
 
 
 def test_responses_unknown_to_voter_do_not_count_as_divergent() -> None:
-    dead, successor = (
-        (BallotRange(ONE, 101, 100, 100),),
-        (BallotRange(ONE, 100, 50, 50), BallotRange(TWO, 102, 2, 102)),
-    )
+    dead = (BallotRange(ONE, 101, 100, 100),)
+    successor = (BallotRange(ONE, 100, 50, 50), BallotRange(TWO, 102, 2, 102))
     assert branches.outweighs(successor, dead)
     loss = branches.describe_loss(dead, successor)
     assert loss is not None and not loss.needs_attention
@@ -67,10 +66,8 @@ def test_responses_unknown_to_voter_do_not_count_as_divergent() -> None:
 
 @pytest.mark.parametrize("with_first", [True, False])
 def test_tie_goes_to_branch_with_tie_breaker(with_first: bool) -> None:
-    stayed, parted = (
-        (BallotRange(ONE, 7, 7, 7),),
-        (BallotRange(ONE, 5, 5, 5), BallotRange(TWO, 7, 2, 7, with_tie_breaker=with_first)),
-    )
+    stayed = (BallotRange(ONE, 7, 7, 7),)
+    parted = (BallotRange(ONE, 5, 5, 5), BallotRange(TWO, 7, 2, 7, with_tie_breaker=with_first))
     assert (branches.outweighs(parted, stayed), branches.outweighs(stayed, parted)) == (
         with_first,
         not with_first,
@@ -97,12 +94,15 @@ def test_placement_prefers_other_members_sites_and_capable_nodes() -> None:
 
 
 def test_node_offline_for_one_day_is_unstable_for_almost_a_week() -> None:
-    durable, now = DurableState({}, {}), Instant(0.0, 1e9)
+    durable = DurableState({}, {})
+    now = Instant(0.0, 1e9)
     hours = UptimeTracker(CoreConfig(), durable)
     assert hours.begin(now)
     durable.apply([hours.to_write(now)])
     assert UptimeTracker(CoreConfig(), durable).begin(Instant(0.0, 1e9 + 600))
-    hours, now, days = UptimeTracker(CoreConfig(), durable), Instant(0.0, 1e9 + 86400), []
+    hours = UptimeTracker(CoreConfig(), durable)
+    now = Instant(0.0, 1e9 + 86400)
+    days = []
     assert not hours.begin(now)
     for _ in range(7):
         for _ in range(864):

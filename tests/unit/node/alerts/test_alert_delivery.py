@@ -237,7 +237,8 @@ async def test_slow_servers_of_one_member_do_not_delay_another_member(monkeypatc
         return DeliveryResult()
 
     monkeypatch.setattr("colla.node.alerts.delivery.run_delivery", hang_if_slow)
-    core, links = SimpleNamespace(contribution=NO_CONTRIBUTION), SimpleNamespace(list_own_hosts=tuple)
+    core = SimpleNamespace(contribution=NO_CONTRIBUTION)
+    links = SimpleNamespace(list_own_hosts=tuple)
     service = AlertService(SimpleNamespace(core=core, links=links))
     tasks = [
         asyncio.create_task(
@@ -271,7 +272,8 @@ def test_disk_threshold_has_hysteresis(
 
 def test_disk_stays_a_problem_until_it_is_clearly_below_the_threshold() -> None:
     group = SimGroup()
-    service, texts = AlertService(SimpleNamespace(core=group[0].core)), []
+    service = AlertService(SimpleNamespace(core=group[0].core))
+    texts = []
     for free_gib in (12, 5, 12, 20):
         group[0].post(NodeInspected(tuple(service._inspect_disk(100 * GIB, free_gib * GIB))))
         group.run(6.0)
@@ -281,7 +283,8 @@ def test_disk_stays_a_problem_until_it_is_clearly_below_the_threshold() -> None:
 
 async def test_problem_is_resolved_although_the_group_has_no_subscription(monkeypatch) -> None:
     """Otherwise a later subscriber would be told about it."""
-    group, posted = SimGroup(), asyncio.Queue[NodeInspected]()
+    group = SimGroup()
+    posted = asyncio.Queue[NodeInspected]()
     group[0].post(NodeInspected((("certificate", "a.org", "No."),)))
     group.run(6.0)
     runner = SimpleNamespace(post=posted.put_nowait)

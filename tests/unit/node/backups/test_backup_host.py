@@ -62,9 +62,12 @@ class HostingGroup:
     """Ben's real `BackupHost`, and the RPC clients of Anna and Carla."""
 
     def __init__(self, base: Path) -> None:
-        self.base, self.network, self.role = base, RpcNetwork(), "member"
+        self.base = base
+        self.network = RpcNetwork()
+        self.role = "member"
         core = self.core = self._make_core(BEN)
-        core.holdings, core.context.quota_member = LocalObjects([]), lambda member: member
+        core.holdings = LocalObjects([])
+        core.context.quota_member = lambda member: member
         core.contribution = full_contribution(1, MB, 10 * MB, ())
         self.store = HostedRepositoryStore(base / "hosted")
         self.host = BackupHost(self.store, lambda: core, self.network.add(core), self._report)
@@ -129,7 +132,8 @@ async def expect_error(code: str, call) -> None:
 
 
 async def test_no_file_is_overwritten(group: HostingGroup) -> None:
-    pack, rpc = await group.write("data", b"pack"), group.clients[ANNA]
+    pack = await group.write("data", b"pack")
+    rpc = group.clients[ANNA]
     await group.write("config", b"config")
     await expect_error("not_allowed", group.write("config", b"forged"))
     await expect_error("not_allowed", group.delete(HostedFile("config")))
@@ -179,7 +183,8 @@ async def test_a_member_reaches_only_their_own_repository_until_it_is_transferre
 async def test_without_the_hosts_consent_the_owner_can_only_read_and_unlock(
     group: HostingGroup, changes
 ) -> None:
-    pack, lock = await group.write("data", b"pack"), await group.write("locks", b"lock")
+    pack = await group.write("data", b"pack")
+    lock = await group.write("locks", b"lock")
     group.contribute(**changes)
     group.role = "member" if changes else "guest"
     await expect_error("not_allowed", group.write("data", b"more"))
@@ -190,7 +195,8 @@ async def test_without_the_hosts_consent_the_owner_can_only_read_and_unlock(
 
 async def test_a_full_quota_forces_out_no_deleted_file(group: HostingGroup) -> None:
     await group.write("snapshots", b"snapshot")
-    pack, before_ns = await group.write("data", PHOTO * 5), time.time_ns()
+    pack = await group.write("data", PHOTO * 5)
+    before_ns = time.time_ns()
     await group.delete(pack)
     await expect_error("no_capacity", group.write("data", PHOTO * 4))
     await group.write("data", PHOTO * 3)
@@ -224,7 +230,8 @@ async def test_a_host_whose_clock_is_behind_deletes_only_locks(group: HostingGro
 
 
 async def test_the_host_warns_while_all_backups_are_deleted(group: HostingGroup) -> None:
-    snapshots, before_ns = [await group.write("snapshots", one) for one in (b"1", b"2")], time.time_ns()
+    snapshots = [await group.write("snapshots", one) for one in (b"1", b"2")]
+    before_ns = time.time_ns()
     for snapshot in snapshots:
         assert not await group.host.list_warnings()
         await group.delete(snapshot)
@@ -268,7 +275,8 @@ async def test_an_upload_reserves_its_space_and_does_not_outlive_a_removal(group
         yield PHOTO[:100_000] * 2
 
     group.contribute(disk_bytes=400_000)
-    removed, file = asyncio.Event(), name_file("data", PHOTO[:100_000] * 2)
+    removed = asyncio.Event()
+    file = name_file("data", PHOTO[:100_000] * 2)
     upload = asyncio.create_task(group.clients[ANNA].call(BEN, WRITE_FILE, file, None, send_late()))
     await eventually(lambda: group.core.holdings.bytes_given() > 200_000)
     await expect_error("no_capacity", group.write("data", PHOTO[:200_000]))
@@ -281,7 +289,9 @@ async def test_an_upload_reserves_its_space_and_does_not_outlive_a_removal(group
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_rollback_restores_every_earlier_state_whatever_came_after(tmp_path: Path, seed: int) -> None:
-    random, store, states = Random(seed), HostedRepositoryStore(tmp_path / "hosted"), {}
+    random = Random(seed)
+    store = HostedRepositoryStore(tmp_path / "hosted")
+    states = {}
     is_exact = True
 
     def add(kind: str, content: bytes, now_ns: int) -> None:
@@ -294,7 +304,8 @@ def test_a_rollback_restores_every_earlier_state_whatever_came_after(tmp_path: P
     add("keys", b"key", 0)
     add("snapshots", b"snapshot", 0)
     for now_ns in range(10**9, 40 * 10**9, 10**9):
-        content, choice = b"%d" % random.randrange(4), random.random()
+        content = b"%d" % random.randrange(4)
+        choice = random.random()
         if choice < 0.2 and len(states) > 10:
             store.roll_back(ANNA, at_ns := random.choice(list(states)), now_ns)
             # A file that an earlier rollback has revived counts as never deleted.
@@ -328,7 +339,8 @@ async def test_the_owner_is_warned_if_the_host_may_run_the_service(
 async def test_the_listener_refuses_other_local_users_and_ends_with_its_process(group: HostingGroup) -> None:
     async with aiohttp.ClientSession() as session:
         async with group.hosted.serve() as server:
-            bare, key = f"127.0.0.1:{server.port}", name_file("keys", b"key").name.hex()
+            bare = f"127.0.0.1:{server.port}"
+            key = name_file("keys", b"key").name.hex()
             for login in ("", "colla:guess@"):
                 async with session.delete(f"http://{login}{bare}/keys/{key}") as response:
                     assert response.status == 401
@@ -354,7 +366,8 @@ async def test_a_backup_is_restored_after_a_compromised_node_has_deleted_everyth
     group = HostingGroup(tmp_path)
     await expect_error("repository_lost", group.restic.open())
     assert await group.restic.open(create=True)
-    backup, before_ns = await group.back_up(PHOTO), time.time_ns()
+    backup = await group.back_up(PHOTO)
+    before_ns = time.time_ns()
     for kind in ("keys", "data", "index", "snapshots"):
         for name, _ in group.store.list_files(ANNA, kind):
             await group.delete(HostedFile(kind, name))

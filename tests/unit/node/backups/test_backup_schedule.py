@@ -10,7 +10,9 @@ from colla.model.ids import NodeId
 from colla.node.backups import schedule
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget, RunStatuses
 
-HOUR_S, DAY_S, START_S = 3600.0, 86400.0, 1_800_000_000.0
+HOUR_S = 3600.0
+DAY_S = 86400.0
+START_S = 1_800_000_000.0
 YEAR_S = 365 * DAY_S
 A, B, C = NODES = [NodeId(bytes([number]) * 32) for number in (1, 2, 3)]
 PLAN = BackupPlan(BackupTarget("/backups", "the key"), DAY_S, int(START_S * 1000), B, bytes(32))

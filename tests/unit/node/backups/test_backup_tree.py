@@ -34,7 +34,8 @@ from colla.node.backups.verification import ALL_DATA, verify_repository
 from colla.node.volumes.store import VolumeStore, diff_inventories
 
 needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
-SERVICE, LIMIT_BYTES = ServiceId(bytes(16)), 1 << 30
+SERVICE = ServiceId(bytes(16))
+LIMIT_BYTES = 1 << 30
 SFTP_SERVER = Path("/usr/lib/openssh/sftp-server")
 
 
@@ -42,7 +43,8 @@ class BackedUpVolume:
     """A volume's store, and the files that a backup of it reads."""
 
     def __init__(self, base: Path, store: VolumeStore) -> None:
-        self.directory, self.store = base / "service", store
+        self.directory = base / "service"
+        self.store = store
         self.files = self.directory / "files"
 
     def commit(self, *changes: FileChange) -> None:
@@ -50,7 +52,8 @@ class BackedUpVolume:
         self.store.commit(NO_POSITION)
 
     def list_inventory(self, store: VolumeStore | None = None) -> VolumeInventory:
-        store, inventory = store or self.store, VolumeInventory()
+        store = store or self.store
+        inventory = VolumeInventory()
         list(store.fill_inventory(store.metadata.head, inventory, invalidate_corrupt=False))
         return inventory
 
@@ -287,7 +290,8 @@ async def back_up(volume: BackedUpVolume, repository: ResticRepository) -> Resti
 async def test_a_second_backup_reads_one_photo_and_a_commit_that_keeps_size_and_mtime(
     volume: BackedUpVolume, tmp_path: Path
 ) -> None:
-    target, rng = BackupTarget(str(tmp_path / "repository"), "the key"), Random(2)
+    target = BackupTarget(str(tmp_path / "repository"), "the key")
+    rng = Random(2)
     repository = ResticRepository(target, tmp_path / "cache")
     with pytest.raises(CollaError, match="No repository"):
         await repository.open()

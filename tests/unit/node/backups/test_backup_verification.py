@@ -42,10 +42,13 @@ class BackupNode:
     """A real `BackupService` without a group. `files` is the volume of each of its services."""
 
     def __init__(self, base: Path, repository: Path) -> None:
-        self.base, self.repository, self.files = base, repository, {"photo": PHOTO, "note": b"first"}
+        self.base = base
+        self.repository = repository
+        self.files = {"photo": PHOTO, "note": b"first"}
         self.target = BackupTarget(str(repository), KEY)
         core = self.core = MagicMock(display_name=lambda service: service.name, node_name=lambda _: "desk")
-        core.identity.node, core.catalog.service.return_value = NodeId(b"desk"), None
+        core.identity.node = NodeId(b"desk")
+        core.catalog.service.return_value = None
         core.membership.owner_of.return_value = b"anna"
         reader = Mock(wait_for_primary=AsyncMock(return_value=Mock(replicas=())), read_changes=self._read)
         objects = MagicMock(export=AsyncMock(side_effect=lambda _, path, replace: path.mkdir(exist_ok=True)))
@@ -277,7 +280,8 @@ def test_ten_weekly_samples_cover_all_data(size_bytes: int) -> None:
 async def test_backups_stay_in_order_and_are_kept_after_a_wrong_date_and_a_restore(
     node: BackupNode, date: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    date_file, wiki = install_dated_restic(node.base / "bin", monkeypatch), node.enable()
+    date_file = install_dated_restic(node.base / "bin", monkeypatch)
+    wiki = node.enable()
     made = [await node.backups.back_up_now(wiki)]
     date_file.write_text(date)
     made += [await node.backups.back_up_now(wiki) for _ in range(2)]
@@ -289,7 +293,8 @@ async def test_backups_stay_in_order_and_are_kept_after_a_wrong_date_and_a_resto
 
 
 async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    date_file, wiki = install_dated_restic(node.base / "bin", monkeypatch), node.enable()
+    date_file = install_dated_restic(node.base / "bin", monkeypatch)
+    wiki = node.enable()
     monkeypatch.setattr(schedule, "RETENTION", ())
     for day in range(1, 7):
         date_file.write_text(f"2020-01-0{day} 12:00:00")
@@ -298,6 +303,7 @@ async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest
 
 
 def test_a_restore_passes_over_a_damaged_backup_with_a_warning() -> None:
-    damaged, intact = BackupInfo("b", "wiki", "", 2, 2, True), BackupInfo("a", "wiki", "", 1, 1)
+    damaged = BackupInfo("b", "wiki", "", 2, 2, True)
+    intact = BackupInfo("a", "wiki", "", 1, 1)
     chosen, (warning,) = api._select_backup([damaged, intact], "")
     assert chosen == intact and "is damaged" in warning.text

@@ -17,7 +17,8 @@ from colla.node.links.iroh_links import (
     decode_reply,
 )
 
-LOW, HIGH = b"\x01" * 32, b"\x02" * 32
+LOW = b"\x01" * 32
+HIGH = b"\x02" * 32
 
 
 class LinkEnd:
@@ -33,7 +34,10 @@ class DialAttempt:
     """A dial in three steps: hello, reply and conclusion."""
 
     def __init__(self, name: str, dialer: LinkEnd, dialed: LinkEnd, forced: bool = False) -> None:
-        self.name, self.dialer, self.dialed, self.forced = name, dialer, dialed, forced
+        self.name = name
+        self.dialer = dialer
+        self.dialed = dialed
+        self.forced = forced
         self.step = 0
         self.abandoned = False
         self.hello: LinkHello | None = None

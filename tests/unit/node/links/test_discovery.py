@@ -10,7 +10,8 @@ from colla.model.ids import GroupId, NodeId
 from colla.node.links import discovery as discovery_module
 from colla.node.links.discovery import LanDiscovery, decrypt_announcement, encrypt_announcement
 
-GROUP, OTHER_GROUP = GroupId(b"g" * 32), GroupId(b"h" * 32)
+GROUP = GroupId(b"g" * 32)
+OTHER_GROUP = GroupId(b"h" * 32)
 A, B, C = (NodeId(bytes([number]) * 32) for number in (1, 2, 3))
 
 

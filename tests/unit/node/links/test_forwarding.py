@@ -30,7 +30,8 @@ from colla.node.links.packet_streams import (
 )
 from colla.node.volumes import UploadLimiter
 
-LARGE, SMALL = bytes(1201), bytes(60)
+LARGE = bytes(1201)
+SMALL = bytes(60)
 
 
 def in_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
@@ -46,7 +47,9 @@ class MeshNode:
     """A node of a `Mesh`: the real forwarding, with stand-ins for its links and its loopback relay."""
 
     def __init__(self, mesh: Mesh, name: str) -> None:
-        self.mesh, self.name, self.node_id = mesh, name, NodeId(name.encode() * 32)
+        self.mesh = mesh
+        self.name = name
+        self.node_id = NodeId(name.encode() * 32)
         self.live_counters = LinkCounters()
         self.forwarders: dict[str, str | None] = {}
         self.received: list[tuple[float, bytes]] = []
@@ -132,7 +135,8 @@ class Mesh(dict[str, MeshNode]):
         self.forwarded_links: set[frozenset[str]] = set()
         self.relayed_links: set[frozenset[str]] = set()
         self.dialable: set[frozenset[str]] = set()
-        self.forwarders, self.members = set(forwarders), set(self)
+        self.forwarders = set(forwarders)
+        self.members = set(self)
 
     def is_member(self, node: NodeId) -> bool:
         return chr(node[0]) in self.members
@@ -205,7 +209,8 @@ async def test_silent_link_is_replaced_only_if_there_is_another_path(
     forwarders: str, has_relays: bool, is_replaced: bool
 ) -> None:
     mesh = Mesh("ab ac bc", forwarders)
-    b, c = mesh["b"], mesh["c"]
+    b = mesh["b"]
+    c = mesh["c"]
     b.has_relays = has_relays
     for keep_alives in range(4):
         b.packet_counts[c.node_id] = keep_alives
@@ -221,7 +226,8 @@ async def test_link_at_a_public_relay_gets_a_forwarder(relayed: list[str], forwa
     """A forwarder that itself needs the relay is no gain."""
     mesh = Mesh("ab ac bc", forwarders="a")
     mesh.relayed_links = set(map(frozenset, relayed))
-    b, c = mesh["b"], mesh["c"]
+    b = mesh["b"]
+    c = mesh["c"]
     b.has_relays = True
     for second in range(20):
         b.packet_counts[c.node_id] = second
@@ -263,7 +269,8 @@ async def test_queued_packets_are_not_sent_after_forwarding_ends() -> None:
 @in_virtual_time
 async def test_packets_from_node_that_may_not_forward_are_ignored() -> None:
     mesh = Mesh("ab ac gb gc", forwarders="a")
-    b, c = mesh["b"], mesh["c"]
+    b = mesh["b"]
+    c = mesh["c"]
     await b.seek(c)
     stream = await mesh["g"].open_stream(c.node_id, FROM_FORWARDER_STREAM)
     await stream.write(encode_frames([ForwardedPacket(PacketKind.DATAGRAM, b.node_id, LARGE).encode()]))
@@ -282,7 +289,8 @@ async def test_forwarding_gets_what_own_traffic_leaves_of_the_limit(
     mesh = Mesh("ab ac", forwarders="a")
     a, b, c = mesh.values()
     await b.seek(c)
-    a.limit, own_bytes = 100_000, 0
+    a.limit = 100_000
+    own_bytes = 0
 
     async def replicate() -> None:
         nonlocal own_bytes
@@ -292,7 +300,8 @@ async def test_forwarding_gets_what_own_traffic_leaves_of_the_limit(
             own_bytes += 4000
             await asyncio.sleep(began_s + 4000 / own_bytes_per_s - now_s() if own_bytes_per_s else 0.001)
 
-    replication, before = asyncio.create_task(replicate()), a.forwarding.forwarded_bytes
+    replication = asyncio.create_task(replicate())
+    before = a.forwarding.forwarded_bytes
     for _ in range(100):
         b.forwarding.on_dial_slow(c.node_id)
         for _ in range(15):
@@ -312,7 +321,8 @@ async def test_forwarding_gets_what_own_traffic_leaves_of_the_limit(
 @in_virtual_time
 async def test_large_packets_are_dropped_while_stream_is_backed_up() -> None:
     ours, theirs = stream_pair()
-    sender, peer = PacketSender(LinkCounters()), NodeId(bytes(32))
+    sender = PacketSender(LinkCounters())
+    peer = NodeId(bytes(32))
     running = asyncio.create_task(sender.run(ours))
     for _ in range(100):
         for payload in (SMALL, LARGE, LARGE):
@@ -375,7 +385,8 @@ async def test_forged_probes_do_not_keep_two_nodes_from_an_honest_forwarder(
 ) -> None:
     monkeypatch.setattr(forwarding, "ROUTES_MAX", 4)
     mesh = Mesh("ab ac ea eb ec wx yz", forwarders="ae")
-    b, c = mesh["b"], mesh["c"]
+    b = mesh["b"]
+    c = mesh["c"]
     forging = asyncio.create_task(mesh["e"].forge(mesh[victim], sources))
     await asyncio.sleep(1.0)
     assert mesh[victim].forwarders[sources[0]] == "e", "the forgery is believed at first"
@@ -395,7 +406,8 @@ async def test_forged_probes_do_not_keep_two_nodes_from_an_honest_forwarder(
 
 @in_virtual_time
 async def test_flood_of_probes_lets_other_tasks_run() -> None:
-    mesh, handled = Mesh("ab ac", forwarders="a"), []
+    mesh = Mesh("ab ac", forwarders="a")
+    handled = []
     mesh["a"].forwarding._forward = lambda _, packet: handled.append(packet)
     stream = await mesh["b"].open_stream(mesh["a"].node_id, TO_FORWARDER_STREAM)
     await stream.write(encode_frames([ForwardedPacket(PacketKind.PROBE, mesh["c"].node_id).encode()] * 1000))

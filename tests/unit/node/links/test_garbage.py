@@ -12,7 +12,8 @@ from colla.node.links.iroh_patches import install_finalizer_thread
 
 async def test_cyclic_garbage_is_freed_once_on_separate_thread(monkeypatch):
     install_finalizer_thread()
-    plain, in_a_circle = iroh.EndpointBuilder(), iroh.EndpointBuilder()
+    plain = iroh.EndpointBuilder()
+    in_a_circle = iroh.EndpointBuilder()
     in_a_circle.itself = in_a_circle
     freed_by = {plain._handle: [], in_a_circle._handle: []}
     call = iroh_ffi._uniffi_rust_call

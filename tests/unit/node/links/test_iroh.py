@@ -103,7 +103,8 @@ async def test_binding_foreign_address_fails(bind) -> None:
 
 
 async def test_ipv4_and_ipv6_share_port(bind) -> None:
-    (a, _), (b, _) = await bind(1, host="0.0.0.0"), await bind(2)
+    (a, _) = await bind(1, host="0.0.0.0")
+    (b, _) = await bind(2)
     bound = a._endpoint.bound_sockets()
     assert f"0.0.0.0:{a.port}" in bound
     if any(address.startswith("[") for address in bound):
@@ -113,7 +114,8 @@ async def test_ipv4_and_ipv6_share_port(bind) -> None:
 
 
 async def test_other_alpn_is_rejected(bind) -> None:
-    (a, a_heard), (b, b_heard) = await bind(1), await bind(2, alpn=b"colla/another")
+    (a, a_heard) = await bind(1)
+    (b, b_heard) = await bind(2, alpn=b"colla/another")
     assert not await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
     assert not a_heard.up and not b_heard.up
 
@@ -129,7 +131,8 @@ async def test_external_addresses_are_advertised_and_bounded(bind) -> None:
 
 
 async def test_observed_address_is_learned_only_from_members(bind, monkeypatch) -> None:
-    receive, add = LinkListener._receive, Reachability.add_external_address
+    receive = LinkListener._receive
+    add = Reachability.add_external_address
     learnt: asyncio.Queue[str] = asyncio.Queue()
 
     async def add_and_tell(self: Reachability, address: str) -> None:
@@ -140,7 +143,8 @@ async def test_observed_address_is_learned_only_from_members(bind, monkeypatch) 
         LinkListener, "_receive", lambda self, incoming, _: receive(self, incoming, "192.0.2.77:4100")
     )
     monkeypatch.setattr(Reachability, "add_external_address", add_and_tell)
-    (a, _), (b, _) = await bind(1), await bind(2)
+    (a, _) = await bind(1)
+    (b, _) = await bind(2)
     assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
     await asyncio.sleep(0)
     assert a.my_addresses() == (f"127.0.0.1:{a.port}",), "a untrusted's word counts for nothing"
@@ -151,11 +155,14 @@ async def test_observed_address_is_learned_only_from_members(bind, monkeypatch) 
 
 async def test_member_cannot_displace_what_another_has_observed(bind, monkeypatch) -> None:
     """Egress blocks these hosts, so forgetting the true one would open the router to services."""
-    receive, claims = LinkListener._receive, ["192.0.2.77:4100"]
+    receive = LinkListener._receive
+    claims = ["192.0.2.77:4100"]
     monkeypatch.setattr(
         LinkListener, "_receive", lambda self, incoming, _: receive(self, incoming, claims[-1])
     )
-    (a, _), (honest, _), (liar, _) = await bind(1), await bind(2), await bind(3)
+    (a, _) = await bind(1)
+    (honest, _) = await bind(2)
+    (liar, _) = await bind(3)
     for number, peer in enumerate((honest, *[liar] * 5)):
         a.close_link(peer.node_id, "idle")
         a.set_accepted(peer.node_id, True)
@@ -285,7 +292,8 @@ async def test_idle_links_are_closed_unless_pinned_or_busy(bind, monkeypatch) ->
 
 
 async def test_streams_yield_to_the_loop_and_fail_cleanly(bind) -> None:
-    (a, heard_a), (b, heard_b) = await bind(1), await bind(2)
+    (a, heard_a) = await bind(1)
+    (b, heard_b) = await bind(2)
     assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
     await heard_b.until(lambda: heard_b.opened)
     await heard_a.until(lambda: heard_a.opened)

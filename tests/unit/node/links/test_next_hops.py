@@ -33,7 +33,9 @@ from colla.node.links.relays import CONFIRMED, SERVER_CHALLENGE
 
 SECRET = SecretKey(bytes(32))
 PEER = NodeId(b"p" * 32)
-NEAR, FAR, MEMBER = "https://near.example/", "https://far.example/", "http://member.example/"
+NEAR = "https://near.example/"
+FAR = "https://far.example/"
+MEMBER = "http://member.example/"
 
 
 class Hops:

@@ -184,11 +184,15 @@ def test_dial_address_limit_is_32() -> None:
 
 @given(st.lists(st.binary(max_size=300), max_size=30), st.lists(st.integers(1, 400), min_size=1, max_size=40))
 def test_frames_survive_arbitrary_splitting(frames: list[bytes], cuts: list[int]) -> None:
-    data, reader, got, turn = encode_frames(frames), FrameSplitter(), [], 0
+    data = encode_frames(frames)
+    reader = FrameSplitter()
+    got = []
+    turn = 0
     while data:
         size = cuts[turn % len(cuts)]
         got += reader.feed(data[:size], 300)
-        data, turn = data[size:], turn + 1
+        data = data[size:]
+        turn = turn + 1
     assert got == frames
 
 

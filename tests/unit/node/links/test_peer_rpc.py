@@ -251,7 +251,8 @@ async def test_a_faulty_server_is_unreachable(data: bytes, reason: str) -> None:
 async def test_the_timeout_starts_again_with_each_input(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    loop, skipped_s = asyncio.get_running_loop(), 0.0
+    loop = asyncio.get_running_loop()
+    skipped_s = 0.0
     monkeypatch.setattr(loop, "time", lambda read=loop.time: read() + skipped_s)
 
     async def count(caller: NodeId, request: float, inputs: AsyncIterator[bytes]) -> bytes:

@@ -13,7 +13,9 @@ from waiting import eventually
 from colla.node.links import port_mapping
 from colla.node.links.port_mapping import DefaultRoute, PortMapper, PortMapping
 
-HERE, OUTSIDE, PORT = "127.0.0.1", "192.88.99.1", 4242
+HERE = "127.0.0.1"
+OUTSIDE = "192.88.99.1"
+PORT = 4242
 MAPPING_PROTOCOLS = ("PCP", "NAT-PMP", "UPnP")
 
 
@@ -75,7 +77,8 @@ async def test_mapping_follows_router_start_restart_and_failure(router: FakeRout
         await wait_for_mapping(port, PortMapping())
         router.words = ("PCP",)
         await wait_for_mapping(port, PortMapping(f"{OUTSIDE}:{PORT}", "PCP"))
-        router.ports, router.outside = {}, "192.88.99.7"
+        router.ports = {}
+        router.outside = "192.88.99.7"
         await wait_for_mapping(port, PortMapping(f"192.88.99.7:{PORT}", "PCP"))
         router.words = ()
         await wait_for_mapping(port, PortMapping())
@@ -83,7 +86,8 @@ async def test_mapping_follows_router_start_restart_and_failure(router: FakeRout
 
 @pytest.mark.parametrize("way", MAPPING_PROTOCOLS)
 async def test_mapping_of_other_lan_host_is_not_taken_over(router: FakeRouter, way: str) -> None:
-    router.words, router.ports = (way, "old"), {("UDP", PORT): ("10.0.0.9", PORT)}
+    router.words = (way, "old")
+    router.ports = {("UDP", PORT): ("10.0.0.9", PORT)}
     async with running_mapper() as port:
         await wait_for_mapping(port, PortMapping(f"{OUTSIDE}:{PORT + 1}", way))
     assert router.ports["UDP", PORT] == ("10.0.0.9", PORT)
@@ -98,7 +102,8 @@ async def test_external_address_without_mapping_is_only_a_guess(router: FakeRout
 
 @pytest.mark.parametrize("way", MAPPING_PROTOCOLS)
 async def test_double_nat_yields_no_mapping(router: FakeRouter, way: str) -> None:
-    router.words, router.outside = (way,), "100.64.3.4"
+    router.words = (way,)
+    router.outside = "100.64.3.4"
     async with running_mapper() as port:
         await wait_for_mapping(port, PortMapping(double_nat_ip="100.64.3.4"))
 

@@ -45,7 +45,8 @@ async def register(links: IrohLinks, *urls: str) -> None:
 
 async def test_peer_is_found_at_any_relay_although_its_addresses_are_stale(relays, bind) -> None:
     first, second = relays
-    (a, _), (b, _) = await bind(1), await bind(2)
+    (a, _) = await bind(1)
+    (b, _) = await bind(2)
     await asyncio.gather(register(b, second), register(a, first, second))
     await eventually(lambda: a.dial(b.node_id, (STALE, f"relay:{first}")))
 
@@ -66,7 +67,8 @@ async def test_state_follows_the_relay(relays, bind, monkeypatch) -> None:
 
 async def test_removed_relay_is_left_at_once_and_the_link_stays(relays, bind) -> None:
     url = next(iter(relays))
-    (a, _), (b, b_heard) = await bind(1), await bind(2)
+    (a, _) = await bind(1)
+    (b, b_heard) = await bind(2)
     await asyncio.gather(register(a, url), register(b, url))
     a.set_accepted(b.node_id, True)
     b.set_accepted(a.node_id, True)
@@ -96,7 +98,8 @@ async def test_node_without_public_relays_dials_none_that_a_peer_names(
 ) -> None:
     """The relay is either known to be public, or runs on no node's host."""
     url = next(iter(relays))
-    (a, _), (b, _) = await bind(1), await bind(2)
+    (a, _) = await bind(1)
+    (b, _) = await bind(2)
     assert await b.use_relay(url)
     if is_known:
         a.set_public_relays((), known=(url,))
@@ -106,7 +109,8 @@ async def test_node_without_public_relays_dials_none_that_a_peer_names(
 
 async def test_members_relay_stays_connected_beside_a_public_one(relays, bind) -> None:
     public, contributed = relays
-    (a, _), (refusing, _) = await bind(1), await bind(2)
+    (a, _) = await bind(1)
+    (refusing, _) = await bind(2)
     await register(a, public)
     assert await a.use_relay(contributed) and await refusing.use_relay(contributed)
     assert a.describe_network().home_relay == public
@@ -121,7 +125,8 @@ async def test_silent_strangers_at_a_relay_leave_handshakes_for_members(relays, 
     ):
         monkeypatch.setattr(iroh_links, name, value)
     url = next(iter(relays))
-    (target, _), (member, _) = await bind(1), await bind(2)
+    (target, _) = await bind(1)
+    (member, _) = await bind(2)
     target.is_member = lambda node: node == member.node_id
     assert await target.use_relay(url) and await member.use_relay(url)
     address = iroh.EndpointAddr(iroh.EndpointId.from_bytes(target.node_id), url, [])
@@ -152,7 +157,8 @@ async def test_dialed_node_learns_each_new_address_and_keeps_its_link(bind, monk
     monkeypatch.setattr(
         LinkListener, "_receive", lambda self, incoming, _: receive(self, incoming, origins[-1])
     )
-    (a, a_heard), (b, b_heard) = await bind(1), await bind(2)
+    (a, a_heard) = await bind(1)
+    (b, b_heard) = await bind(2)
     a.set_accepted(b.node_id, True)
     b.set_accepted(a.node_id, True)
     assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
@@ -178,7 +184,8 @@ async def test_malformed_message_of_one_hop_leaves_the_others_working(
     relays, bind, source: bytes | None, payload: bytes, is_batch: bool
 ) -> None:
     url = next(iter(relays))
-    (a, _), (b, _) = await bind(1), await bind(2)
+    (a, _) = await bind(1)
+    (b, _) = await bind(2)
     assert await a.use_relay(url) and await b.use_relay(url)
     sessions = a._relays._loopback._clients
     session = sessions[a.node_id]

@@ -80,7 +80,8 @@ async def test_global_ipv4_implies_reachable_but_ipv6_does_not(bind, monkeypatch
 async def test_unsolicited_connection_proves_reachability(bind, monkeypatch) -> None:
     set_local_ips(monkeypatch, "192.168.1.2")
     fake_origin(monkeypatch, f"{GLOBAL}:4100")
-    (a, a_heard), (b, _) = await bind(1), await bind(2)
+    (a, a_heard) = await bind(1)
+    (b, _) = await bind(2)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
     await a_heard.until(a.is_reachable)
     set_local_ips(monkeypatch, "10.9.8.7")
@@ -91,7 +92,8 @@ async def test_unsolicited_connection_proves_reachability(bind, monkeypatch) -> 
 async def test_lan_connection_does_not_prove_reachability(bind, monkeypatch, origin: str) -> None:
     set_local_ips(monkeypatch, "192.168.1.2")
     fake_origin(monkeypatch, origin)
-    (a, a_heard), (b, _) = await bind(1), await bind(2)
+    (a, a_heard) = await bind(1)
+    (b, _) = await bind(2)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
     await a_heard.until(lambda: b.node_id in a_heard.up)
     assert not a.is_reachable()
@@ -101,7 +103,8 @@ async def test_connection_from_dialed_address_does_not_prove_reachability(bind, 
     """The NAT may have accepted the connection as a reply to the earlier dial."""
     set_local_ips(monkeypatch, "192.168.1.2")
     fake_origin(monkeypatch, f"{GLOBAL}:4100")
-    (a, a_heard), (b, _) = await bind(1), await bind(2)
+    (a, a_heard) = await bind(1)
+    (b, _) = await bind(2)
     third = SecretKey(bytes([3]) * 32).public
     assert not await a.dial(third, (f"{GLOBAL}:9",), timeout_s=0.05)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
@@ -111,7 +114,8 @@ async def test_connection_from_dialed_address_does_not_prove_reachability(bind, 
 
 @pytest.mark.extended
 async def test_slow_dial_is_reported(bind, silent) -> None:
-    (a, a_heard), (b, _) = await bind(1), await bind(2)
+    (a, a_heard) = await bind(1)
+    (b, _) = await bind(2)
     dialing = asyncio.create_task(a.dial(b.node_id, (silent,), timeout_s=1.0))
     await a_heard.until(lambda: a_heard.slow == [b.node_id])
     assert not await dialing
@@ -119,14 +123,16 @@ async def test_slow_dial_is_reported(bind, silent) -> None:
 
 async def test_fast_dial_is_not_reported_as_slow(bind, monkeypatch) -> None:
     monkeypatch.setattr(iroh_links, "SLOW_DIAL_S", 1.0)
-    (a, a_heard), (b, _) = await bind(1), await bind(2)
+    (a, a_heard) = await bind(1)
+    (b, _) = await bind(2)
     assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
     await asyncio.sleep(1.1)
     assert a_heard.slow == []
 
 
 async def test_address_learned_during_dial_is_tried_immediately(bind, silent) -> None:
-    (a, a_heard), (b, _) = await bind(1), await bind(2)
+    (a, a_heard) = await bind(1)
+    (b, _) = await bind(2)
     dialing = asyncio.create_task(a.dial(b.node_id, (silent,)))
     await a_heard.until(lambda: a_heard.slow == [b.node_id])
     a.add_addresses(b.node_id, (f"127.0.0.1:{b.port}",))
@@ -135,7 +141,8 @@ async def test_address_learned_during_dial_is_tried_immediately(bind, silent) ->
 
 async def test_peer_is_listed_as_unreached_until_link_opens(bind, silent, monkeypatch) -> None:
     monkeypatch.setattr(iroh_links, "DIAL_TIMEOUT_S", 0.2)
-    (a, a_heard), (b, _) = await bind(1), await bind(2)
+    (a, a_heard) = await bind(1)
+    (b, _) = await bind(2)
     assert not await a.dial(b.node_id, (silent,), timeout_s=0.5)
     assert a.unreachable_peers() == (b.node_id,)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))

@@ -35,7 +35,8 @@ async def relay():
 
 async def test_relay_connects_nodes_without_direct_address(relay, bind) -> None:
     url = f"http://127.0.0.1:{relay.port}"
-    (a, _), (b, b_heard) = await bind(1), await bind(2)
+    (a, _) = await bind(1)
+    (b, b_heard) = await bind(2)
     relay.admitted.update({a.node_id: None, b.node_id: None})
     assert all(await asyncio.gather(a.use_relay(url), b.use_relay(url)))
     assert a.my_addresses() == (f"127.0.0.1:{a.port}", f"relay:{url}/")
@@ -50,7 +51,8 @@ async def test_relay_connects_nodes_without_direct_address(relay, bind) -> None:
 
 async def test_relay_of_peer_is_dialed_only_if_external(relay, bind, monkeypatch) -> None:
     url = f"http://127.0.0.1:{relay.port}"
-    (a, _), (b, b_heard) = await bind(1), await bind(2)
+    (a, _) = await bind(1)
+    (b, b_heard) = await bind(2)
     relay.admitted.update({a.node_id: None, b.node_id: None})
     assert await b.use_relay(url)
     assert not await a.dial(b.node_id, ("127.0.0.1:9", f"relay:{url}"), timeout_s=0.5)
@@ -97,7 +99,9 @@ class RawRelayClient:
     """A hand-written relay client that can send messages which iroh never would."""
 
     def __init__(self, session: aiohttp.ClientSession, port: int, seed: int) -> None:
-        self.session, self.port, self.key = session, port, SecretKey(bytes([seed]) * 32)
+        self.session = session
+        self.port = port
+        self.key = SecretKey(bytes([seed]) * 32)
 
     async def connect(self, signature: bytes | None = None) -> aiohttp.ClientWebSocketResponse:
         socket = await self.session.ws_connect(
@@ -137,8 +141,10 @@ async def test_client_must_prove_member_key(client, relay) -> None:
     "message", [b"", b"\x04short", b"\x09\x01", b"\x63what", b"\x04" + bytes(200_000)], ids=len
 )
 async def test_malformed_message_disconnects_only_its_sender(client, relay, message: bytes) -> None:
-    bad, good = client(1), client(2)
-    bad_socket, good_socket = await bad.connect(), await good.connect()
+    bad = client(1)
+    good = client(2)
+    bad_socket = await bad.connect()
+    good_socket = await good.connect()
     assert await bad_socket.receive_bytes() == await good_socket.receive_bytes() == b"\x02"
     await bad_socket.send_bytes(message)
     assert (await bad_socket.receive()).type is aiohttp.WSMsgType.CLOSE
@@ -147,8 +153,10 @@ async def test_malformed_message_disconnects_only_its_sender(client, relay, mess
 
 
 async def test_packets_are_forwarded_and_disconnects_announced(client, relay) -> None:
-    a, b = client(1), client(2)
-    to_a, to_b = await a.connect(), await b.connect()
+    a = client(1)
+    b = client(2)
+    to_a = await a.connect()
+    to_b = await b.connect()
     assert await to_a.receive_bytes() == await to_b.receive_bytes() == b"\x02"
     await to_a.send_bytes(b"\x04" + b.key.public + b"\x00packet")
     assert await to_b.receive_bytes() == b"\x06" + a.key.public + b"\x00packet"
@@ -161,8 +169,10 @@ async def test_packets_are_forwarded_and_disconnects_announced(client, relay) ->
 
 
 async def test_reconnect_replaces_old_connection(client, relay) -> None:
-    a, b = client(1), client(2)
-    old, to_b = await a.connect(), await b.connect()
+    a = client(1)
+    b = client(2)
+    old = await a.connect()
+    to_b = await b.connect()
     assert await old.receive_bytes() == await to_b.receive_bytes() == b"\x02"
     new = await a.connect()
     assert await new.receive_bytes() == b"\x02"
@@ -237,7 +247,8 @@ async def made(
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[tuple[RelayManager, FakeGroupView, FakeLinks]]:
     monkeypatch.setattr(relay_module, "RECONCILE_INTERVAL_S", 0.01)
-    group, links = FakeGroupView(), FakeLinks()
+    group = FakeGroupView()
+    links = FakeLinks()
     settings = SimpleNamespace(current=SimpleNamespace(port_mapping=False, public_relays=False))
     made = RelayManager(lambda: group, links, settings)  # type: ignore[arg-type,return-value]
     yield made, group, links
@@ -287,7 +298,8 @@ async def test_owner_can_move_and_stop_relay(made: Any, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(RelayServer, "close", close_slowly)
     relays, _, _ = made
-    first, second = free_port(), free_port()
+    first = free_port()
+    second = free_port()
     await relays.start(f"http://127.0.0.1:{first}")
     assert await is_listening(first)
     await relays.set_relay_url(f"http://127.0.0.1:{second}")
@@ -367,7 +379,8 @@ async def test_relay_is_contacted_at_validated_address(monkeypatch: pytest.Monke
 
 
 def test_dial_addresses_per_peer_are_limited() -> None:
-    peer, tried = PeerLinkState(b"a", b"b", bytes(8), int), set()
+    peer = PeerLinkState(b"a", b"b", bytes(8), int)
+    tried = set()
     for port in range(1, 1000):
         peer.add_reported_addresses([f"10.0.0.1:{port}"], 0.0)
         tried.update(peer.addresses)

@@ -85,10 +85,12 @@ async def test_change_during_the_comparison_is_found_later(
     target = await store.materialize(stored.object, tmp_path / "out")
     await store.close()
     monkeypatch.setattr(materializer, "read_boot_id", lambda: "after a reboot")
-    again, really = await stores.open(), materializer._same_bytes
+    again = await stores.open()
+    really = materializer._same_bytes
 
     def compare_then_change(*given: Any) -> bool:
-        is_same, now_ns = really(*given), time.time_ns()
+        is_same = really(*given)
+        now_ns = time.time_ns()
         while (target / "index.html").stat().st_ctime_ns <= now_ns:  # The file system's clock lags.
             change(target)
         return is_same

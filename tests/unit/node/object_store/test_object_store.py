@@ -152,7 +152,8 @@ async def test_unreadable_source_is_reported(
 ) -> None:
     # The tests may run as root, which ignores file permissions.
     store = await stores.open()
-    really_open, really_scan = os.open, os.scandir
+    really_open = os.open
+    really_scan = os.scandir
 
     def refuse_open(path: Any, *arguments: Any, **named: Any) -> int:
         if str(path).endswith("video.bin"):
@@ -314,7 +315,8 @@ async def test_quarantine_is_bounded(stores: Any, monkeypatch: pytest.MonkeyPatc
 
 async def test_delete_keeps_shared_chunks(stores: Any, tmp_path: Path, noise: Any, write: Any) -> None:
     store = await stores.open()
-    shared, own = noise(3_000_000, 1), noise(1_500_000, 2)
+    shared = noise(3_000_000, 1)
+    own = noise(1_500_000, 2)
     write(tmp_path / "one/video", shared)
     write(tmp_path / "two/movie", shared)
     write(tmp_path / "two/own", own)
@@ -414,7 +416,8 @@ async def test_object_is_marked_complete_only_after_sync(
     store = await stores.open()
     synchronised: dict[int, None] = {}
     looked_at: list[str] = []
-    really_sync, really_touch = os.fsync, Path.touch
+    really_sync = os.fsync
+    really_touch = Path.touch
 
     def sync(descriptor: int) -> None:
         really_sync(descriptor)
@@ -438,7 +441,8 @@ async def test_object_is_marked_complete_only_after_sync(
 async def test_objects_survive_restart(stores: Any, site: Path) -> None:
     store = await stores.open()
     stored = await store.put(site)
-    held, size = store.list_objects(), store.total_bytes()
+    held = store.list_objects()
+    size = store.total_bytes()
     await store.close()
     again = await stores.open()
     assert [entry.object for entry in again.list_objects()] == [stored.object]

@@ -231,7 +231,8 @@ async def test_fetch_resumes_after_failure_and_restart(
         return data
 
     net.faults[A] = die
-    begun, done = [], []
+    begun = []
+    done = []
     really = ObjectStore.add_chunk
 
     async def slowly(store: ObjectStore, piece: ChunkData) -> bool:
@@ -428,7 +429,9 @@ async def test_cancelled_fetch_can_resume(stores: Any, net: Any, here: Any, larg
     assert fetched.received_bytes < net.stores[A].total_bytes()
 
 
-ME, HOLDER, NOBODY = NodeId(b"m" * 32), NodeId(b"h" * 32), NodeId(b"n" * 32)
+ME = NodeId(b"m" * 32)
+HOLDER = NodeId(b"h" * 32)
+NOBODY = NodeId(b"n" * 32)
 
 
 @pytest.fixture
@@ -500,7 +503,8 @@ async def test_shared_fetch_fails_for_all_waiters_and_can_be_retried(
 
 async def test_server_responds_in_request_order(stores: Any, streams: Any) -> None:
     store = await stores.open()
-    one, two = await put_bytes(store, b"one"), await put_bytes(store, b"two")
+    one = await put_bytes(store, b"one")
+    two = await put_bytes(store, b"two")
     near, far = streams()
     serving = asyncio.create_task(serve_objects(far, store))
     unknown = ChunkId(bytes(32))

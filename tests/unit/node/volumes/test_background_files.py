@@ -36,7 +36,8 @@ async def test_no_write_waits_for_a_background_file_which_is_whole_or_absent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     monkeypatch.setattr(chunk_transfer, "STALLED_S", 600.0)
-    go, held = asyncio.Event(), []
+    go = asyncio.Event()
+    held = []
 
     async def hold_bulk(_: VolumeHost, data: bytes) -> None:
         if len(data) > 20_000:
@@ -86,7 +87,8 @@ class ScriptedCapture:
         self.root = view.root
         self.changes: list[FileChange] = []
         self.on_send = lambda message: None
-        self.tree, scope = FileTree(str(root)), VolumeScope(["data"], [], ["*.jpg"])
+        self.tree = FileTree(str(root))
+        scope = VolumeScope(["data"], [], ["*.jpg"])
         self.engine = view.create_engine(self.tree, scope, CaptureLedger(), bytes_max, self._send)
 
     def close(self) -> None:

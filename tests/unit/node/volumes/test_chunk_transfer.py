@@ -104,7 +104,8 @@ async def test_copy_rename_and_overwrite_with_precopied_content_send_only_names(
     await precopy(a, new := randbytes(1_000_000))
     await a.wait_replicated_to(b, c)
     await eventually(lambda: not any(queue.backlog for queue in transfer_of(a)._queues.values()))
-    a.sent_bytes, used_bytes = 0, b.volume_replica.disk_bytes
+    a.sent_bytes = 0
+    used_bytes = b.volume_replica.disk_bytes
     await program.commit(
         PathDeletion(b"film"), *file(b"moved", FILM), *file(b"copy", FILM), *file(b"old", new)
     )

@@ -24,7 +24,10 @@ FILM = randbytes(2_000_000)
 
 class ImportFixture:
     def __init__(self, primary: VolumeHost, standby: VolumeHost, source: Path, data: Path) -> None:
-        self.primary, self.standby, self.source, self.data = primary, standby, source, data
+        self.primary = primary
+        self.standby = standby
+        self.source = source
+        self.data = data
         self.batches = 0
 
     async def run(

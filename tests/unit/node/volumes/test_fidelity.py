@@ -44,8 +44,13 @@ class RestartableVolume:
     """A volume whose sidecar runs in the test's process. The test is the program."""
 
     def __init__(self, base: Path, method: str) -> None:
-        self.base, self.method, self.node, self.batch = base, method, InMemoryCaptureReceiver(), []
-        self.scope, self.batches, self._closing = VolumeScope(["data"], ["*.tmp"]), 0, contextlib.ExitStack()
+        self.base = base
+        self.method = method
+        self.node = InMemoryCaptureReceiver()
+        self.batch = []
+        self.scope = VolumeScope(["data"], ["*.tmp"])
+        self.batches = 0
+        self._closing = contextlib.ExitStack()
         self.fail_over()
 
     def fail_over(self) -> None:
@@ -56,7 +61,8 @@ class RestartableVolume:
     def restart(self) -> None:
         self.close()
         self.tree = self._closing.enter_context(contextlib.closing(FileTree(str(self.live))))
-        materializer, found = VolumeMaterializer(self.tree, self.scope), protocol.VolumeInventory()
+        materializer = VolumeMaterializer(self.tree, self.scope)
+        found = protocol.VolumeInventory()
         for message in materializer.scan():
             found.receive(message)
         for change in protocol.diff_inventories(found, self.node._inventory(), self.node._read):
@@ -67,7 +73,8 @@ class RestartableVolume:
         self._capture(materializer.ledger)
 
     def reconnect(self) -> None:
-        ledger, inventory = CaptureLedger(), self.node._inventory()
+        ledger = CaptureLedger()
+        inventory = self.node._inventory()
         for path, entry in inventory.entries.items():
             ledger.put(LedgerEntry(entry, bytearray(inventory.hashes.get(path, b""))))
         self._capture(ledger)
@@ -236,7 +243,8 @@ def test_a_restart_keeps_hard_links_and_undoes_an_unacknowledged_one(service):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
     shutil.copy2(service.data / "f", service.data / "copy")
     service.commit()
-    before, inode = describe(service.data), (service.data / "f").stat().st_ino
+    before = describe(service.data)
+    inode = (service.data / "f").stat().st_ino
     service.restart()
     assert describe(service.data) == before and (service.data / "f").stat().st_ino == inode
     perform(service.data, [("remove", Path("copy")), ("link", Path("f"), Path("copy"))])
@@ -250,7 +258,8 @@ def test_a_restart_keeps_hard_links_and_undoes_an_unacknowledged_one(service):
 async def test_an_archive_restores_everything(service, tmp_path, program):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING), ("utime", Path("d/f"), -(10**18))])
     os.utime(service.data / "d", (-1, -1))
-    before, target = describe(service.data), tmp_path / "volume.tar"
+    before = describe(service.data)
+    target = tmp_path / "volume.tar"
     os.mkfifo(service.data / "d/pipe")
     os.utime(service.data / "d", (-1, -1))
     service.commit()

@@ -28,7 +28,10 @@ class FileServer:
     """A program behind the identity proxy and the output gate, whose handlers the test supplies."""
 
     def __init__(self, host: VolumeHost, standby: VolumeHost, data: Path) -> None:
-        self.host, self.standby, self.data, self.is_relaxed = host, standby, data, True
+        self.host = host
+        self.standby = standby
+        self.data = data
+        self.is_relaxed = True
         self.ingest = host.data.get_running_ingest(SERVICE)
 
     def write(self, name: str, size_bytes: int) -> Callable[[], object]:

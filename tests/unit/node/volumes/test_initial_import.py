@@ -30,7 +30,9 @@ class ClientKilledError(Exception):
 
 class ImportGroup:
     def __init__(self, primary: VolumeHost, standby: VolumeHost, source: Path) -> None:
-        self.primary, self.standby, self.source = primary, standby, source
+        self.primary = primary
+        self.standby = standby
+        self.source = source
 
     async def run(
         self, *sources: InitialImportSource, midway: Callable[[], Awaitable[object]] | None = None
@@ -84,7 +86,8 @@ async def group(tmp_path: Path) -> AsyncIterator[ImportGroup]:
 
 @pytest.mark.parametrize("is_archive", [False, True])
 async def test_files_arrive_with_metadata(group: ImportGroup, tmp_path: Path, is_archive: bool) -> None:
-    source, path = group.source, group.source
+    source = group.source
+    path = group.source
     for name in (".git/HEAD", "tls/server.key", "cache/page"):
         (source / name).parent.mkdir()
         (source / name).write_text(name)

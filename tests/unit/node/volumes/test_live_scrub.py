@@ -33,7 +33,9 @@ from colla.node.volumes import live_scrub, warm_cache
 from colla.node.volumes.manager import SUSPEND_S
 from colla.node.volumes.scrub_schedule import LIVE_SCRUB_MARKER
 
-PHOTO, OLD, NEW = randbytes(1_300_000), b"old", b"new"
+PHOTO = randbytes(1_300_000)
+OLD = b"old"
+NEW = b"new"
 RESTART = [SuspendProgram(SERVICE, SUSPEND_S), SuspendProgram(SERVICE, 0)]
 
 
@@ -49,7 +51,8 @@ async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 @pytest.fixture
 def start_scrub(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """Return a function that lets one scrub begin. No other one does."""
-    permits, scrub = asyncio.Semaphore(0), live_scrub.LiveScrub._scrub
+    permits = asyncio.Semaphore(0)
+    scrub = live_scrub.LiveScrub._scrub
 
     async def scrub_when_permitted(self: live_scrub.LiveScrub, session: live_scrub.ScrubSession) -> bool:
         await permits.acquire()
@@ -218,7 +221,8 @@ async def serve_scrub(
 async def test_only_a_lasting_difference_is_corruption(
     hosts, start_scrub, reads, captured, is_corrupt
 ) -> None:
-    a, answers = hosts[0], itertools.cycle(reads)
+    a = hosts[0]
+    answers = itertools.cycle(reads)
     await serve_scrub(a, lambda: next(answers), lambda: captured)
     start_scrub()
     await eventually(lambda: has_passed(a) or a.requests == RESTART)

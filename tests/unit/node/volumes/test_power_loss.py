@@ -47,7 +47,8 @@ async def write_forever(base: Path) -> None:
 
 async def survives_power_loss(base: Path, seed: int, commits: int, *more: str) -> bool:
     """Cut the power during writes, and return whether every node kept what it had acknowledged."""
-    rng, paths = Random(seed), f"PYTHONPATH={os.pathsep.join(sys.path)}"
+    rng = Random(seed)
+    paths = f"PYTHONPATH={os.pathsep.join(sys.path)}"
     command = [*power.track_writes_prefix(base), paths, sys.executable, __file__, str(base), *more]
     child = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     try:
@@ -82,7 +83,9 @@ async def test_chunks_must_be_synced_before_the_acknowledgment(tmp_path: Path, m
 
 
 def skip_syncing_chunks_on_standbys() -> None:
-    put_chunk, sync, unsynced = store.VolumeStore._put_chunk, store.VolumeStore.sync, set()
+    put_chunk = store.VolumeStore._put_chunk
+    sync = store.VolumeStore.sync
+    unsynced = set()
 
     def put_and_remember(self, *arguments) -> None:
         if self.path.parents[1].name != "a":

@@ -58,7 +58,8 @@ def test_scan_of_one_large_file_reports_progress_that_the_node_accepts(
     (tmp_path / "data" / "video").write_bytes(randbytes(6 * BLOCK_BYTES))
     early: list[FileEntry] = []
     materializer = materialize.VolumeMaterializer(FileTree(str(tmp_path)), VolumeScope(["data"], []))
-    listed, received = list(materializer.scan(early.append)), VolumeInventory()
+    listed = list(materializer.scan(early.append))
+    received = VolumeInventory()
     assert len(early) == 4
     assert [received.receive(message) for message in (*early, *listed)][-1]
     assert list(received.to_messages()) == listed

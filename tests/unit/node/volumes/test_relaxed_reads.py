@@ -36,7 +36,9 @@ class LaggingService:
     """A service whose standby the test disconnects, and whose sidecar answers flush barriers on demand."""
 
     def __init__(self, primary: VolumeHost, standby: VolumeHost, sidecar: FakeSidecar) -> None:
-        self.primary, self.standby, self.sidecar = primary, standby, sidecar
+        self.primary = primary
+        self.standby = standby
+        self.sidecar = sidecar
         self.ingest = primary.data.get_ingest(SERVICE, sidecar.replica)
         self.exchanges: list[Exchange] = []
         self.is_lagging = False
@@ -179,7 +181,8 @@ async def test_event_stream_that_opens_during_the_lag_is_held(
     service: LaggingService, interim: bytes, header: bytes, is_held: bool
 ) -> None:
     await service.begin_lag()
-    stream, response = await service.request(), CHUNKED + header + b"\r\n\r\n" + EVENT
+    stream = await service.request()
+    response = CHUNKED + header + b"\r\n\r\n" + EVENT
     if interim:
         # The final head arrives in two pieces.
         await stream.program.write(interim + response[:60])

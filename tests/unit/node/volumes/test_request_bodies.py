@@ -34,7 +34,8 @@ from colla.node.volumes import chunk_transfer, ingest, request_bodies, spools
 from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
 from colla.node.volumes.store import RESERVE_BYTES
 
-FILM, PHOTO = randbytes(1_500_000), randbytes(200_000)
+FILM = randbytes(1_500_000)
+PHOTO = randbytes(200_000)
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 CHUNKED_PUT = "PUT /f HTTP/1.1\r\nTransfer-Encoding: chunked"
 FORM = (
@@ -68,7 +69,9 @@ def test_files_in_a_body_are_cut_as_they_will_be_on_disk(
     method: str, headers: dict[str, str], body: bytes, files: list[bytes]
 ) -> None:
     for seed in range(6):
-        rng, runs, at = Random(seed), [], 0
+        rng = Random(seed)
+        runs = []
+        at = 0
         extractor = BlockExtractor(RequestSummary(method, list(headers.items()), len(body), False))
         while at < len(body):
             end = at + rng.choice([1, 3, 5000, 262_144, 700_000])
@@ -81,7 +84,9 @@ class ProxiedProgram:
     """An identity proxy with the volume's request policy, in front of connections that the test serves."""
 
     def __init__(self, host: VolumeHost, sidecar: FakeSidecar) -> None:
-        self.host, self.sidecar, self.reads = host, sidecar, "relaxed"
+        self.host = host
+        self.sidecar = sidecar
+        self.reads = "relaxed"
         self.connections: list[MemoryStream] = []
         self.ingest = host.data.get_ingest(SERVICE, sidecar.replica)
 

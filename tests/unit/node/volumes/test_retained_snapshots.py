@@ -30,7 +30,9 @@ class SnapshotGroup:
     program: FakeSidecar
 
     def __init__(self, hosts: list[VolumeHost]) -> None:
-        self.hosts, self.current, self.offline = hosts, list(hosts), []
+        self.hosts = hosts
+        self.current = list(hosts)
+        self.offline = []
         self.named: dict[bytes, Tree] = {}
 
     @property
@@ -64,7 +66,8 @@ class SnapshotGroup:
 
     async def take_snapshot(self) -> bytes:
         """Return the digest of the new snapshot."""
-        primary, tree = self.current[0], self.program.tree
+        primary = self.current[0]
+        tree = self.program.tree
         async with primary.data.read_view(SERVICE) as view:
             await placement.retain_on_replicas(snapshots_of(primary), view.version, self.status)
         self.named[view.version.totals.digest] = tree
@@ -134,7 +137,8 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 async def test_snapshot_costs_no_content_and_survives_collection_and_a_restart(group: SnapshotGroup) -> None:
     a, b, _ = group.hosts
-    sent_bytes, disk_bytes = a.sent_bytes, b.volume_replica.disk_bytes
+    sent_bytes = a.sent_bytes
+    disk_bytes = b.volume_replica.disk_bytes
     assert await group.take_snapshot()
     assert a.sent_bytes - sent_bytes < 1000 and b.volume_replica.disk_bytes - disk_bytes <= 8192
     await group.commit(PathDeletion(b"photo"), *file(b"db", b"new"))
@@ -173,7 +177,8 @@ async def test_returning_standby_receives_only_differences(group: SnapshotGroup)
     c = await group.miss_snapshots()
     holders = await placement.find_holders(snapshots_of(c), group.status)
     assert [len(holders.get_nodes(digest)) for digest in group.named] == [2, 2]
-    sent_bytes, head = sum(host.sent_bytes for host in group.hosts), c.volume_replica.head
+    sent_bytes = sum(host.sent_bytes for host in group.hosts)
+    head = c.volume_replica.head
     await group.reconcile()
     assert sum(host.sent_bytes for host in group.hosts) - sent_bytes < 200_000 + 2 * 65536 + 20_000
     assert c.volume_replica.head == head
@@ -237,7 +242,8 @@ async def test_interrupted_backfill_is_not_listed_and_resumes(group: SnapshotGro
 
 @pytest.mark.extended
 async def test_offers_from_strangers_and_with_wrong_content_are_refused(group: SnapshotGroup) -> None:
-    c, b = await group.miss_snapshots(), group.hosts[1]
+    c = await group.miss_snapshots()
+    b = group.hosts[1]
     first, second = b.volume_replica.snapshots
     snapshots_of(c).named = set(group.named)
     assert not await snapshots_of(b).offer(c.node, first)
@@ -324,7 +330,10 @@ async def test_snapshots_beyond_twice_the_size_limit_are_pruned(group: SnapshotG
 
 async def race_collection(group: SnapshotGroup) -> None:
     """Collect garbage without pause during writes, staging, snapshots, branches and backfills."""
-    c, a, rng, branches = await group.miss_snapshots(), group.hosts[0], Random(1), {}
+    c = await group.miss_snapshots()
+    a = group.hosts[0]
+    rng = Random(1)
+    branches = {}
 
     async def collect_forever() -> None:
         while True:

@@ -208,7 +208,8 @@ async def test_handmade_tar_can_be_imported(tmp_path):
     ],
 )
 def test_invalid_or_truncated_tar_is_rejected(tmp_path, name, length, why):
-    made, info = io.BytesIO(), tarfile.TarInfo(name)
+    made = io.BytesIO()
+    info = tarfile.TarInfo(name)
     info.size = 1
     with tarfile.open(fileobj=made, mode="w") as tar:
         tar.addfile(info, io.BytesIO(b"x"))
@@ -262,10 +263,12 @@ def test_a_clock_that_keeps_jumping_does_not_postpone_pruning_forever():
 
 
 def test_snapshots_are_ordered_by_sequence_across_clock_jumps_failovers_and_new_volumes():
-    taken, entries = [], []
+    taken = []
+    entries = []
     # Each has a date, the number of its position, and how many earlier ones its primary knows.
     for at_s, number, known in [(900, 10, 0), (500, 10, 1), (800, 20, 2), (100, 21, 0), (50, 1, 4)]:
-        snapshot, position = make_snapshot(at_s), VolumePosition(number=number)
+        snapshot = make_snapshot(at_s)
+        position = VolumePosition(number=number)
         sequence = next_sequence(taken[:known], position)
         taken.append(replace(snapshot, metadata=SnapshotMetadata(at_s, "hourly", 1, position, b"", sequence)))
         binding = replace(snapshot.binding, note=msgspec.msgpack.encode(taken[-1].metadata))
@@ -283,7 +286,8 @@ async def test_after_a_clock_jump_maintenance_takes_a_snapshot_and_deletes_none(
     core.names.entries.return_value = [Mock(current=Mock(binding=one), conflicts=()) for one in bindings]
     core.clocks.find_skewed.return_value = {}
     data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
-    objects, requests = AsyncMock(), AsyncMock()
+    objects = AsyncMock()
+    requests = AsyncMock()
     snapshots = SnapshotService(tmp_path, lambda: core, data, None, objects, Mock(), requests, print, print)
     snapshots._take_snapshot, snapshots.start_reconciling = AsyncMock(), Mock()
     await snapshots.run_maintenance(100 * WEEK_S + jump_s, 0)
@@ -295,7 +299,8 @@ async def test_after_a_clock_jump_maintenance_takes_a_snapshot_and_deletes_none(
     "hindrance", [None, "early", "voter offline", "wrong clock", "just woke", "not ours"]
 )
 async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
-    service, core = SimpleNamespace(id=b"wiki", trashed_ms=1000, owner=b"anna"), Mock()
+    service = SimpleNamespace(id=b"wiki", trashed_ms=1000, owner=b"anna")
+    core = Mock()
     core.catalog = Mock(services=lambda: [service], service=lambda _: service)
     core.context = Mock(require_member=lambda: b"anna", online_peers=lambda: [b"cellar"])
     core.membership.member().has_permission.return_value = hindrance != "not ours"
@@ -324,7 +329,8 @@ async def test_prune_failure_does_not_block_new_snapshot(tmp_path):
 
 def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
     """Return the caller's RPC client, and the core of `primary`. Ben may run Anna's service `wiki`."""
-    runs_on, core = AllowedNodes(members=(b"ben".hex(),)), Mock(identity=Mock(node=b"primary"))
+    runs_on = AllowedNodes(members=(b"ben".hex(),))
+    core = Mock(identity=Mock(node=b"primary"))
     wiki = SignedSpecification(
         "wiki", "process", runs_on=runs_on, owner=b"anna", version=1, object=b"", object_bytes=0
     )

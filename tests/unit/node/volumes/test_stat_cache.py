@@ -31,19 +31,18 @@ from colla.core.contract.effects import FenceVolume
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.node.volumes import scrub_schedule, volume_replica, warm_cache
 
-PHOTO, OTHER = randbytes(200_000), randbytes(200_000)
+PHOTO = randbytes(200_000)
+OTHER = randbytes(200_000)
 
 
 class CapturedDirectory:
     """A volume whose sidecar runs in the test's process. The test is the program."""
 
     def __init__(self, root: Path, method: str) -> None:
-        self.root, self.method, self.node, self._closing = (
-            root,
-            method,
-            InMemoryCaptureReceiver(),
-            ExitStack(),
-        )
+        self.root = root
+        self.method = method
+        self.node = InMemoryCaptureReceiver()
+        self._closing = ExitStack()
         self.batch: list[FileChange] = []
         self.read_blocks = 0
 
@@ -51,7 +50,8 @@ class CapturedDirectory:
         """Start like a sidecar, and check that the files then equal the committed state."""
         self.close()
         self.tree, scope, self.read_blocks = FileTree(str(self.root)), VolumeScope(["data"], []), 0
-        materializer, found = VolumeMaterializer(self.tree, scope, boot), protocol.VolumeInventory()
+        materializer = VolumeMaterializer(self.tree, scope, boot)
+        found = protocol.VolumeInventory()
         for message in materializer.scan():
             found.receive(message)
         for change in protocol.diff_inventories(found, self.node._inventory(), self.node._read):
@@ -124,7 +124,8 @@ def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> Iter
 
 def freeze_stamps(monkeypatch: pytest.MonkeyPatch, path: Path) -> None:
     """Make the file keep its present stamp, as in one tick of a coarse clock or when its inode is lost."""
-    stamp, real = make_stamp(path.stat()), make_stamp
+    stamp = make_stamp(path.stat())
+    real = make_stamp
     for module in ("materialize", "engine", "freezing_engine", "tracked_engine"):
         monkeypatch.setattr(
             f"colla.capture.{module}.make_stamp",
@@ -313,7 +314,8 @@ async def test_start_reconnect_and_failover_read_no_content(hosts: list[VolumeHo
         (directory / "film").write_bytes(film := randbytes(1 << 16) * 600)
         await confirmed()
         await eventually((a.volume_replica.directory / "live" / STAT_CACHE.decode()).exists)
-        before, ingest = measure_sidecar_reads(), a.data._latest_ingest[SERVICE]
+        before = measure_sidecar_reads()
+        ingest = a.data._latest_ingest[SERVICE]
         await a.become_primary(b)  # This ends the session with the sidecar.
         await confirmed()
         assert not ingest.superseded and measure_sidecar_reads() - before < len(film) // 8
@@ -351,7 +353,8 @@ async def test_forged_cache_does_not_survive_a_restore(hosts: list[VolumeHost]) 
 @pytest.mark.extended
 async def test_warm_cache_survives_a_restart_unread_and_is_scrubbed(hosts, monkeypatch) -> None:
     a, b, _ = hosts
-    root, read = b.volume_replica.directory / warm_cache.CACHE_DIRECTORY, []
+    root = b.volume_replica.directory / warm_cache.CACHE_DIRECTORY
+    read = []
     await a.become_primary(b)
     program = await a.launch()
     hostile = [FileEntry(b"link", protocol.SYMLINK, target=b"/etc"), *file(protocol.WARM_MARKER, b"x")]
@@ -388,7 +391,9 @@ async def test_deleted_file_of_the_warm_cache_is_never_patched(hosts, monkeypatc
 
 
 async def test_scrub_keeps_its_schedule_across_restarts(hosts, monkeypatch) -> None:
-    a, delays, sleep = hosts[0], [], asyncio.sleep
+    a = hosts[0]
+    delays = []
+    sleep = asyncio.sleep
     monkeypatch.setattr(volume_replica, "VERIFY_AFTER_S", 0.0)
     await a.become_primary()
     await eventually((a.volume_replica.directory / volume_replica.SCRUB_MARKER).exists)

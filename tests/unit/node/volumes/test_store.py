@@ -91,7 +91,9 @@ def test_retained_versions_are_readable_and_diffable(
     if seed % 2:
         monkeypatch.setattr(stores, "SORTED_MAX", 3)
         monkeypatch.setattr(stores, "BATCH_ROWS", 5)
-    rng, wanted, empty_bytes = Random(seed), {EMPTY_VERSION: {}}, store.used_bytes
+    rng = Random(seed)
+    wanted = {EMPTY_VERSION: {}}
+    empty_bytes = store.used_bytes
     for _ in range(60):
         tree = wanted[store.metadata.head]
         for _ in range(rng.randint(1, 4)):
@@ -221,7 +223,10 @@ def count_chunk_rows(store: VolumeStore) -> int:
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(2))
 def test_digest_ignores_the_form_of_the_rows(store: VolumeStore, tmp_path: Path, seed: int) -> None:
-    rng, tree, versions, path = Random(seed), {}, {}, tmp_path / "pages" / "store.db"
+    rng = Random(seed)
+    tree = {}
+    versions = {}
+    path = tmp_path / "pages" / "store.db"
     with closing(VolumeStore(path)) as pages:
         for number in range(40):
             batch = random_changes(rng, tree) if number % 8 else file(b"%d" % number, rng.randbytes(140_000))
@@ -270,7 +275,8 @@ def test_chunk_that_is_unknown_or_does_not_fit_is_rejected(
 
 
 async def test_streams_share_upload_limit_and_commit_overtakes_initial_sync() -> None:
-    upload, clock = wire.UploadLimiter(lambda: 1_000_000), asyncio.get_running_loop().time
+    upload = wire.UploadLimiter(lambda: 1_000_000)
+    clock = asyncio.get_running_loop().time
     began_s = clock()
     copies = asyncio.gather(*(upload.send(stream_pair()[0], bytes(200_000)) for _ in range(2)))
     await asyncio.sleep(0)

@@ -92,7 +92,9 @@ async def test_lower_version_starts_only_if_it_belongs_to_the_release_of_the_dat
 ) -> None:
     async with real_capture(host, trial=VolumeTrial(host.volume_replica)):
         await commit(host)
-    specification, core, replicas = SimpleNamespace(version=MARKER.version - 1), Mock(), AsyncMock()
+    specification = SimpleNamespace(version=MARKER.version - 1)
+    core = Mock()
+    replicas = AsyncMock()
     phase = ReleasePhase(applied_id, applied_id=applied_id)
     core.catalog.service.return_value = Mock(specification=specification, release=phase, is_held_back=False)
     runner = ReleasePhaseRunner(tmp_path, lambda: core, replicas, host.data, *[Mock()] * 4)

@@ -94,7 +94,8 @@ async def test_small_commits_and_renames_send_few_bytes(group: Group, tmp_path: 
 @pytest.mark.extended
 async def test_ack_waits_for_sync_and_syncs_are_batched(group: Group) -> None:
     a, b, c, program = group
-    go, syncs = threading.Event(), []
+    go = threading.Event()
+    syncs = []
     for host in (a, b):
         host.volume_replica.store.sync = lambda host=host: (syncs.append(host), go.wait())
     try:
@@ -111,7 +112,8 @@ async def test_ack_waits_for_sync_and_syncs_are_batched(group: Group) -> None:
 
 async def test_slow_standby_blocks_nobody_and_catches_up_in_few_segments(group: Group) -> None:
     a, _, c, program = group
-    go, pieces = asyncio.Event(), []
+    go = asyncio.Event()
+    pieces = []
 
     async def stalled(to: VolumeHost, data: bytes) -> None:
         if to is c:
@@ -135,7 +137,8 @@ async def test_initial_sync_resumes_during_concurrent_writes(
     await a.feed(b)
     await c.do(DropVolumeReplica, True)
     await program.commit(*file(b"film", randbytes(3_000_000)))
-    a.sent_bytes, go = 0, asyncio.Event()
+    a.sent_bytes = 0
+    go = asyncio.Event()
 
     async def breaking(to: VolumeHost, data: bytes) -> None:
         if to is c and a.sent_bytes > 2_500_000 and not go.is_set():
@@ -174,7 +177,8 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
     a, b, c, program = group
     await c.do(FenceVolume, b"")
     await program.commit(*file(b"confirmed", b"yes"))
-    truth, newest = program.tree, (await b.do(FenceVolume, c.node)).contents.position
+    truth = program.tree
+    newest = (await b.do(FenceVolume, c.node)).contents.position
     held = await program.answer(*file(b"tail", b"no"))
     await eventually(lambda: a.acked[a.node].number == 3)
     assert (await c.do(FetchVolumeState, b.node, newest)).contents.position == newest
@@ -203,10 +207,8 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
 async def test_only_nodes_authorized_by_core_may_read_or_write(group: Group) -> None:
     a, b, c, _ = group
     page = wire.PageRequest(SERVICE, (b"photo", 0, protocol.hash_page(PHOTO[:4096])))
-    feeding, fetching = (
-        wire.StartReplication(SERVICE, a.volume_replica.ballot),
-        wire.FetchStateRequest(SERVICE, a.volume_replica.head.position),
-    )
+    feeding = wire.StartReplication(SERVICE, a.volume_replica.ballot)
+    fetching = wire.FetchStateRequest(SERVICE, a.volume_replica.head.position)
 
     async def answered(host: VolumeHost, opening: wire.ReplicationMessage) -> bool:
         try:
@@ -360,7 +362,8 @@ async def test_writes_during_a_commit_share_the_next_barrier(
     a, b, c, program = group
     monkeypatch.setattr(ingest, "GROUP_COMMIT_S_MAX", 3600)
     a.quorum_size = 4
-    first, later = await program.answer(*file(b"first", b"note")), []
+    first = await program.answer(*file(b"first", b"note"))
+    later = []
     for _ in range(3):
         later.append(asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica)))
         await a.tree()  # This gives the node time to send a barrier.
@@ -443,7 +446,8 @@ async def test_response_of_a_database_waits_for_a_standby_only_after_a_write(
             with closing(sqlite3.connect(directory / "db", isolation_level=None)) as database:
                 database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes (text)")
                 await confirmed()
-                before, a.on_write = a.volume_replica.head, lambda *_: go.wait()
+                before = a.volume_replica.head
+                a.on_write = lambda *_: go.wait()
                 for _ in range(5):
                     database.execute("SELECT * FROM notes").fetchall()
                     await confirmed()
@@ -516,7 +520,8 @@ async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
             (directory / "cut").write_bytes(PHOTO[:5])
         await a.wait_replicated_to(b)
         await b.become_primary(c)
-        inode, before = photo(b).stat().st_ino, b.volume_replica.head
+        inode = photo(b).stat().st_ino
+        before = b.volume_replica.head
         async with real_capture(b) as (directory, confirmed):
             await confirmed()
             assert sorted(path.name for path in directory.parent.glob("[!.]*/*")) == ["cut", "link", "photo"]

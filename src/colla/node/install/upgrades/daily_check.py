@@ -34,7 +34,8 @@ class DailyReleaseCheck:
     """Runs the check, and keeps its last result in `upgrades.json`, so that a restart repeats no alert."""
 
     def __init__(self, core: Callable[[], Core], consent: ConsentStore) -> None:
-        self._core, self._consent = core, consent
+        self._core = core
+        self._consent = consent
         self._error = ""
         self._lock = asyncio.Lock()
 

@@ -130,7 +130,8 @@ def _find_program(state: ProgramState) -> Path | None:
 
 def _reconcile(directory: Path, state: ProgramState) -> ProgramState:
     """Return the state after the node was started by another program than the one that it ran last."""
-    own, installation = build_version(), find_installation()
+    own = build_version()
+    installation = find_installation()
     has_program = _find_program(state) is not None
     if not has_program and is_newer(state.version, own):
         raise CollaError(

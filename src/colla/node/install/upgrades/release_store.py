@@ -53,7 +53,10 @@ class ReleaseStore:
         self.consent = ConsentStore(directory)
         self.daily_check = DailyReleaseCheck(core, self.consent)
         self._cache = directory / RELEASES_DIRECTORY
-        self._core, self._objects, self._files, self._submit = core, objects, files, requests.submit
+        self._core = core
+        self._objects = objects
+        self._files = files
+        self._submit = requests.submit
         self._export_lock = asyncio.Lock()
 
     def list_running_release(self) -> list[ReleaseBody]:
@@ -96,7 +99,9 @@ class ReleaseStore:
 
     def find_program(self, name: str) -> tuple[ReleaseBody, ReleaseFile] | None:
         """Return the release and the file that `fetch_program` would fetch now, or None."""
-        registry, version, consent = self._core().releases, build_version(), self.consent.current
+        registry = self._core().releases
+        version = build_version()
+        consent = self.consent.current
         releases = [one for one in consent.accepted if one.version == version and registry.is_in_force(one)]
         if consent.policy == "automatic" and (published := registry.find(get_local_platform(), version)):
             releases.append(published.body)
@@ -149,7 +154,9 @@ class ReleaseStore:
                 f"colla {version} is older than {build_version()}, which this node runs.",
                 "Build a bundle from newer sources with `make bundle`.",
             )
-        bodies, copies, me = [], [], self._core().identity.node
+        bodies = []
+        copies = []
+        me = self._core().identity.node
         for platform, named in by_platform.items():
             files = {}
             for name, path in named.items():

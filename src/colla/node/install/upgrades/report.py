@@ -48,8 +48,11 @@ def describe_release(core: Core, release: PublishedRelease) -> ReleaseSummary:
 
 def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
     """Return the state of this node's upgrade, with a description for its owner."""
-    core, upgrader, policy = node.core, node.upgrader, node.releases.consent.current.policy
-    (phase, offer), checked = upgrader.get_phase(), node.releases.daily_check.get_result()
+    core = node.core
+    upgrader = node.upgrader
+    policy = node.releases.consent.current.policy
+    (phase, offer) = upgrader.get_phase()
+    checked = node.releases.daily_check.get_result()
     if offer is None:
         newest = next((one.body.version for one in core.releases.list_valid()), "")
         text = "No newer release has been published in this group."
@@ -105,7 +108,8 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
 
     That includes one that failed or was rolled back, because its code has run in the owner's account.
     """
-    core, accepted = node.core, node.releases.consent.current.accepted
+    core = node.core
+    accepted = node.releases.consent.current.accepted
     return [
         Finding(
             "warning",

@@ -59,7 +59,8 @@ log = logging.getLogger(__name__)
 
 POLL_S = 2.0
 LOCK_POLL_S = 0.25
-RETRY_S_MIN, RETRY_S_MAX = 10.0, 3600.0
+RETRY_S_MIN = 10.0
+RETRY_S_MAX = 3600.0
 UNPACK_TIMEOUT_S = 900.0
 COMPILE_S = 180.0
 DRAIN_S = 30.0
@@ -110,7 +111,8 @@ class NodeUpgrader:
     """
 
     def __init__(self, node: UpgradableNode) -> None:
-        self._node, self._consent = node, node.releases.consent
+        self._node = node
+        self._consent = node.releases.consent
         self.state = read_program_state(node.directory)
         self.wants_restart = False
         self.error = ""
@@ -217,24 +219,29 @@ class NodeUpgrader:
         retry_s = RETRY_S_MIN
         while not self._node.stop_requested.is_set():
             self._changed.clear()
-            self._step, pause_s = "downloading", POLL_S
+            self._step = "downloading"
+            pause_s = POLL_S
             target = self._find_target()
             try:
                 if target is not None:
                     await self._upgrade(target)
                 elif self.state.pending:
                     self._update_state(pending="", attempts=0)
-                self.error, retry_s = "", RETRY_S_MIN
+                self.error = ""
+                retry_s = RETRY_S_MIN
             except CollaError as error:
                 log.warning("the upgrade could not be prepared: %s", error)
-                self.error, pause_s, retry_s = str(error), retry_s, min(2 * retry_s, RETRY_S_MAX)
+                self.error = str(error)
+                pause_s = retry_s
+                retry_s = min(2 * retry_s, RETRY_S_MAX)
             until_s = time.monotonic() + pause_s
             while time.monotonic() < until_s and not self._changed.is_set() and self._find_target() == target:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._changed.wait(), POLL_S)
 
     async def _upgrade(self, target: UpgradeOffer) -> None:
-        node, installation = self._node, find_user_installation()
+        node = self._node
+        installation = find_user_installation()
 
         def is_wanted() -> bool:
             return self._find_target() == target and not node.stop_requested.is_set()
@@ -261,7 +268,8 @@ class NodeUpgrader:
                     f"An earlier release installed colla {target.version} here with different content.",
                     "Ask an administrator to publish a newer release.",
                 )
-        self.error, self._step = "", "waiting"
+        self.error = ""
+        self._step = "waiting"
         try:
             while is_wanted():
                 if await node.core_client.submit(WantUpgradeLock()):

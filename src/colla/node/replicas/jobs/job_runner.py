@@ -93,7 +93,8 @@ class JobRunner:
 
     def start_due_jobs(self, after_s: float, now_s: float) -> None:
         """Begin to compete for each job's latest time in `(after_s, now_s]`, in Unix seconds."""
-        reported, self._reported_lost = self._reported_lost, {}
+        reported = self._reported_lost
+        self._reported_lost = {}
         self._unconfirmed_skips = {
             key: at_s for key, at_s in self._unconfirmed_skips.items() if self._get_job(*key)
         }
@@ -102,13 +103,15 @@ class JobRunner:
                 history = self._get_history(service.id, name)
                 self._report_lost_run(service.id, history, reported)
                 since_s = max(after_s, now_s - (START_DEADLINE_S if history.runs else FIRST_RUN_LATE_S))
-                due_s, deadline_s = 0, 0.0
+                due_s = 0
+                deadline_s = 0.0
                 try:
                     for at_s in iterate_times(job, since_s):
                         if at_s > now_s:
                             deadline_s = min(deadline_s, at_s)
                             break
-                        due_s, deadline_s = at_s, at_s + START_DEADLINE_S
+                        due_s = at_s
+                        deadline_s = at_s + START_DEADLINE_S
                 except CollaError as error:  # A modified or newer node has written the schedule.
                     log.debug("the job %s of %s cannot be scheduled: %s", name, service.name, error)
                     if self._find_replica(service.id) is not None:
@@ -134,7 +137,8 @@ class JobRunner:
         if self._find_replica(service) is None:
             hint = "Run `colla status` to see where its replicas run."
             raise CollaError("not_running", "The service has no ready replica on this node.", hint)
-        run, asked_s = self._make_run(0), now().boot_s
+        run = self._make_run(0)
+        asked_s = now().boot_s
         if not await self._record(service, name, run):
             hint = "Wait until it has ended. `colla job ls SERVICE --history` shows its state."
             raise CollaError("job_running", f"The job {name} is already running.", hint)
@@ -145,13 +149,18 @@ class JobRunner:
 
     async def _run_scheduled(self, service: ServiceId, name: str, due_s: int, within_s: float) -> None:
         """Try for `within_s` seconds to claim and run one scheduled time, and report if nobody did."""
-        run, began_s, asked_s = self._make_run(due_s), now().boot_s, None
-        detail, is_overlap = "no replica was ready", False
-        known, runs = self._node.core.catalog.service(service), self._get_history(service, name).runs
+        run = self._make_run(due_s)
+        began_s = now().boot_s
+        asked_s = None
+        detail = "no replica was ready"
+        is_overlap = False
+        known = self._node.core.catalog.service(service)
+        runs = self._get_history(service, name).runs
         if known and known.replicas > 1 and not (runs and runs[-1].node == run.node):
             await asyncio.sleep(random.uniform(STAGGER_S / 3, STAGGER_S))
         while now().boot_s < began_s + within_s:
-            job, history = self._get_job(service, name), self._get_history(service, name)
+            job = self._get_job(service, name)
+            history = self._get_history(service, name)
             if job is None or (history.is_spent(due_s) and not history.find(run.token)):
                 return
             if self._find_replica(service) is not None:
@@ -165,7 +174,8 @@ class JobRunner:
                         return
                     is_overlap = True
                 except CollaError as error:
-                    is_overlap, is_quorum = False, error.code == "no_quorum"
+                    is_overlap = False
+                    is_quorum = error.code == "no_quorum"
                     detail = self._explain_no_quorum(service) if is_quorum else error.message.rstrip(".")
             await asyncio.sleep(POLL_S)
         await self._skip(service, name, due_s, detail, has_tried=asked_s is not None, is_overlap=is_overlap)
@@ -213,7 +223,8 @@ class JobRunner:
         """Take back the report of a skip if the other side of a partition has run the job."""
         with contextlib.suppress(CollaError):  # This is repeated every minute.
             await self._node.core_client.submit(FetchJobLedger(service))
-        due_s, runs = self._unconfirmed_skips.get((service, name)), self._get_history(service, name).runs
+        due_s = self._unconfirmed_skips.get((service, name))
+        runs = self._get_history(service, name).runs
         if due_s and any(one.scheduled_s >= due_s for one in runs) and runs[-1].state != "running":
             del self._unconfirmed_skips[service, name]
             if runs[-1].state == "succeeded":
@@ -265,7 +276,8 @@ class JobRunner:
                     left_s = leased_s + RUN_LEASE_S - asked_s if command else RUN_RENEW_S
                     try:
                         if left_s > 0 and await self._record(service, name, run, left_s):
-                            leased_s, cause = asked_s, SUSPENDED_DETAIL
+                            leased_s = asked_s
+                            cause = SUSPENDED_DETAIL
                     except CollaError:  # The lease runs out unless a later attempt succeeds.
                         cause = NO_QUORUM_DETAIL
                 if now().boot_s >= leased_s + RUN_LEASE_S:
@@ -277,7 +289,8 @@ class JobRunner:
                 command.cancel()
                 await asyncio.wait([command])
         if command is None or command.cancelled():
-            code, detail = None, f"it was stopped, because {cause}"
+            code = None
+            detail = f"it was stopped, because {cause}"
         else:
             code, detail = command.result()
         run = replace(run, finished_ms=now().wall_ms, exit_code=code, detail=to_detail(detail))
@@ -304,7 +317,8 @@ class JobRunner:
             env={"COLLA_JOB": name, "COLLA_SCHEDULED_AT": scheduled},
             log_label=JOB_LOG_PREFIX + name,
         )
-        code, started_s = None, time.monotonic()
+        code = None
+        started_s = time.monotonic()
         try:
             async with asyncio.timeout(job.timeout_s + RUN_LEASE_S):  # The environment enforces the limit.
                 async for output in client.exec(replica, request):
@@ -352,7 +366,8 @@ class JobRunner:
         self, service: ServiceId, history: JobHistory, reported: dict[tuple[ServiceId, str], int]
     ) -> None:
         """Report the latest run if it was lost, because its own node cannot."""
-        ledger, key = self._node.core.jobs.replicas.get(service), (service, history.name)
+        ledger = self._node.core.jobs.replicas.get(service)
+        key = (service, history.name)
         last = next((one for one in reversed(history.runs) if one.state != "skipped"), None)
         if ledger and ledger.is_first_voter and last and last.state == "lost":
             self._reported_lost[key] = last.token

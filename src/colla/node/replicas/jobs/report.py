@@ -21,8 +21,10 @@ TIME_SHOWN_S_MAX: Final = 2**34
 
 def describe_jobs(core: Core, service: Service) -> JobListResponse:
     """Describe the service's jobs from this node's copy of their ledger."""
-    replica, name = core.jobs.replicas.get(service.id), core.display_name(service)
-    jobs, problems = [], []
+    replica = core.jobs.replicas.get(service.id)
+    name = core.display_name(service)
+    jobs = []
+    problems = []
     for job_name, job in sorted(service.specification.jobs.items()):
         next_s = 0
         try:
@@ -51,7 +53,8 @@ def list_job_problems(core: Core, service: Service, now_s: float) -> list[str]:
 
     `now_s` is Unix time in seconds.
     """
-    replica, name = core.jobs.replicas.get(service.id), core.display_name(service)
+    replica = core.jobs.replicas.get(service.id)
+    name = core.display_name(service)
     if lacks_job_quorum(core, service):
         missing = ", ".join(map(core.node_name, replica.missing_voters if replica else ()))
         return [

@@ -96,7 +96,8 @@ async def retain_on_replicas(local: RetainedSnapshots, version: VolumeVersion, s
     Raises:
         CollaError: The local disk failed, or `too_many`.
     """
-    volume_replica, tasks = local.volume_replica, BackgroundTasks()
+    volume_replica = local.volume_replica
+    tasks = BackgroundTasks()
     await local.retain(version)
     if volume_replica.role != "writes":
         return
@@ -129,8 +130,10 @@ async def reconcile(
     Raises:
         CollaError: The local disk failed.
     """
-    volume_replica, current = local.volume_replica, _list_current_nodes(status)
-    local.named, local.allowed_nodes = named, allowed_nodes
+    volume_replica = local.volume_replica
+    current = _list_current_nodes(status)
+    local.named = named
+    local.allowed_nodes = allowed_nodes
     await local.release_unnamed(awake_s)
     await _enforce_size_limit(local)
     if not local.digests:

@@ -118,7 +118,8 @@ def authorize_request(core: Core, service: Service, requester: NodeId, *, access
     Raises:
         CollaError: `not_allowed` if a check fails.
     """
-    member, owner = core.membership.owner_of(requester), core.member_name(service.owner)
+    member = core.membership.owner_of(requester)
+    owner = core.member_name(service.owner)
     if member is None or not may_change(core.membership, member, service.owner, *service.delegates):
         raise CollaError(
             "not_allowed",

@@ -109,9 +109,15 @@ class SnapshotService:
         notify: Callable[[LocalEvent], None],
     ) -> None:
         """`directory` holds temporary files while a snapshot is being stored."""
-        self._directory, self._core, self._volumes = directory, core, volumes
-        self._objects, self._object_service, self._rpc = objects, object_service, rpc
-        self._submit, self._post, self._notify = requests.submit, post, notify
+        self._directory = directory
+        self._core = core
+        self._volumes = volumes
+        self._objects = objects
+        self._object_service = object_service
+        self._rpc = rpc
+        self._submit = requests.submit
+        self._post = post
+        self._notify = notify
         self._background = BackgroundTasks()
         self._locks: dict[ServiceId, asyncio.Lock] = {}
         self._pending: Counter[ServiceId] = Counter()
@@ -155,7 +161,8 @@ class SnapshotService:
             wall_s: The current Unix time.
             awake_s: A monotonic time that does not advance while the computer is suspended.
         """
-        overdue_s, self._overdue_s = self._overdue_s, {}
+        overdue_s = self._overdue_s
+        self._overdue_s = {}
         for service in self._core().catalog.services():
             self.start_reconciling(service, awake_s)
             try:
@@ -270,7 +277,8 @@ class SnapshotService:
         await self._volumes.capture_pending_writes(service.id)
         view_scope = contextlib.AsyncExitStack()
         view = await view_scope.enter_async_context(self._volumes.read_view(service.id))
-        version, digest = service.specification.version, view.version.totals.digest
+        version = service.specification.version
+        digest = view.version.totals.digest
         metadata = SnapshotMetadata(time.time(), trigger, version, view.position, digest)
         self._pending[service.id] += 1
 
@@ -435,11 +443,13 @@ class SnapshotService:
         if request.operation == "drop":
             await self._volumes.drop_branch(service.id, request.snapshot)
             return SnapshotResponse()
-        report, problem = self._volumes.capture_status(service.id), self._failed.get(service.id, (0.0, ""))[1]
+        report = self._volumes.capture_status(service.id)
+        problem = self._failed.get(service.id, (0.0, ""))[1]
         ingest = self._volumes.get_running_ingest(service.id)
         code = "snapshot_failed" if problem else ""
         if not (report and ingest):
             return SnapshotResponse(problem=problem, problem_code=code)
         if report.error:
-            problem, code = report.error, report.code
+            problem = report.error
+            code = report.code
         return SnapshotResponse(report.mode, report.reason, problem, ingest.sidecar_bytes_max, code)

@@ -129,7 +129,10 @@ def _is_in_volume(path: bytes, is_directory: bool, roots: Sequence[bytes]) -> bo
 
 def _tar_header(entry: FileEntry, *, is_first: bool) -> bytes:
     info = tarfile.TarInfo(entry.path.decode(*PATH_ENCODING))
-    info.type, info.mode, info.uid, info.gid = TAR_TYPES[entry.kind], entry.mode, entry.uid, entry.gid
+    info.type = TAR_TYPES[entry.kind]
+    info.mode = entry.mode
+    info.uid = entry.uid
+    info.gid = entry.gid
     info.size, info.linkname = entry.size, entry.target.decode(*PATH_ENCODING)
     info.mtime = entry.mtime_ns // 10**9 if entry.kind == FILE else int(time.time())
     if entry.mtime_ns % 10**9:
@@ -223,7 +226,8 @@ class TarListing:
             record = dataclasses.replace(record, link=record.link or first)
             self._attributes[path] = self._attributes[first] = record
             return
-        xattrs, notes = {}, set()
+        xattrs = {}
+        notes = set()
         for key, value in member.pax_headers.items():
             name = unquote_to_bytes(key.removeprefix(XATTR_HEADER).encode(*PATH_ENCODING))
             if key.startswith(XATTR_HEADER) and name.startswith(attribute_files.USER_PREFIX):
@@ -324,7 +328,8 @@ class VolumeArchive(TarListing):
             raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
 
     def _list(self) -> None:
-        headers_bytes, is_export = 0, False
+        headers_bytes = 0
+        is_export = False
         for count, member in enumerate(self._tar):
             if (comment := member.pax_headers.get("comment", "")).startswith(VERSION_COMMENT):
                 found = int(comment.removeprefix(VERSION_COMMENT))

@@ -50,7 +50,8 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
         CollaError: `bad_volume_data` at the first item that breaks these rules.
     """
     kinds = {b"": DIRECTORY}
-    last, offset = FileEntry(b"", DIRECTORY), 0
+    last = FileEntry(b"", DIRECTORY)
+    offset = 0
     batch: TreeBatch = []
     size = 0
     async for change in tree:
@@ -62,7 +63,9 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
                 raise bad_data_error(
                     f"{change.path.decode(errors='replace')!r} is an invalid, duplicate or misplaced entry"
                 )
-            kinds[change.path], last, offset = change.kind, change, 0
+            kinds[change.path] = change.kind
+            last = change
+            offset = 0
             size += len(change.target)
         elif isinstance(change, PageWrite) and (change.path, FILE) == (last.path, last.kind):
             start = change.first_page * PAGE_BYTES
@@ -77,7 +80,8 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
         size += CHANGE_OVERHEAD_BYTES + len(change.path)
         if size >= BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
