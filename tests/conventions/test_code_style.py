@@ -24,6 +24,8 @@ TEXT_SUFFIXES = (".py", ".md", ".toml", ".html", ".js", ".css", ".sh")
 WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils"})
 # These words are too broad to be a whole name.
 WORDS_NEVER_ALONE = WORDS_NEVER | {"misc", "common"}
+PLACEHOLDER_NAMES = frozenset({"one", "each"})
+CONDITION_NAME = re.compile(r"bool|any|all|isinstance|(starts|ends)with|_?(is|has|can|may|should)_\w+")
 DIRECTORIES = ("src", "sim", "demo", "lab", "tests", "benchmarks", "tools", "docs")
 
 
@@ -68,6 +70,65 @@ def is_class_pattern(pattern: ast.pattern) -> bool:
             return False
 
 
+def is_packed_assignment(node: ast.AST) -> bool:
+    """Return whether a node is `a, b = x, y`. A swap and the unpacking of one tuple are not."""
+    if not isinstance(node, ast.Assign) or not isinstance(node.value, ast.Tuple):
+        return False
+    values = sorted(ast.unparse(value) for value in node.value.elts)
+    return any(
+        isinstance(target, ast.Tuple) and sorted(ast.unparse(part) for part in target.elts) != values
+        for target in node.targets
+    )
+
+
+def is_condition(node: ast.expr) -> bool:
+    """Return whether the syntax of an expression, or its name, shows that it is a truth value."""
+    match node:
+        case ast.Compare() | ast.UnaryOp(op=ast.Not()):
+            return True
+        case ast.BoolOp(values=values):
+            return is_condition(values[-1])
+        case ast.Call(func=function):
+            return is_condition(function)
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return bool(CONDITION_NAME.fullmatch(name))
+        case _:
+            return False
+
+
+def is_multiplication_by_condition(node: ast.AST) -> bool:
+    if not isinstance(node, ast.BinOp) or not isinstance(node.op, ast.Mult):
+        return False
+    return is_condition(node.left) or is_condition(node.right)
+
+
+def is_chained_conditional(node: ast.AST) -> bool:
+    if not isinstance(node, ast.IfExp):
+        return False
+    return isinstance(node.body, ast.IfExp) or isinstance(node.orelse, ast.IfExp)
+
+
+def is_placeholder_variable(node: ast.AST) -> bool:
+    """Return whether a node binds a name that does not say what the variable holds."""
+    if isinstance(node, ast.arg):
+        return node.arg in PLACEHOLDER_NAMES
+    return isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store) and node.id in PLACEHOLDER_NAMES
+
+
+def find_packed_code(tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Yield the line of each construct that hides an idea, with advice on how to write it out."""
+    for node in ast.walk(tree):
+        line = getattr(node, "lineno", 0)
+        if is_packed_assignment(node):
+            yield line, "assign one value per line"
+        elif is_multiplication_by_condition(node):
+            yield line, "use `if` instead of multiplying by a condition"
+        elif is_chained_conditional(node):
+            yield line, "use `if` statements instead of chaining conditional expressions"
+        elif is_placeholder_variable(node):
+            yield line, "name the variable for what it holds"
+
+
 def count_lines(node: ast.AST, total: int) -> int:
     """Return `total` minus the number of lines that the docstrings in `node` occupy."""
     docstrings = (
@@ -96,6 +157,41 @@ def test_functions_are_short(all_sources: list[Any]) -> None:
         >= FUNCTION_LINES_MAX
     }
     assert not long
+
+
+@pytest.mark.extended
+def test_code_has_one_idea_per_line(all_sources: list[Any]) -> None:
+    found = [
+        f"{source.path}:{line}: {advice}"
+        for source in all_sources
+        for line, advice in find_packed_code(source.tree)
+    ]
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "a, b = x, y",
+        "old, self.queue = self.queue, []",
+        "hint * ('xec format' in message)",
+        "(not quiet) * ['-v']",
+        "'s' * bool(rest)",
+        "['-v'] * options.is_verbose",
+        "a if x else b if y else c",
+        "[one.id for one in services]",
+        "sorted(services, key=lambda one: one.id)",
+    ],
+)
+def test_packed_code_is_flagged(code: str) -> None:
+    assert list(find_packed_code(ast.parse(code)))
+
+
+@pytest.mark.parametrize(
+    "code", ["a, b = b, a", "a, b = pair", "pair = a, b", "'-' * width", "2 * (count or 1)", "a if x else b"]
+)
+def test_plain_code_is_not_flagged(code: str) -> None:
+    assert not list(find_packed_code(ast.parse(code)))
 
 
 @pytest.mark.extended
