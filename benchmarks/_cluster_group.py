@@ -96,9 +96,9 @@ class LoadGenerator:
             due_s = time.monotonic()
             while True:
                 if len(self._open) < OPEN_MAX:
-                    one = asyncio.create_task(self._send_request(session))
-                    self._open[one] = None
-                    one.add_done_callback(lambda done: self._open.pop(done, None))
+                    sending = asyncio.create_task(self._send_request(session))
+                    self._open[sending] = None
+                    sending.add_done_callback(lambda done: self._open.pop(done, None))
                 due_s = max(due_s + self._interval_s, time.monotonic() - 1.0)
                 await asyncio.sleep(max(0.0, due_s - time.monotonic()))
         finally:
@@ -113,7 +113,8 @@ class LoadGenerator:
         try:
             async with session.get(self._url, headers=self._headers) as answer:
                 await answer.read()
-                status, replica = answer.status, answer.headers.get("X-Colla-Replica", "")
+                status = answer.status
+                replica = answer.headers.get("X-Colla-Replica", "")
                 error = answer.headers.get("X-Colla-Error", "")
         except (aiohttp.ClientError, TimeoutError, OSError) as failure:
             error = str(failure) or type(failure).__name__
@@ -147,7 +148,7 @@ class LoadGenerator:
 
     def between(self, from_s: float, until_s: float) -> list[RequestResult]:
         """Return the requests that were sent in the given interval."""
-        return [each for each in self.results if from_s <= each.sent_s < until_s]
+        return [result for result in self.results if from_s <= result.sent_s < until_s]
 
 
 class ReceivedEvent(msgspec.Struct, frozen=True):
@@ -191,7 +192,7 @@ class BenchmarkCluster:
         return [*self.workers, self.gateway_node]
 
     def by_name(self, name: str) -> RealNode:
-        return next(each for each in self.all if each.name == name)
+        return next(node for node in self.all if node.name == name)
 
     # -- startup and shutdown --
 
@@ -204,10 +205,10 @@ class BenchmarkCluster:
             gives = NO_CONTRIBUTION if node is self.gateway_node else _gives()
             node.prepare_to_join(answer.join_token, gives, member=f"member-of-{node.name}")
             await node.up()
-        self.online = {each.name: each for each in self.all}
+        self.online = {node.name: node for node in self.all}
         await self.wait_until_connected()
         self.gateway = await self.gateway_of(GATEWAY_NODE)
-        self._listening = [asyncio.create_task(self._listen(each)) for each in self.all]
+        self._listening = [asyncio.create_task(self._listen(node)) for node in self.all]
         self.object = await self.store("the site of all runs")
         # Copy the shared object to every node first, so that repair times exclude its transfer.
         warm = await self.deploy(len(self.workers))
@@ -221,12 +222,12 @@ class BenchmarkCluster:
         for listening in self._listening:
             listening.cancel()
         await asyncio.gather(*self._listening, return_exceptions=True)
-        await asyncio.gather(*(asyncio.to_thread(each.cut_power) for each in self.all))
+        await asyncio.gather(*(asyncio.to_thread(node.cut_power) for node in self.all))
 
     async def wait_until_connected(self) -> None:
         count = len(self.online)
         for node in self.online.values():
-            await eventually(lambda one=node: _sees_nodes(one, count), f"{node.name} sees {count}")
+            await eventually(lambda node=node: _sees_nodes(node, count), f"{node.name} sees {count}")
 
     # -- services --------------------------------------------------------------------------------------------
 
@@ -261,7 +262,9 @@ class BenchmarkCluster:
                 return found if here else None
 
             found = await eventually(ready, f"{replicas} replicas of {name}")
-        where = {short_id(bytes.fromhex(each.replica)): each.node_name for each in found.locations}
+        where = {
+            short_id(bytes.fromhex(location.replica)): location.node_name for location in found.locations
+        }
         return DeployedService(found.id, name, where, found.master)
 
     async def deploy_matching(
@@ -292,19 +295,23 @@ class BenchmarkCluster:
                 while True:
                     with suppress(CollaError):
                         found = await client.get_service(name)
-                        living = [each for each in found.locations if each.node_name in self.online]
+                        living = [
+                            location for location in found.locations if location.node_name in self.online
+                        ]
                         if len(living) >= count:
                             break
                     await asyncio.sleep(POLL_INTERVAL_S)
-        for each in living:
-            replica = short_id(bytes.fromhex(each.replica))
+        for location in living:
+            replica = short_id(bytes.fromhex(location.replica))
             if replica not in known:
                 # A program's sessions are sticky, so the client would stay with whichever replica was first.
-                tag = make_replica_tag(bytes.fromhex(each.replica))
+                tag = make_replica_tag(bytes.fromhex(location.replica))
                 cookie = f"{sticky_cookie_name(bytes.fromhex(found.id))}={tag}"
-                async with LoadGenerator(await self.gateway_of(each.node_name), name, cookie=cookie) as asker:
+                async with LoadGenerator(
+                    await self.gateway_of(location.node_name), name, cookie=cookie
+                ) as asker:
                     await asker.wait_until(
-                        f"{replica} responded", lambda one=replica, at=asker: one in at.first_s
+                        f"{replica} responded", lambda replica=replica, at=asker: replica in at.first_s
                     )
         return time.monotonic()
 
@@ -319,7 +326,7 @@ class BenchmarkCluster:
         # Kill the node processes first, so that they cannot report the death of their other processes.
         pids = {victim.process.pid for victim in victims if victim.process is not None}
         at_s = time.monotonic()
-        for process in sorted(processes, key=lambda each: each.pid not in pids):
+        for process in sorted(processes, key=lambda candidate: candidate.pid not in pids):
             with suppress(psutil.Error):
                 process.send_signal(signal.SIGKILL)
         for victim in victims:
@@ -341,11 +348,11 @@ class BenchmarkCluster:
 
     async def restart(self) -> None:
         """Restart all offline nodes and wait until all nodes see each other."""
-        off = [each for each in self.all if each.name not in self.online]
-        for each in off:
-            await asyncio.to_thread(each.cut_power)
-        self.online |= {each.name: each for each in off}
-        await asyncio.gather(*(each.up() for each in off))
+        off = [node for node in self.all if node.name not in self.online]
+        for node in off:
+            await asyncio.to_thread(node.cut_power)
+        self.online |= {node.name: node for node in off}
+        await asyncio.gather(*(node.up() for node in off))
         self.gateway = await self.gateway_of(GATEWAY_NODE)
         await self.wait_until_connected()
 
@@ -371,12 +378,12 @@ class BenchmarkCluster:
     def first_event_time(self, kind: str, service: str, since_s: float) -> float | None:
         """Return when an online node first reported this kind of event for the service, or None."""
         found = [
-            each.at_s
-            for each in self.events
-            if each.kind == kind
-            and each.service == service
-            and each.at_s >= since_s
-            and each.reported_by in self.online
+            event.at_s
+            for event in self.events
+            if event.kind == kind
+            and event.service == service
+            and event.at_s >= since_s
+            and event.reported_by in self.online
         ]
         return min(found, default=None)
 
@@ -393,9 +400,9 @@ class BenchmarkCluster:
     def timeline(self, since_s: float, until_s: float) -> list[str]:
         """Return one line of text for each event in the interval."""
         return [
-            f"{each.at_s - since_s:7.2f} s  {each.reported_by}: {each.kind}: {each.text}"
-            for each in self.events
-            if since_s <= each.at_s <= until_s
+            f"{event.at_s - since_s:7.2f} s  {event.reported_by}: {event.kind}: {event.text}"
+            for event in self.events
+            if since_s <= event.at_s <= until_s
         ]
 
 

@@ -111,10 +111,14 @@ EVENTS = {
     "backup": 1,
 }
 """How often each kind of event occurs in one pass through the shuffled list."""
-ROUND_S, STORM_S = 180.0, 40.0
+ROUND_S = 180.0
 """Each round begins with events at all sites. It then has events at only one, so that service becomes due."""
-SHORT_S, LONG_S = (2.0, 25.0), (45.0, 90.0)
-"""How long an event lasts. Only a long one shows that the other sites continue before it has ended."""
+STORM_S = 40.0
+"""How long the events at all sites go on at the beginning of a round."""
+SHORT_S = (2.0, 25.0)
+"""How long a short event lasts."""
+LONG_S = (45.0, 90.0)
+"""How long a long event lasts. Only it shows that the other sites continue before it has ended."""
 WRITE_PAUSE_S = 0.3
 READ_PAUSE_S = 1.0
 SAMPLE_PAUSE_S = 5.0
@@ -416,7 +420,7 @@ async def keep_repeating(steps: list[tuple[Callable[[], Awaitable[object]], floa
 
 def is_in_force(volume: VolumeStatusResponse) -> bool:
     """Return whether the guarantees apply to a volume, and no standby lags."""
-    return volume.min_replicas == 2 and not any(one.lag_writes for one in volume.replicas)
+    return volume.min_replicas == 2 and not any(replica.lag_writes for replica in volume.replicas)
 
 
 def read_backup(repository: Path, backup: str) -> str:
@@ -435,7 +439,9 @@ def measure_node(node: RealNode) -> tuple[int, dict[str, tuple[int, int]]]:
         with suppress(psutil.Error):
             words = process.cmdline()
             memory = process.memory_info()
-            if "python" in process.name() and (modules := [one for one in words if one.startswith("colla.")]):
+            if "python" in process.name() and (
+                modules := [word for word in words if word.startswith("colla.")]
+            ):
                 # An upgrade replaces the program of a process, which keeps its ID.
                 name = f"{modules[0]} {process.pid}" + (" upgraded" if VERSION in words[0] else "")
                 processes[name] = (memory.rss - memory.shared, process.num_fds())

@@ -132,13 +132,13 @@ class Results:
     def requests(self, prefix: str, generator: LoadGenerator, from_s: float, until_s: float) -> None:
         """Record the number of failed requests and the longest request in the interval."""
         asked = generator.between(from_s, until_s)
-        failed = [each for each in asked if each.failed]
+        failed = [result for result in asked if result.failed]
         self.add(f"{prefix}.failed", len(failed))
-        self.add(f"{prefix}.longest", max(each.ended_s - each.sent_s for each in asked))
-        for each in failed[:3]:
+        self.add(f"{prefix}.longest", max(result.ended_s - result.sent_s for result in asked))
+        for result in failed[:3]:
             self.problems.append(
-                f"{prefix}: {each.status} {each.error} after {each.ended_s - each.sent_s:.2f} s, sent "
-                f"{each.sent_s - from_s:.2f} s after the fault"
+                f"{prefix}: {result.status} {result.error} after {result.ended_s - result.sent_s:.2f} s, "
+                f"sent {result.sent_s - from_s:.2f} s after the fault"
             )
 
     def print_timeline(self, cluster: BenchmarkCluster, what: str, since_s: float, until_s: float) -> None:
@@ -157,12 +157,16 @@ async def replica_lost(cluster: BenchmarkCluster, results: Results) -> None:
 
 
 async def master_lost(cluster: BenchmarkCluster, results: Results) -> None:
-    deployed = await cluster.deploy_matching(REPLICAS, lambda one: one.master not in one.replicas.values())
+    deployed = await cluster.deploy_matching(
+        REPLICAS, lambda deployment: deployment.master not in deployment.replicas.values()
+    )
     await _measure_crash(cluster, results, deployed, "master", lambda _: [deployed.master])
 
 
 async def both_lost(cluster: BenchmarkCluster, results: Results) -> None:
-    deployed = await cluster.deploy_matching(REPLICAS, lambda one: one.master not in one.replicas.values())
+    deployed = await cluster.deploy_matching(
+        REPLICAS, lambda deployment: deployment.master not in deployment.replicas.values()
+    )
     await _measure_crash(
         cluster, results, deployed, "both", lambda asked: [deployed.master, _choose_victim(deployed, asked)]
     )
@@ -170,31 +174,38 @@ async def both_lost(cluster: BenchmarkCluster, results: Results) -> None:
 
 async def several_lost(cluster: BenchmarkCluster, results: Results) -> None:
     several = [await cluster.deploy(REPLICAS) for _ in range(SEVERAL)]
-    masters = [one.master for one in several]
+    masters = [deployment.master for deployment in several]
 
     def services_on(name: str) -> list[DeployedService]:
-        return [one for one in several if name in one.replicas.values()]
+        return [deployment for deployment in several if name in deployment.replicas.values()]
 
     victim = max(sorted(cluster.online), key=lambda name: (name not in masters, len(services_on(name))))
     began_s = await cluster.kill([victim])
     ended = await asyncio.gather(
-        *(cluster.wait_until_replicated(one.name, REPLICAS, one.replicas) for one in services_on(victim))
+        *(
+            cluster.wait_until_replicated(deployment.name, REPLICAS, deployment.replicas)
+            for deployment in services_on(victim)
+        )
     )
     if ended:
         results.add("several.full", max(ended) - began_s)
     results.print_timeline(cluster, f"several: {len(ended)} services", began_s, time.monotonic())
     await cluster.restart()
-    for one in several:
-        await cluster.remove_service(one)
+    for deployment in several:
+        await cluster.remove_service(deployment)
 
 
 async def one_replica(cluster: BenchmarkCluster, results: Results) -> None:
-    deployed = await cluster.deploy_matching(1, lambda one: one.master not in one.replicas.values())
+    deployed = await cluster.deploy_matching(
+        1, lambda deployment: deployment.master not in deployment.replicas.values()
+    )
     await _measure_outage(cluster, results, deployed, "one")
 
 
 async def one_replica_on_master(cluster: BenchmarkCluster, results: Results) -> None:
-    deployed = await cluster.deploy_matching(1, lambda one: one.master in one.replicas.values())
+    deployed = await cluster.deploy_matching(
+        1, lambda deployment: deployment.master in deployment.replicas.values()
+    )
     await _measure_outage(cluster, results, deployed, "one_mastered")
 
 
@@ -260,7 +271,9 @@ async def stop_replica_node(cluster: BenchmarkCluster, results: Results) -> None
 
 
 async def stop_master_node(cluster: BenchmarkCluster, results: Results) -> None:
-    deployed = await cluster.deploy_matching(REPLICAS, lambda one: one.master not in one.replicas.values())
+    deployed = await cluster.deploy_matching(
+        REPLICAS, lambda deployment: deployment.master not in deployment.replicas.values()
+    )
     async with LoadGenerator(cluster.gateway, deployed.name) as generator:
         await generator.wait_for_replicas(1)
         began_s = await cluster.stop(deployed.master)
@@ -374,7 +387,7 @@ async def two_nodes(cluster: BenchmarkCluster, results: Results) -> None:
         await step(
             "two.modify",
             client.deploy(newer),
-            lambda: any(each not in known for each in generator.first_s),
+            lambda: any(replica not in known for replica in generator.first_s),
         )
         await step("two.deactivate", client.deactivate(name), lambda: not last_is(200))
         await step("two.activate", client.activate(name), lambda: last_is(200))

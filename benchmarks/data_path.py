@@ -97,7 +97,7 @@ def start_nginx(
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     temporary = " ".join(
-        f"{one}_temp_path tmp;" for one in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     )
     (directory / f"{port}.conf").write_text(
         f"daemon off; master_process off; pid {port}.pid; events {{}} http {{ access_log off; sendfile on; "
@@ -134,7 +134,7 @@ async def start_nodes(directory: Path, stack: contextlib.ExitStack) -> dict[str,
     routes = {}
     pids = []
     for name, node in (("local", host), ("remote", laptop)):
-        await eventually(lambda one=node: fetch_front_page(one, "site"), f"{node.name} serves the site")
+        await eventually(lambda node=node: fetch_front_page(node, "site"), f"{node.name} serves the site")
         assert node.process is not None
         pids.append(node.process.pid)
         address = (await node.ask(lambda client: client.get_node())).gateway
@@ -180,13 +180,13 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="one run of two seconds per case")
     options = parser.parse_args()
     seconds, repeat = (2, 1) if options.quick else (options.seconds, options.repeat)
-    if missing := [one for one in ("nginx", "wrk", "openssl") if shutil.which(one) is None]:
+    if missing := [program for program in ("nginx", "wrk", "openssl") if shutil.which(program) is None]:
         raise SystemExit(f"This benchmark needs {', '.join(missing)} on the PATH.")
     every_route = ("nginx", "local", "nginx-TLS-nginx", "remote")
     cases = [(case, route) for case in ("browser", "uncached", "page") for route in every_route]
     cases += [("POST", "local"), ("POST", "remote"), ("file", "nginx-TLS-nginx"), ("file", "remote")]
     runs: dict[tuple[str, str], list[WrkResult]] = {
-        one: [] for one in cases if re.search(options.only, " ".join(one))
+        case: [] for case in cases if re.search(options.only, " ".join(case))
     }
     with tempfile.TemporaryDirectory(prefix="cb") as name, contextlib.ExitStack() as stack:
         directory = Path(name)

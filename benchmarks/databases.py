@@ -103,7 +103,7 @@ async def measure_writes(
         before_s = sum_by_role(nodes, measure_cpu_s)
         began_s = time.monotonic()
         by_client = await asyncio.gather(*(run_client() for _ in range(clients)))
-        took_s = [one for times in by_client for one in times]
+        took_s = [duration_s for times in by_client for duration_s in times]
         if FAILED in took_s:
             raise RuntimeError(f"{label}: {took_s.count(FAILED)} of {len(took_s)} writes failed.")
         rate = len(took_s) / (time.monotonic() - began_s)
@@ -200,8 +200,11 @@ async def measure_idle(cluster: WikiCluster, seconds: float) -> None:
             f"and capture {shares['capture'] / last / seconds:.2%} per service",
             flush=True,
         )
-    one, all_of_them = memory_bytes
-    added_mb = {role: (all_of_them[role] - one[role]) / (IDLE_SERVICES - 1) / 1e6 for role in one}
+    with_one_service, with_all_services = memory_bytes
+    added_mb = {
+        role: (with_all_services[role] - with_one_service[role]) / (IDLE_SERVICES - 1) / 1e6
+        for role in with_one_service
+    }
     print(
         f"idle: a service adds {added_mb['capture']:.1f} MB for capture "
         f"and {added_mb['nodes']:.1f} MB in the nodes"

@@ -34,7 +34,7 @@ async def measure(internet: SmallInternet, rounds: int, resolver_option: str) ->
     nodes = await internet.start_group(GATEWAYS[:2], contribution=replace(GATEWAY, name_server=True))
     internet.add_home("attic")
     await internet.add_node("attic")
-    ids = {one.name: one.node for one in await nodes["vps"].ask(lambda client: client.list_nodes())}
+    ids = {listed.name: listed.node for listed in await nodes["vps"].ask(lambda client: client.list_nodes())}
     name_servers = {f"ns-{ids[name][:6]}.{DOMAIN}": internet.addresses[name] for name in GATEWAYS[:2]}
     internet.delegate(name_servers, resolver_option)
     request = DomainAddRequest(DOMAIN, GATEWAYS, acme_directory=internet.acme_url, dns="zone")
@@ -42,7 +42,9 @@ async def measure(internet: SmallInternet, rounds: int, resolver_option: str) ->
 
     async def are_all_serving() -> bool:
         seen = [await node.ask(lambda client: client.list_domains()) for node in nodes.values()]
-        return all(found and {one.status for one in found[0].gateways} == {"serving"} for found in seen)
+        return all(
+            found and {gateway.status for gateway in found[0].gateways} == {"serving"} for found in seen
+        )
 
     for number in range(rounds):
         await eventually(are_all_serving, "all gateways serve")

@@ -340,7 +340,7 @@ class BenchmarkRun:
         own = {process.pid: process for process in process_tree(client.pid)[1:] if process.pid not in before}
         for process in psutil.process_iter(["cmdline"]):
             if f"colla-{spec.replica}" in (process.info["cmdline"] or []):
-                own |= {one.pid: one for one in process_tree(process.pid)}
+                own |= {child.pid: child for child in process_tree(process.pid)}
         return list(own.values())
 
     async def close(self) -> None:

@@ -137,8 +137,8 @@ async def gateway_and_tunnel(directory: str, ready: Connection) -> None:
     await _gateway(OneService(f"{directory}/program", f"{directory}/node"), ready)
 
 
-async def _gateway(one: OneService, ready: Connection) -> None:
-    ready.send(await Gateway(one, one, Random(1)).listen(ListenerConfig(port=0)))
+async def _gateway(service: OneService, ready: Connection) -> None:
+    ready.send(await Gateway(service, service, Random(1)).listen(ListenerConfig(port=0)))
     await asyncio.Event().wait()
 
 
@@ -211,7 +211,7 @@ async def measure(port: int, size: int, requests: int, clients: int, process: ps
     await asyncio.gather(*(client.done for _, client in made))
     took = time.perf_counter() - started
     cpu = sum(process.cpu_times()[:2]) - before
-    times = sorted(one for _, client in made for one in client.times)
+    times = sorted(latency_s for _, client in made for latency_s in client.times)
     count = len(times)
     return Run(count / took, times[count // 2] * 1e3, times[int(count * 0.99)] * 1e3, cpu / count * 1e3)
 
@@ -243,7 +243,7 @@ def report(options: argparse.Namespace, routes: dict[str, tuple[int, psutil.Proc
             middle = {
                 route: Run(
                     *(
-                        statistics.median(getattr(one, name) for one in several)
+                        statistics.median(getattr(run, name) for run in several)
                         for name in Run.__struct_fields__
                     )
                 )

@@ -77,10 +77,10 @@ async def measure(count: int, seconds: float, services: int) -> None:
                 node.prepare_to_join(answer.join_token, everything(), member=f"member{number}")
                 await node.up()
             for node in nodes:
-                await eventually(lambda one=node: sees_nodes(one, count), "all nodes see each other")
+                await eventually(lambda node=node: sees_nodes(node, count), "all nodes see each other")
             await deploy_sites(nodes, Path(directory), services)
             await asyncio.sleep(QUIET_S)
-            pids = [(await one.ask(lambda client: client.get_node())).pid for one in nodes]
+            pids = [(await node.ask(lambda client: client.get_node())).pid for node in nodes]
             before = sent_bytes(pids[0])
             began = time.monotonic()
             cpu_before = [sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids]
@@ -94,8 +94,8 @@ async def measure(count: int, seconds: float, services: int) -> None:
             memory = [psutil.Process(pid).memory_info().rss / 1e6 for pid in pids]
             others = [
                 process.memory_info().rss / 1e6
-                for one in nodes
-                for process in one.find_processes()
+                for node in nodes
+                for process in node.find_processes()
                 if process.pid not in pids
             ]
             kbit = sent * 8 / 1000 / took / count

@@ -202,7 +202,8 @@ class ResourceMeter:
 
     def __init__(self, cluster: WikiCluster) -> None:
         self._cluster = cluster
-        self._cpu_s, self._read_bytes, self._children_s = *self._sample(), measure_children_cpu_s()
+        self._cpu_s, self._read_bytes = self._sample()
+        self._children_s = measure_children_cpu_s()
 
     def _list_processes(self) -> list[psutil.Process]:
         return [process for node in self._cluster.running_nodes for process in node.find_processes()]
@@ -274,7 +275,7 @@ async def measure_library(cluster: WikiCluster, scale: float) -> None:
     took_s = await run_cli(primary, "volume", "import", "wiki", library, "--to", "/data/library")
     await wait_until_idle(cluster)
     cpu_s = meter.measure_cpu_s()
-    disk_bytes = max(measure_disk_bytes(one.directory) for one in cluster.nodes)
+    disk_bytes = max(measure_disk_bytes(node.directory) for node in cluster.nodes)
     print(
         f"import of {size_bytes / 1e6:.0f} MB: {took_s:.0f} s, {cpu_s:.0f} CPU s, {cpu_s / rsync_s:.1f} "
         f"x rsync ({rsync_s:.1f} CPU s); disk {disk_bytes / size_bytes:.2f} x; {meter.describe()}",

@@ -135,7 +135,9 @@ def measure_catch_up(nodes: int, returns: int, loss: float) -> list[float]:
 
         def complete(away: SimHost = away) -> bool:
             core = away.core
-            events = sum(1 for _, one in core.group_events.journal.after(0) if one.key.kind == "published")
+            events = sum(
+                1 for _, record in core.group_events.journal.after(0) if record.key.kind == "published"
+            )
             return len(list(core.mailbox.inbox(0))) == AWAY_MESSAGES and events == AWAY_EVENTS
 
         took_s = group.world.run_until(complete, TIMEOUT_S, poll_interval_s=0.01)
@@ -153,7 +155,8 @@ async def measure_real(nodes: int, samples: int) -> dict[str, list[float]]:
         real_nodes = await make_group(Path(base), "hashing", nodes)
         try:
             async with real_nodes[0].client() as author, real_nodes[1].client() as reader:
-                events, messages = asyncio.Queue[Any](), asyncio.Queue[Any]()
+                events = asyncio.Queue[Any]()
+                messages = asyncio.Queue[Any]()
                 follows = [
                     asyncio.create_task(fill(events, reader.follow_events(topics=[TOPIC]))),
                     asyncio.create_task(fill(messages, reader.follow_messages())),

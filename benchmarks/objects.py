@@ -251,12 +251,15 @@ async def measure(directory: Path, mebibytes: int, repeat: int) -> None:
         await measure_row(
             what, size, put(large, place), "`cp`, `fsync`", copy(large, place, sync=True), repeat
         )
-        what, ours = f"put {mebibytes} MiB file, encrypted", put(large, place, encrypted=True)
+        what = f"put {mebibytes} MiB file, encrypted"
+        ours = put(large, place, encrypted=True)
         await measure_row(what, size, ours, "`cp`, `fsync`", copy(large, place, sync=True), repeat)
         what = f"put site of {SITE_FILES} files, {site_size / 1e6:.1f} MB"
         await measure_row(what, site_size, put(site, place), "`cp -r`", copy(site, place, sync=False), repeat)
-        each = "`cp -r`, `fsync` of each"
-        await measure_row(what, site_size, put(site, place), each, copy(site, place, sync=True), repeat)
+        synced_copy = "`cp -r`, `fsync` of each"
+        await measure_row(
+            what, site_size, put(site, place), synced_copy, copy(site, place, sync=True), repeat
+        )
         first, again = (materialize(store, site_object, place, again) for again in (False, True))
         await measure_row(
             "materialize site", site_size, first, "`cp -r`", copy(site, place, sync=False), repeat
@@ -270,11 +273,13 @@ async def measure(directory: Path, mebibytes: int, repeat: int) -> None:
             repeat,
         )
         plain = "TCP, `fsync`"
-        ours, other = fetch(objects_port, large_object, place), receive(plain_port, size, place)
+        ours = fetch(objects_port, large_object, place)
+        other = receive(plain_port, size, place)
         await measure_row(f"transfer {mebibytes} MiB file", size, ours, plain, other, repeat)
         ours = fetch(objects_port, large_object, place, directory / "got")
         await measure_row(f"get {mebibytes} MiB file", size, ours, plain, other, repeat)
-        ours, other = fetch(objects_port, site_object, place), receive(plain_port, site_size, place)
+        ours = fetch(objects_port, site_object, place)
+        other = receive(plain_port, site_size, place)
         await measure_row("transfer site", site_size, ours, plain, other, repeat)
     finally:
         holder.terminate()

@@ -136,10 +136,10 @@ def main() -> None:
     records = make_records(count, Random(1))
     table = Table("what", "result", title=f"{count:,} records of {records[0].size} bytes")
 
-    one = records[0]
-    message = GROUP + one.signed.payload
+    sample = records[0]
+    message = GROUP + sample.signed.payload
     seconds = timed(
-        rounds, lambda: [verify(one.log.node, message, one.signed.signature) for _ in range(1000)]
+        rounds, lambda: [verify(sample.log.node, message, sample.signed.signature) for _ in range(1000)]
     )
     table.add_row("verify a signature (Ed25519, for comparison)", format_rate(1000, seconds))
     seconds = timed(rounds, lambda: [verify_record(GROUP, record.signed) for record in records[:1000]])

@@ -176,7 +176,7 @@ class ChaosScenarioGenerator:
         if self._topology_rng.random() < MISSING_LINKS_PROBABILITY and self._keeps_addresses(drawn):
             drawn += draw_missing_links(self._topology_rng, self._nodes, self._ends_s)
         # A volume cannot recover without its program, of which corruption may destroy every copy.
-        corrupts = any(isinstance(one, actions.CorruptObjects) for one in drawn)
+        corrupts = any(isinstance(action, actions.CorruptObjects) for action in drawn)
         if self._volume_rng.random() < VOLUME_PROBABILITY and not corrupts:
             shrinks = self._volume_rng.random() < 0.2
             services += (
@@ -235,12 +235,12 @@ class ChaosScenarioGenerator:
         return limited + tuple(
             InitialContribution(node=name, contribution=actions.ContributionOverrides(agents=agents))
             for name in self._nodes[rng.randint(1, 2) :]
-            if all(one.node != name for one in limited)
+            if all(contribution.node != name for contribution in limited)
         )
 
     def _keeps_addresses(self, drawn: list[Action]) -> bool:
         """Return whether all nodes stay directly addressable, so that only the drawn links are missing."""
-        return not self._sites and not any(isinstance(one, actions.ChangeAddress) for one in drawn)
+        return not self._sites and not any(isinstance(action, actions.ChangeAddress) for action in drawn)
 
     def _draw_limited_contribution(self) -> actions.ContributionOverrides:
         agents = [
@@ -402,11 +402,11 @@ class ChaosScenarioGenerator:
             return self._partition(at_s)
         middle = self._rng.randint(1, len(names) - 2)
         cut = self._rng.randint(1, len(names) - middle - 1)
-        one = names[middle : middle + cut]
-        other = names[middle + cut :]
+        side = names[middle : middle + cut]
+        other_side = names[middle + cut :]
         return [
             actions.PartialPartition(
-                at_s=at_s, one=tuple(one), other=tuple(other), lasts_s=self._draw_duration_s(10.0)
+                at_s=at_s, one=tuple(side), other=tuple(other_side), lasts_s=self._draw_duration_s(10.0)
             )
         ]
 
@@ -647,7 +647,8 @@ def make_summary_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
     elections = list(ElectionKind)
     rows = [
         _make_row(
-            election.value, [one for one in outcomes if elections[one.seed % len(elections)] is election]
+            election.value,
+            [outcome for outcome in outcomes if elections[outcome.seed % len(elections)] is election],
         )
         for election in elections
     ]
@@ -668,16 +669,16 @@ def make_summary_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
 
 
 def _make_row(name: str, outcomes: list[ScenarioResult]) -> tuple[str | int | float | None, ...]:
-    took_s = sorted(one.consistent_s for one in outcomes if one.consistent_s is not None)
+    took_s = sorted(outcome.consistent_s for outcome in outcomes if outcome.consistent_s is not None)
     return (
         name,
         len(outcomes),
-        sum(one.virtual_s for one in outcomes) / 3600.0,
-        sum(one.messages for one in outcomes),
-        sum(one.steps for one in outcomes),
-        sum(one.writes for one in outcomes),
-        sum(sum(one.actions.values()) for one in outcomes),
-        sum(one.failed for one in outcomes),
+        sum(outcome.virtual_s for outcome in outcomes) / 3600.0,
+        sum(outcome.messages for outcome in outcomes),
+        sum(outcome.steps for outcome in outcomes),
+        sum(outcome.writes for outcome in outcomes),
+        sum(sum(outcome.actions.values()) for outcome in outcomes),
+        sum(outcome.failed for outcome in outcomes),
         *((quantile(took_s, at) if took_s else None) for at in (0.5, 0.99, 1.0)),
     )
 
@@ -794,7 +795,9 @@ class ScenarioShrinker:
     def _drop_services(self) -> None:
         for service in reversed(self.scenario.services):
             actions = [action for action in self.scenario.actions if service.name not in action.services()]
-            services = [one for one in self.scenario.services if one is not service]
+            services = [
+                other_service for other_service in self.scenario.services if other_service is not service
+            ]
             self._try_candidate(replace_fields(self.scenario, services=services, actions=actions))
 
     def _drop_nodes(self) -> None:
@@ -806,12 +809,14 @@ class ScenarioShrinker:
                 scenario,
                 nodes=scenario.nodes - 1,
                 actions=[action for action in scenario.actions if last not in action.nodes()],
-                contributions=[one for one in scenario.contributions if one.node != last],
-                presence=[_without_node(one, last) for one in scenario.presence],
-                sites=[_without_node(one, last) for one in scenario.sites],
+                contributions=[
+                    contribution for contribution in scenario.contributions if contribution.node != last
+                ],
+                presence=[_without_node(presence, last) for presence in scenario.presence],
+                sites=[_without_node(site, last) for site in scenario.sites],
                 services=[
-                    msgspec.structs.replace(one, node="n0") if one.node == last else one
-                    for one in scenario.services
+                    msgspec.structs.replace(planned, node="n0") if planned.node == last else planned
+                    for planned in scenario.services
                 ],
             )
             if not self._try_candidate(smaller):

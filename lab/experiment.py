@@ -281,7 +281,7 @@ def _iter_results(
         if stop():
             return
         if out_of_time:
-            for future in [one for one in running if one.cancel()]:
+            for future in [pending for pending in running if pending.cancel()]:
                 del running[future]
         while (
             not out_of_time and len(running) < in_flight_max and (case := next(remaining, None)) is not None

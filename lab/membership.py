@@ -213,11 +213,11 @@ class MembershipWorld:
         match choice:
             case "part":
                 self.partitions += 1
-                for one in self.nodes:
-                    one.side = self.rng.randint(0, 1)
+                for node in self.nodes:
+                    node.side = self.rng.randint(0, 1)
             case "heal":
-                for one in self.nodes:
-                    one.side = 0
+                for node in self.nodes:
+                    node.side = 0
             case "meet":
                 self.synchronize(actor, self.rng.choice(self.nodes))
             case "news":
@@ -239,25 +239,25 @@ class MembershipWorld:
             case _:
                 pass
 
-    def synchronize(self, one: MembershipNode, other: MembershipNode, force: bool = False) -> None:
+    def synchronize(self, node: MembershipNode, other: MembershipNode, force: bool = False) -> None:
         """Run an anti-entropy session between two nodes if they are connected and accept each other, or if
         `force` is set.
         """
         accepted = (
-            one.membership.node(other.id) is not None and other.membership.node(one.id) is not None
+            node.membership.node(other.id) is not None and other.membership.node(node.id) is not None
         ) or self.rng.random() < self.case.byzantine_probability / 2
-        if one is other or (not force and (one.side != other.side or not accepted)):
+        if node is other or (not force and (node.side != other.side or not accepted)):
             return
-        by_id = {one.id: one, other.id: other}
-        one.core.sessions.open(other.id, TOPICS, self.now)
-        in_flight = [(one, messages) for messages in one.drain()]
+        by_id = {node.id: node, other.id: other}
+        node.core.sessions.open(other.id, TOPICS, self.now)
+        in_flight = [(node, messages) for messages in node.drain()]
         while in_flight:
             sender, (to, message) = in_flight.pop(0)
             receiver = by_id.get(to)
             if receiver is not None:
                 receiver.core.sessions.on_message(sender.id, self.round_trip(message), self.now)
                 in_flight += [(receiver, messages) for messages in receiver.drain()]
-        one.refresh()
+        node.refresh()
         other.refresh()
 
     def gossip_recent_record(self) -> None:
@@ -267,11 +267,11 @@ class MembershipWorld:
         author, record = self.rng.choice(self.written[-6:])
         news = self.round_trip(RecordsPush((record.signed,), False))
         assert isinstance(news, RecordsPush)
-        for one in self.nodes:
-            known = one.membership.node(author.id) is not None
-            if one is not author and one.side == author.side and known and self.rng.random() < 0.6:
-                one.core.writes.on_records_push(author.id, news, self.now)
-                one.refresh()
+        for node in self.nodes:
+            known = node.membership.node(author.id) is not None
+            if node is not author and node.side == author.side and known and self.rng.random() < 0.6:
+                node.core.writes.on_records_push(author.id, news, self.now)
+                node.refresh()
 
     def round_trip(self, message: PeerMessage) -> PeerMessage:
         codec = self.nodes[0].core.codec
@@ -442,9 +442,9 @@ class MembershipWorld:
         never do.
         """
         for _ in range(ROUNDS_MAX):
-            for one, other in zip(self.nodes, [*self.nodes[1:], self.nodes[0]], strict=True):
-                self.synchronize(one, other, force=True)
-            if len({one.core.record_set.fingerprint(TOPICS) for one in self.nodes}) == 1:
+            for node, other in zip(self.nodes, [*self.nodes[1:], self.nodes[0]], strict=True):
+                self.synchronize(node, other, force=True)
+            if len({node.core.record_set.fingerprint(TOPICS) for node in self.nodes}) == 1:
                 return
         self.problems.append("the nodes' records do not converge")
 
@@ -482,7 +482,7 @@ def check_invariants(world: MembershipWorld) -> MembershipResult:
     membership = world.nodes[0].membership
     records = record_set.all_records(TOPIC_MEMBERSHIP)
     everything = (*records, *record_set.all_records(TOPIC_CATALOG))
-    facts = sort_facts(fact for one in records if (fact := parse_fact(world.group, one)) is not None)
+    facts = sort_facts(fact for record in records if (fact := parse_fact(world.group, record)) is not None)
     resolver = MembershipResolver(facts)
     resolver.decide_all()
     use_reference = world.case.use_reference and len(facts) <= REFERENCE_FACTS_MAX
@@ -502,7 +502,7 @@ def check_invariants(world: MembershipWorld) -> MembershipResult:
         len(world.nodes),
         len(everything),
         sum(fact.is_admin_action for fact in facts),
-        sum(not one for one in resolver.verdicts),
+        sum(not verdict for verdict in resolver.verdicts),
         len(cutoffs),
         world.partitions,
         use_reference,
@@ -576,15 +576,17 @@ def _check_order_independence(world: MembershipWorld, resolver: MembershipResolv
 def _check_reference_agrees(resolver: MembershipResolver) -> list[str]:
     other = compute_verdicts(resolver.facts)
     return [
-        f"the reference resolver considers {one.hex()[:8]} to be {other[one]}"
-        for one, verdict in _get_verdicts_by_digest(resolver).items()
-        if verdict != other[one]
+        f"the reference resolver considers {digest.hex()[:8]} to be {other[digest]}"
+        for digest, verdict in _get_verdicts_by_digest(resolver).items()
+        if verdict != other[digest]
     ]
 
 
 def _check_administrator_exists(membership: Membership) -> list[str]:
     here = {info.member for info in membership.nodes()}
-    has_administrator = any(one.role == Role.ADMINISTRATOR and one.id in here for one in membership.members())
+    has_administrator = any(
+        member.role == Role.ADMINISTRATOR and member.id in here for member in membership.members()
+    )
     return ["there is no administrator"] if here and not has_administrator else []
 
 

@@ -59,7 +59,7 @@ def compute_verdicts(facts: Sequence[MembershipFact]) -> dict[Digest, bool]:
     """Return whether each membership fact is valid, keyed by its record's digest."""
     resolver = _ReferenceResolver(facts)
     resolver.resolve()
-    return {one: bool(verdict) for one, verdict in resolver.status.items()}
+    return {digest: bool(verdict) for digest, verdict in resolver.status.items()}
 
 
 class _ReferenceResolver:
@@ -68,66 +68,74 @@ class _ReferenceResolver:
         self.status: dict[Digest, bool | None] = dict.fromkeys(self.facts)
         self.ignored: frozenset[Digest] | None = None
         self._known_depths: tuple[frozenset[Digest], dict[Digest, int]] = (frozenset(), {})
-        self.pasts = {one: self._compute_past(one) for one in self.facts}
+        self.pasts = {digest: self._compute_past(digest) for digest in self.facts}
 
     def _compute_past(self, start: Digest) -> frozenset[Digest]:
         found: dict[Digest, None] = {}
         todo = list(self.facts[start].past)
         while todo:
-            one = todo.pop()
-            if one in self.facts and self.facts[one].is_admin_action and one not in found:
-                found[one] = None
-                todo += self.facts[one].past
+            digest = todo.pop()
+            if digest in self.facts and self.facts[digest].is_admin_action and digest not in found:
+                found[digest] = None
+                todo += self.facts[digest].past
         return frozenset(found)
 
     def resolve(self) -> None:
         while True:
-            while any(self._decide_if_clear(one) for one in self.facts):
+            while any(self._decide_if_clear(digest) for digest in self.facts):
                 pass
             tentative = {
-                one: self._judge_tentatively(one) for one, verdict in self.status.items() if verdict is None
+                digest: self._judge_tentatively(digest)
+                for digest, verdict in self.status.items()
+                if verdict is None
             }
             if not tentative:
                 return
-            alone = {one: verdict for one, (verdict, waits) in tentative.items() if not waits}
+            alone = {digest: verdict for digest, (verdict, waits) in tentative.items() if not waits}
             if alone:
                 self.status.update(alone)
                 continue
-            reach = {one: _get_dependency_closure(tentative, one) for one in tentative}
+            reach = {digest: _get_dependency_closure(tentative, digest) for digest in tentative}
             cycles = {
-                frozenset(reach[one]) for one in tentative if all(one in reach[other] for other in reach[one])
+                frozenset(reach[digest])
+                for digest in tentative
+                if all(digest in reach[other] for other in reach[digest])
             }
-            decisions = [self._break_cycle({one: tentative[one][0] for one in cycle}) for cycle in cycles]
+            decisions = [
+                self._break_cycle({digest: tentative[digest][0] for digest in cycle}) for cycle in cycles
+            ]
             for decision in decisions:
                 self.status.update(decision)
 
-    def _decide_if_clear(self, one: Digest) -> bool:
-        if self.status[one] is not None:
+    def _decide_if_clear(self, digest: Digest) -> bool:
+        if self.status[digest] is not None:
             return False
         self.ignored = None
         try:
-            self.status[one] = self.judge(one)
+            self.status[digest] = self.judge(digest)
         except _ReferenceUndecidedError:
             return False
         return True
 
-    def _judge_tentatively(self, one: Digest) -> tuple[bool, frozenset[Digest]]:
+    def _judge_tentatively(self, digest: Digest) -> tuple[bool, frozenset[Digest]]:
         """Return the verdict that results from ignoring all undecided facts that this one waits for, and
         those facts.
         """
         self.ignored = frozenset()
         while True:
             try:
-                return self.judge(one), self.ignored
+                return self.judge(digest), self.ignored
             except _ReferenceUndecidedError as waits:
                 self.ignored |= waits.on
 
     def _break_cycle(self, cycle: dict[Digest, bool]) -> dict[Digest, bool]:
-        good = [one for one, verdict in cycle.items() if verdict]
+        good = [digest for digest, verdict in cycle.items() if verdict]
         if not good:
             return dict.fromkeys(cycle, False)
         self.ignored = frozenset(self.facts)
-        chosen = min([one for one in good if not self._get_rivals(one)] or good, key=self._precedence)
+        chosen = min(
+            [digest for digest in good if not self._get_rivals(digest)] or good, key=self._precedence
+        )
         invalidated = [
             other_digest
             for other_digest in self._get_invalidating_facts(chosen, self._get_requirements(chosen))
@@ -135,61 +143,61 @@ class _ReferenceResolver:
         ]
         return {**dict.fromkeys([*invalidated, *self._get_rivals(chosen)], False), chosen: True}
 
-    def _get_rivals(self, one: Digest) -> list[Digest]:
+    def _get_rivals(self, digest: Digest) -> list[Digest]:
         """Return the undecided facts by which the join token's author gave the token to another node
         first.
         """
-        body = self.facts[one].body
+        body = self.facts[digest].body
         if not isinstance(body, AdmissionBody):
             return []
-        found = [other for other in self._settled_before(one, body) if self.status[other] is None]
+        found = [other for other in self._settled_before(digest, body) if self.status[other] is None]
         return [other for other in found if _get_named_node(self.facts[other]) != body.claim.node]
 
-    def _precedence(self, one: Digest) -> tuple[Any, ...]:
+    def _precedence(self, digest: Digest) -> tuple[Any, ...]:
         def rank(node: NodeId, *position: object) -> tuple[Any, ...]:
             member = self.get_owner(node)
             return self.seniority(member), self.ages(node, member)[0], position
 
-        record = self.facts[one].record
-        body = self.facts[one].body
+        record = self.facts[digest].record
+        body = self.facts[digest].body
         own = rank(record.log.node, record.log, record.number, record.digest)
         return max(own, rank(body.claim.author)) if isinstance(body, AdmissionBody) else own
 
     # Judging one fact.
 
-    def judge(self, one: Digest) -> bool:
+    def judge(self, digest: Digest) -> bool:
         """Return whether the fact with this digest is valid.
 
         Raises `_ReferenceUndecidedError` if that depends on undecided facts.
         """
         try:
             self._wait_for(
-                [other_digest for other_digest in self.pasts[one] if self.status[other_digest] is None]
+                [other_digest for other_digest in self.pasts[digest] if self.status[other_digest] is None]
             )
-            requirements = self._get_requirements(one)
+            requirements = self._get_requirements(digest)
             for requirement in requirements:
                 self._check_requirement(requirement)
-            invalidating = self._get_invalidating_facts(one, requirements)
+            invalidating = self._get_invalidating_facts(digest, requirements)
             if any(self.status[other_digest] for other_digest in invalidating):
                 return False
             self._wait_for(
                 [other_digest for other_digest in invalidating if self.status[other_digest] is None]
             )
-            self._check_token_uses(one)
-            self._check_confirmed(one)
+            self._check_token_uses(digest)
+            self._check_confirmed(digest)
         except _ReferenceInvalidFactError:
             return False
         return True
 
     def _wait_for(self, undecided: Sequence[Digest]) -> None:
-        waits = [one for one in undecided if self.ignored is None or one not in self.ignored]
+        waits = [digest for digest in undecided if self.ignored is None or digest not in self.ignored]
         if waits:
             raise _ReferenceUndecidedError(waits)
 
-    def _get_requirements(self, one: Digest) -> list[Requirement]:
-        fact = self.facts[one]
+    def _get_requirements(self, digest: Digest) -> list[Requirement]:
+        fact = self.facts[digest]
         body = fact.body
-        past = self.pasts[one]
+        past = self.pasts[digest]
         if isinstance(body, BootstrapBody):
             return []
         mine = self.get_owner(fact.author)
@@ -233,9 +241,9 @@ class _ReferenceResolver:
             raise _ReferenceInvalidFactError
         self._wait_for(
             [
-                one
-                for one, fact in self.facts.items()
-                if self.status[one] is None and member == _get_admitted_pair(fact)[1]
+                digest
+                for digest, fact in self.facts.items()
+                if self.status[digest] is None and member == _get_admitted_pair(fact)[1]
             ]
         )
         if self.role(member, past).rank >= role.rank:
@@ -247,13 +255,13 @@ class _ReferenceResolver:
         if self.get_successor(past) != member:
             raise _ReferenceInvalidFactError
 
-    def _get_invalidating_facts(self, one: Digest, requirements: Sequence[Requirement]) -> list[Digest]:
-        fact = self.facts[one]
+    def _get_invalidating_facts(self, digest: Digest, requirements: Sequence[Requirement]) -> list[Digest]:
+        fact = self.facts[digest]
         found = []
         for other_digest, other in self.facts.items():
-            if other_digest == one:
+            if other_digest == digest:
                 continue
-            had_seen = self._had_seen(other_digest, one)
+            had_seen = self._had_seen(other_digest, digest)
             body = other.body
             for node, member, role, _ in requirements:
                 match body:
@@ -265,35 +273,35 @@ class _ReferenceResolver:
                         invalidates = (
                             invalidated == member
                             and lesser.rank < role.rank
-                            and other_digest not in self.pasts[one]
+                            and other_digest not in self.pasts[digest]
                         )
                     case _:
                         invalidates = False
-                if invalidates and (not had_seen or self._is_backdated(other_digest, one)):
+                if invalidates and (not had_seen or self._is_backdated(other_digest, digest)):
                     found.append(other_digest)
             if isinstance(body, TokenRevocationBody) and _uses_revoked_token(fact, body) and not had_seen:
                 found.append(other_digest)
         return found
 
-    def _is_backdated(self, action: Digest, one: Digest) -> bool:
+    def _is_backdated(self, action: Digest, digest: Digest) -> bool:
         """Return whether the action omits a fact that it would have to name by its digest."""
         body = self.facts[action].body
-        fact = self.facts[one]
+        fact = self.facts[digest]
         assert isinstance(body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody)
         if fact.is_admin_action:
-            return one not in self.pasts[action] and len(body.past) < HEADS_MAX
+            return digest not in self.pasts[action] and len(body.past) < HEADS_MAX
         if not isinstance(fact.body, AdmissionBody):
             return False
         named = [self.facts[other].body for other in body.preserved_admissions if other in self.facts]
         claims = [other.claim for other in named if isinstance(other, AdmissionBody)]
         return fact.body.claim not in claims and len(body.preserved_admissions) < PRESERVED_ADMISSIONS_MAX
 
-    def _had_seen(self, other_digest: Digest, one: Digest) -> bool:
+    def _had_seen(self, other_digest: Digest, digest: Digest) -> bool:
         body = self.facts[other_digest].body
-        fact = self.facts[one]
+        fact = self.facts[digest]
         if not isinstance(body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody | TokenRevocationBody):
             return True
-        if one in body.preserved_admissions:
+        if digest in body.preserved_admissions:
             return True
         known = [self.facts[other] for other in self.pasts[other_digest]]
         if not isinstance(body, TokenRevocationBody) and any(
@@ -312,27 +320,29 @@ class _ReferenceResolver:
     def _find_join_token_fact(self, admitted: AdmissionBody) -> Digest:
         claim = admitted.claim
         token_facts = [
-            one
-            for one, fact in self.facts.items()
+            digest
+            for digest, fact in self.facts.items()
             if isinstance(fact.body, JoinTokenBody)
             and (fact.author, fact.body.join_token) == (claim.author, claim.join_token)
         ]
-        self._wait_for([one for one in token_facts if self.status[one] is None])
+        self._wait_for([digest for digest in token_facts if self.status[digest] is None])
         good = [
-            one
-            for one in token_facts
-            if self.status[one] and token_covers_admission(_as_join_token(self.facts[one]), admitted)
+            digest
+            for digest in token_facts
+            if self.status[digest] and token_covers_admission(_as_join_token(self.facts[digest]), admitted)
         ]
         if not good:
             raise _ReferenceInvalidFactError
-        return min(good, key=lambda one: (self.facts[one].record.log, self.facts[one].number, one))
+        return min(
+            good, key=lambda digest: (self.facts[digest].record.log, self.facts[digest].number, digest)
+        )
 
-    def _check_token_uses(self, one: Digest) -> None:
-        body = self.facts[one].body
+    def _check_token_uses(self, digest: Digest) -> None:
+        body = self.facts[digest].body
         if not isinstance(body, AdmissionBody):
             return
         uses = _as_join_token(self.facts[self._find_join_token_fact(body)]).uses
-        counting = self._settled_before(one, body)
+        counting = self._settled_before(digest, body)
         self._wait_for([other for other in counting if self.status[other] is None])
         holders: list[NodeId] = []
         for other in counting:
@@ -342,12 +352,12 @@ class _ReferenceResolver:
         if body.claim.node not in holders[:uses] and len(holders) >= uses:
             raise _ReferenceInvalidFactError
 
-    def _check_confirmed(self, one: Digest) -> None:
-        body = self.facts[one].body
+    def _check_confirmed(self, digest: Digest) -> None:
+        body = self.facts[digest].body
         if not isinstance(body, AdmissionBody):
             return
         token = _as_join_token(self.facts[self._find_join_token_fact(body)])
-        if token.member in (b"", token.inviter) or self._is_recovery(one, token.member):
+        if token.member in (b"", token.inviter) or self._is_recovery(digest, token.member):
             return
         confirmations = [
             other
@@ -359,10 +369,10 @@ class _ReferenceResolver:
             self._wait_for([other for other in confirmations if self.status[other] is None])
             raise _ReferenceInvalidFactError
 
-    def _is_recovery(self, one: Digest, member: MemberId) -> bool:
+    def _is_recovery(self, digest: Digest, member: MemberId) -> bool:
         removed = {
             other: body.node
-            for other in self._get_past_with_token(one)
+            for other in self._get_past_with_token(digest)
             if self.status[other] and isinstance(body := self.facts[other].body, NodeRemovalBody)
         }
         own = {other for other, node in removed.items() if self._get_owner_so_far(node) == member}
@@ -382,8 +392,8 @@ class _ReferenceResolver:
         claims = self._get_ownership_claims(node)
         return self._pick_owner(claims) if claims else None
 
-    def _get_token_facts(self, one: Digest) -> list[Digest]:
-        body = self.facts[one].body
+    def _get_token_facts(self, digest: Digest) -> list[Digest]:
+        body = self.facts[digest].body
         return [
             other
             for other, fact in self.facts.items()
@@ -392,17 +402,17 @@ class _ReferenceResolver:
             and (fact.author, fact.body.join_token) == (body.claim.author, body.claim.join_token)
         ]
 
-    def _get_past_with_token(self, one: Digest) -> frozenset[Digest]:
-        return self.pasts[one].union(*(self.pasts[other] for other in self._get_token_facts(one)))
+    def _get_past_with_token(self, digest: Digest) -> frozenset[Digest]:
+        return self.pasts[digest].union(*(self.pasts[other] for other in self._get_token_facts(digest)))
 
-    def _settled_before(self, one: Digest, body: AdmissionBody) -> list[Digest]:
+    def _settled_before(self, digest: Digest, body: AdmissionBody) -> list[Digest]:
         counting = self._get_settling_facts(body)
-        return counting[: counting.index(one)] if one in counting else counting
+        return counting[: counting.index(digest)] if digest in counting else counting
 
     def _get_settling_facts(self, admitted: AdmissionBody) -> list[Digest]:
         claim = admitted.claim
         join_token = (claim.author, claim.join_token)
-        of_author = [(one, fact) for one, fact in self.facts.items() if fact.author == claim.author]
+        of_author = [(digest, fact) for digest, fact in self.facts.items() if fact.author == claim.author]
         token_positions = [
             (fact.record.log, fact.number)
             for _, fact in of_author
@@ -410,24 +420,24 @@ class _ReferenceResolver:
         ]
         token_log = min(token_positions)[0] if token_positions else None
         ranked = []
-        for one, fact in of_author:
-            rank = (fact.record.log != token_log, fact.record.log, fact.number, one)
+        for digest, fact in of_author:
+            rank = (fact.record.log != token_log, fact.record.log, fact.number, digest)
             if isinstance(fact.body, TokenHolderBody) and (fact.author, fact.body.join_token) == join_token:
-                ranked.append((rank, one))
+                ranked.append((rank, digest))
             elif isinstance(fact.body, AdmissionBody):
                 other = fact.body.claim
                 if (other.author, other.join_token) == join_token:
-                    ranked.append((rank, one))
-        return [one for _, one in sorted(ranked)]
+                    ranked.append((rank, digest))
+        return [digest for _, digest in sorted(ranked)]
 
     # Ownership and roles, according to the facts found valid so far.
 
     def get_owner(self, node: NodeId) -> MemberId:
         claims = self._get_ownership_claims(node)
         undecided = [
-            one
-            for one, fact in self.facts.items()
-            if self.status[one] is None and node == _get_admitted_pair(fact)[0]
+            digest
+            for digest, fact in self.facts.items()
+            if self.status[digest] is None and node == _get_admitted_pair(fact)[0]
         ]
         self._wait_for(undecided)
         if not claims:
@@ -440,14 +450,14 @@ class _ReferenceResolver:
         """
         found: dict[tuple[NodeId, MemberId], _OwnershipClaim] = {}
         depths = self._get_depths()
-        for one, fact in self.facts.items():
-            if not self.status[one] or not isinstance(fact.body, BootstrapBody | AdmissionBody):
+        for digest, fact in self.facts.items():
+            if not self.status[digest] or not isinstance(fact.body, BootstrapBody | AdmissionBody):
                 continue
             subject = fact.body.node if isinstance(fact.body, BootstrapBody) else fact.body.claim.node
             if node is not None and node != subject:
                 continue
             member, role = self._get_member_and_role(fact)
-            age = (depths[one], fact.record.stamp, fact.record.digest)
+            age = (depths[digest], fact.record.stamp, fact.record.digest)
             ownership_claim = _OwnershipClaim(age, member, subject, role)
             other = found.get((subject, member))
             if other is None or ownership_claim.age < other.age:
@@ -455,7 +465,7 @@ class _ReferenceResolver:
         return list(found.values())
 
     def _pick_owner(self, claims: list[_OwnershipClaim]) -> MemberId:
-        return min(claims, key=lambda one: (one.age, one.member)).member
+        return min(claims, key=lambda claim: (claim.age, claim.member)).member
 
     def _get_member_and_role(self, fact: MembershipFact) -> tuple[MemberId, Role | None]:
         """Return the member to whom a valid founding or admission assigns its node, and the role that it
@@ -476,9 +486,9 @@ class _ReferenceResolver:
     def _get_depths(self) -> dict[Digest, int]:
         """Return the length of the admission chain from the founding to each valid founding or admission."""
         valid = frozenset(
-            one
-            for one, fact in self.facts.items()
-            if self.status[one] and isinstance(fact.body, BootstrapBody | AdmissionBody)
+            digest
+            for digest, fact in self.facts.items()
+            if self.status[digest] and isinstance(fact.body, BootstrapBody | AdmissionBody)
         )
         if self._known_depths[0] != valid:
             self._known_depths = (valid, self._compute_depths(valid))
@@ -489,78 +499,80 @@ class _ReferenceResolver:
 
         def of_node(node: NodeId) -> int:
             claims = [
-                one
-                for one in valid
-                if _get_admitted_pair(self.facts[one])[0] == node and depths[one] < UNKNOWN_DEPTH
+                digest
+                for digest in valid
+                if _get_admitted_pair(self.facts[digest])[0] == node and depths[digest] < UNKNOWN_DEPTH
             ]
-            records = {one: self.facts[one].record for one in claims}
-            rank = {one: (depths[one], records[one].stamp, one) for one in claims}
-            return depths[min(claims, key=lambda one: rank[one])] if claims else UNKNOWN_DEPTH
+            records = {digest: self.facts[digest].record for digest in claims}
+            rank = {digest: (depths[digest], records[digest].stamp, digest) for digest in claims}
+            return depths[min(claims, key=lambda digest: rank[digest])] if claims else UNKNOWN_DEPTH
 
         for _ in range(len(valid) + 1):
             before = dict(depths)
-            for one in sorted(valid):
-                body = self.facts[one].body
+            for digest in sorted(valid):
+                body = self.facts[digest].body
                 if isinstance(body, BootstrapBody):
-                    depths[one] = 0
+                    depths[digest] = 0
                 elif isinstance(body, AdmissionBody):
-                    depths[one] = 1 + max(of_node(body.claim.author), of_node(self.facts[one].author))
+                    depths[digest] = 1 + max(of_node(body.claim.author), of_node(self.facts[digest].author))
             if depths == before:
                 break
         return depths
 
     def ages(self, node: NodeId, member: MemberId) -> list[tuple[Any, ...]]:
-        return sorted(one.age for one in self._get_ownership_claims(node) if one.member == member)
+        return sorted(claim.age for claim in self._get_ownership_claims(node) if claim.member == member)
 
     def seniority(self, member: MemberId) -> tuple[Any, ...]:
-        return min(one.age for one in self._get_ownership_claims(None) if one.member == member)
+        return min(claim.age for claim in self._get_ownership_claims(None) if claim.member == member)
 
     def role(self, member: MemberId, past: frozenset[Digest]) -> Role:
         given = [
-            one
-            for one in past
-            if self.status[one]
-            and isinstance(body := self.facts[one].body, RoleChangeBody)
+            digest
+            for digest in past
+            if self.status[digest]
+            and isinstance(body := self.facts[digest].body, RoleChangeBody)
             and body.member == member
         ]
-        last = [one for one in given if not any(one in self.pasts[other] for other in given)]
+        last = [digest for digest in given if not any(digest in self.pasts[other] for other in given)]
         if last:
-            return min((_as_appointment(self.facts[one]).role for one in last), key=lambda role: role.rank)
+            return min(
+                (_as_appointment(self.facts[digest]).role for digest in last), key=lambda role: role.rank
+            )
         came_with = [
-            (one.age, one.role)
-            for one in self._get_ownership_claims(None)
-            if one.member == member and one.role is not None
+            (claim.age, claim.role)
+            for claim in self._get_ownership_claims(None)
+            if claim.member == member and claim.role is not None
         ]
         return min(came_with)[1] if came_with else Role.GUEST
 
     def _is_still_member(self, node: NodeId, member: MemberId, past: frozenset[Digest]) -> bool:
-        for one in past:
-            body = self.facts[one].body
-            if self.status[one] and isinstance(body, MemberRemovalBody) and body.member == member:
+        for digest in past:
+            body = self.facts[digest].body
+            if self.status[digest] and isinstance(body, MemberRemovalBody) and body.member == member:
                 return False
-            if self.status[one] and isinstance(body, NodeRemovalBody) and body.node == node:
+            if self.status[digest] and isinstance(body, NodeRemovalBody) and body.node == node:
                 return False
         return True
 
     def _is_founder_administrator(self, past: frozenset[Digest]) -> bool:
         return any(
             isinstance(body := fact.body, BootstrapBody)
-            and self.status[one]
+            and self.status[digest]
             and self._is_still_member(body.node, body.member, past)
             and self.role(body.member, past) is Role.ADMINISTRATOR
-            for one, fact in self.facts.items()
+            for digest, fact in self.facts.items()
         )
 
     def get_successor(self, past: frozenset[Digest]) -> MemberId | None:
         current_members: dict[MemberId, None] = {}
-        for one in self._get_ownership_claims(None):
-            mine = self._pick_owner(self._get_ownership_claims(one.node)) == one.member
-            if mine and self._is_still_member(one.node, one.member, past):
-                current_members[one.member] = None
-        by_seniority = sorted(current_members, key=lambda one: (self.seniority(one), one))
-        if any(self.role(one, past) is Role.ADMINISTRATOR for one in by_seniority):
+        for claim in self._get_ownership_claims(None):
+            mine = self._pick_owner(self._get_ownership_claims(claim.node)) == claim.member
+            if mine and self._is_still_member(claim.node, claim.member, past):
+                current_members[claim.member] = None
+        by_seniority = sorted(current_members, key=lambda member: (self.seniority(member), member))
+        if any(self.role(member, past) is Role.ADMINISTRATOR for member in by_seniority):
             return None
-        no_guests = [one for one in by_seniority if self.role(one, past) is not Role.GUEST]
+        no_guests = [member for member in by_seniority if self.role(member, past) is not Role.GUEST]
         return next(iter(no_guests or by_seniority), None)
 
 
@@ -569,7 +581,7 @@ def _get_dependency_closure(
 ) -> set[Digest]:
     found = {start}
     while True:
-        more = {other for one in found for other in tentative[one][1]} - found
+        more = {other for digest in found for other in tentative[digest][1]} - found
         if not more:
             return found
         found |= more

@@ -54,8 +54,14 @@ from sim.network import BROADBAND, NetworkRule, PartitionRule
 
 STALE_ITERATIONS = 2.5
 """Information that is refreshed once per iteration expires after this many iterations."""
-PRESENCE_AT, SESSIONS_AT, SUPERVISION_AT, ORPHANS_AT, ACCESS_AT = 0.125, 0.35, 0.575, 0.75, 0.825
-"""When each mechanism runs in an aligned iteration, as a fraction of the iteration's length."""
+
+# When each mechanism runs in an aligned iteration, as a fraction of the iteration's length.
+PRESENCE_AT = 0.125
+SESSIONS_AT = 0.35
+SUPERVISION_AT = 0.575
+ORPHANS_AT = 0.75
+ACCESS_AT = 0.825
+
 FOREVER_S = 1e9
 HISTORY_ENTRIES_MAX = 16
 """A short debug history, because a long one for each of twenty nodes evicts the working set from the CPU
@@ -278,7 +284,7 @@ class ActivityGenerator:
         self._activity = activity
         self._rng = group.world.random("activity")
         self._isolated = IsolationRule()
-        self._owned: dict[str, list[ServiceId]] = {one.name: [] for one in group.hosts}
+        self._owned: dict[str, list[ServiceId]] = {host.name: [] for host in group.hosts}
         self._created = 0
         group.network.add_rule(self._isolated)
 
@@ -289,7 +295,7 @@ class ActivityGenerator:
         return host.is_up and host.name not in self._isolated.names
 
     def get_connected_hosts(self) -> list[SimHost]:
-        return [one for one in self.group.hosts if self.is_connected(one)]
+        return [host for host in self.group.hosts if self.is_connected(host)]
 
     # -- time -----------------------------------------------------------------------------------------------
 
@@ -527,7 +533,7 @@ class PaperRun:
         for tick in range(ticks):
             if self.case.setting is PaperSetting.HEAL and tick == max(0, ticks - PARTITION_TICKS):
                 half = len(group.hosts) // 2
-                names = [one.name for one in group.hosts]
+                names = [host.name for host in group.hosts]
                 partition = group.network.add_rule(PartitionRule(names[:half], names[half:]))
             self.generator.tick()
         if partition is not None:

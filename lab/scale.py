@@ -222,7 +222,7 @@ def measure_creation_s(group: SimGroup, host: SimHost, name: str) -> float:
     create_request = group.make_create_request(name, host, REPLICAS)
     host.put_object(create_request.specification.object, create_request.specification.object_bytes)
     pending = host.submit(create_request)
-    waiting = [one for one in group.hosts if one.is_up]
+    waiting = [host for host in group.hosts if host.is_up]
 
     def is_known_to_all() -> bool:
         while waiting and waiting[-1].core.catalog.by_name(name) is not None:
@@ -245,11 +245,11 @@ def measure_crash_detection(group: SimGroup, monitor: TrafficMonitor, number: in
     """
     rng = group.world.random(f"crash/{number}")
     group.run(rng.uniform(0.0, 2.0))
-    victim = rng.choice([one for one in group.hosts if one.is_up])
+    victim = rng.choice([host for host in group.hosts if host.is_up])
     started_s = group.world.now_s
     before = len(monitor.absences)
     victim.power_off()
-    wanted = {one.name: None for one in group.hosts if one.is_up}
+    wanted = {host.name: None for host in group.hosts if host.is_up}
     detected_s: dict[str, float] = {}
     seen = before
 
@@ -468,7 +468,7 @@ async def scale(
     size.
     """
     sizes = sorted(dict.fromkeys(nodes or SIZES))
-    cases = [ScaleCase(count, one, options.seed) for count in sizes for one in election or ElectionKind]
+    cases = [ScaleCase(count, kind, options.seed) for count in sizes for kind in election or ElectionKind]
     results_path = out / "scale.jsonl"
     outcome = await run_experiment(
         context, options, "sizes", cases, run_scale_case, ScaleResult, make_header("scale", {}), results_path

@@ -131,7 +131,7 @@ def make_base_scenario(number: int) -> Scenario:
     )
     return Scenario(
         seed=number,
-        laptops=tuple(f"n{one}" for one in sorted(laptops)),
+        laptops=tuple(f"n{index}" for index in sorted(laptops)),
         nodes=count,
         election=list(ElectionKind)[number % 2],
         network_profile=rng.choice(NETWORK_PROFILES),
@@ -301,17 +301,17 @@ class VolumeScenarioGenerator:
     def _network_fault(self, at_s: float) -> list[AnyAction]:
         rng = self._rng
         lasts_s = self._draw_duration_s()
-        one, other = rng.sample(actions.ROLE_ALIASES[: len(self._nodes)], 2)
+        source, target = rng.sample(actions.ROLE_ALIASES[: len(self._nodes)], 2)
         return self._one_of(
-            actions.PartialPartition(at_s=at_s, one=(one,), other=(other,), lasts_s=lasts_s),
-            actions.OneWayPartition(at_s=at_s, sources=(one,), targets=(other,), lasts_s=lasts_s),
+            actions.PartialPartition(at_s=at_s, one=(source,), other=(target,), lasts_s=lasts_s),
+            actions.OneWayPartition(at_s=at_s, sources=(source,), targets=(target,), lasts_s=lasts_s),
             actions.Partition(
                 at_s=at_s, side=tuple(rng.sample(self._nodes, len(self._nodes) // 2)), lasts_s=lasts_s
             ),
             actions.DuplicateAndDelay(
                 at_s=at_s, duplicated=0.2, late=0.3, late_s=self._draw_gap_s(), in_order=False
             ),
-            actions.BreakLinks(at_s=at_s, node=one),
+            actions.BreakLinks(at_s=at_s, node=source),
         )
 
     def _timing_fault(self, at_s: float) -> list[AnyAction]:
@@ -397,7 +397,8 @@ class VolumeScenarioGenerator:
     def _lost_disk(self, at_s: float) -> list[AnyAction]:
         if self._disk_lost:
             return self._fault(at_s)
-        self._disk_lost, node = True, self._pick_target()
+        self._disk_lost = True
+        node = self._pick_target()
         if len(self._nodes) >= 3 and self._rng.random() < 0.35:
             # The first node stays, because it belongs to the service's owner.
             return [actions.ExpelNode(at_s=at_s, node=self._rng.choice(self._nodes[1:]), by="n0")]
@@ -462,15 +463,21 @@ def make_summary_table(outcomes: Sequence[ScenarioResult]) -> ResultTable:
     """
     rows = []
     for name in (*get_args(Consistency), "both"):
-        matching = [one for one in outcomes if name in ("both", get_consistency_mode(one.seed))]
-        took_s = sorted(one.consistent_s for one in matching if one.consistent_s is not None)
+        matching = [outcome for outcome in outcomes if name in ("both", get_consistency_mode(outcome.seed))]
+        took_s = sorted(outcome.consistent_s for outcome in matching if outcome.consistent_s is not None)
         counts = (
-            sum(getattr(one, what) for one in matching)
+            sum(getattr(outcome, what) for outcome in matching)
             for what in ("steps", "notes", "primary_ballots", "branches", "failed")
         )
         recovery_s = (quantile(took_s, at) if took_s else None for at in (0.5, 0.99, 1.0))
         rows.append(
-            (name, len(matching), sum(one.virtual_s for one in matching) / 3600.0, *counts, *recovery_s)
+            (
+                name,
+                len(matching),
+                sum(outcome.virtual_s for outcome in matching) / 3600.0,
+                *counts,
+                *recovery_s,
+            )
         )
     columns = ("writes", "seeds", "virtual hours", "steps", "notes", "primary_ballots", "branches", "alarms")
     return ResultTable("Data", (*columns, "consistent after s, p50", "p99", "max"), tuple(rows))
@@ -522,8 +529,8 @@ def measure_failover_s(case: FailoverCase) -> float:
             return False
         primary_node = clients.writes[-1][2].node
         return all(
-            any(at.node == primary_node for at in one.core.user.locations(clients.service))
-            for one in group.get_up_hosts()
+            any(at.node == primary_node for at in host.core.user.locations(clients.service))
+            for host in group.get_up_hosts()
         )
 
     took_s = group.run_until(is_available, 60.0, "the service responds again")

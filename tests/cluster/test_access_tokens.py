@@ -120,7 +120,9 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
         async with desk.expect_request("**/qr") as drawn:
             await desk.click("#new-token button")
         link = (await drawn.value).post_data_json["text"]
-        assert [one.services for one in await ben.ask(lambda client: client.list_tokens())] == [("board",)]
+        assert [token.services for token in await ben.ask(lambda client: client.list_tokens())] == [
+            ("board",)
+        ]
         assert "board, expires" in await desk.inner_text("#tokens")
         assert link.startswith(f"http://{network.addresses['hall']}:8642/")
 
@@ -161,7 +163,7 @@ async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Pat
 
     async def known_as(status: str) -> bool:
         return ("diary", status) in [
-            (one.name, one.status) for one in await ben.ask(lambda client: client.list_tokens())
+            (token.name, token.status) for token in await ben.ask(lambda client: client.list_tokens())
         ]
 
     await eventually(lambda: known_as("valid"), "Ben's node knows the token")

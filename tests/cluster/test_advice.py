@@ -71,10 +71,12 @@ class AdviceUser:
 
     def follow(self, output: str, start: str, stdin: str = "", **placeholders: str) -> str:
         """Run the first command in `output` that begins with `start`, confirming it if it asks."""
-        line = next(one for one in find_commands(output) if one.startswith(start))
+        line = next(command for command in find_commands(output) if command.startswith(start))
         suggestion = Suggestion("", line)
         words = [placeholders.get(word, word) for word in suggestion.words]
-        result = self.invoke([*words, *["--yes"] * ("yes" in suggestion.parse())], stdin)
+        if "yes" in suggestion.parse():
+            words.append("--yes")
+        result = self.invoke(words, stdin)
         assert result.exit_code == 0
         self.followed.add(suggestion.form.replace(" --group", "").replace(" --home", ""))
         return result.output
@@ -412,7 +414,7 @@ def test_refused_contribution_leaves_the_listeners(user: AdviceUser) -> None:
             socket.create_server(("127.0.0.1", 0)) as first,
             socket.create_server(("127.0.0.1", 0)) as second,
         ):
-            old, new, used = (one.getsockname()[1] for one in (first, second, taken))
+            old, new, used = (listener.getsockname()[1] for listener in (first, second, taken))
         user.run(f"node contribute --gateway 127.0.0.1:{old}")
         before = user.get_contribution()
         for gateway, relay in ((new, used), (used, new)):
@@ -532,9 +534,9 @@ def test_all_advice_has_a_case_or_a_reason() -> None:
     covered = {form for _, forms in CASES.values() for form in forms}
     excused = {form for forms in WITHOUT_CASE.values() for form in forms}
     suggested = {
-        one.form
-        for one in list_suggestions()
-        if one.file != "host/bundle.py" and one.command not in ("", *READ_ONLY)
+        suggestion.form
+        for suggestion in list_suggestions()
+        if suggestion.file != "host/bundle.py" and suggestion.command not in ("", *READ_ONLY)
     }
     missing = suggested - covered - excused
     stale = excused - (suggested - covered)

@@ -51,8 +51,12 @@ async def colla(node: RealNode, *words: object, code: int = 0) -> str:
 
 def list_items(messages: list[tuple[str, str]]) -> list[str]:
     """Return the title of each alert and resolution in the messages."""
-    paragraphs = [one for _, text in messages for one in text.split("\n\n")]
-    return [re.split(r"\.( |$)|, so ", one)[0] for one in paragraphs if one.startswith(("Alert", "Resolved"))]
+    paragraphs = [paragraph for _, text in messages for paragraph in text.split("\n\n")]
+    return [
+        re.split(r"\.( |$)|, so ", paragraph)[0]
+        for paragraph in paragraphs
+        if paragraph.startswith(("Alert", "Resolved"))
+    ]
 
 
 class AlertCluster:
@@ -77,8 +81,8 @@ class AlertCluster:
             node.create_group("circle", "hashing", contribution)
         await node.up()
         self.nodes.append(node)
-        for one in self.nodes:
-            await eventually(lambda one=one: sees_nodes(one, len(self.nodes)))
+        for joined in self.nodes:
+            await eventually(lambda joined=joined: sees_nodes(joined, len(self.nodes)))
         return node
 
     async def expect(self, inboxes: list[list[tuple[str, str]]], *items: str) -> None:
@@ -86,7 +90,7 @@ class AlertCluster:
         self.expected += items
         began_s = time.monotonic()
         count = len(self.expected)
-        await eventually(lambda: all(len(list_items(one)) >= count for one in inboxes), str(items), 180)
+        await eventually(lambda: all(len(list_items(inbox)) >= count for inbox in inboxes), str(items), 180)
         print(f"after {time.monotonic() - began_s:.0f} s: {items}")
         for inbox in inboxes:
             assert sorted(list_items(inbox)) == sorted(self.expected)
@@ -101,7 +105,11 @@ async def cluster(tmp_path: Path) -> AsyncIterator[AlertCluster]:
 
 async def list_firing(node: RealNode) -> list[int]:
     subscriptions = await node.ask(lambda client: client.list_alerts())
-    return [sum(alert.is_firing for alert in one.alerts) for one in subscriptions if not one.heartbeat]
+    return [
+        sum(alert.is_firing for alert in subscription.alerts)
+        for subscription in subscriptions
+        if not subscription.heartbeat
+    ]
 
 
 @pytest.mark.timeout(1500)
@@ -120,19 +128,19 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
 
     async def is_pair_tolerant() -> bool:
         reports = await attic.ask(lambda client: client.get_fault_tolerance())
-        return any((one.service, one.outcome) == ("pair", "survives") for one in reports)
+        return any((report.service, report.outcome) == ("pair", "survives") for report in reports)
 
     await eventually(is_pair_tolerant)
     assert "Senders: attic, cellar, loft" in await colla(attic, "alert", "add", servers.mail_url)
     await colla(attic, "alert", "add", servers.make_http_url("secret-path"))
     await colla(attic, "alert", "add", "--heartbeat", servers.make_http_url("beat"))
     tested = json.loads(await colla(attic, "alert", "test", "--json"))
-    (sender,) = {one["attempts"][0]["node"] for one in tested}
+    (sender,) = {result["attempts"][0]["node"] for result in tested}
     assert [title for title, _ in servers.mails + servers.hooks] == ["[circle] Test"] * 2
-    first = next(one for one in cluster.nodes if one.name == sender)
-    others = [one for one in cluster.nodes if one is not first]
+    first = next(node for node in cluster.nodes if node.name == sender)
+    others = [node for node in cluster.nodes if node is not first]
     for victim in (first, others[0], first, others[1], first):
-        survivor = next(one for one in cluster.nodes if one is not victim)
+        survivor = next(node for node in cluster.nodes if node is not victim)
         is_paired = victim.name != "loft"
 
         async def has_logged(count: int, node: RealNode = survivor) -> bool:
@@ -140,14 +148,16 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
 
         await eventually(lambda: has_logged(0))  # A sender that dies before that may repeat its message.
         victim.cut_power()
-        beats = sum(one.path == "/beat" for one in servers.requests)
-        offline = [f"Alert: {victim.name} is offline"] * is_paired
+        beats = sum(request.path == "/beat" for request in servers.requests)
+        offline = [f"Alert: {victim.name} is offline"] if is_paired else []
         await cluster.expect(inboxes, f"Alert: on-{victim.name} is down", *offline)
         await eventually(lambda count=1 + is_paired: has_logged(count))
         assert f"on-{victim.name} is down" in await colla(survivor, "alert", "ls")
-        await eventually(lambda beats=beats: sum(one.path == "/beat" for one in servers.requests) > beats)
+        await eventually(
+            lambda beats=beats: sum(request.path == "/beat" for request in servers.requests) > beats
+        )
         await victim.up()
-        back = [f"Resolved: {victim.name} is back or no longer needed"] * is_paired
+        back = [f"Resolved: {victim.name} is back or no longer needed"] if is_paired else []
         await cluster.expect(inboxes, f"Resolved: on-{victim.name} is up again", *back)
     files = [path for node in cluster.nodes for path in node.home.rglob("*") if path.is_file()]
     assert not [path for path in files if b"secret-path" in path.read_bytes()]
@@ -166,7 +176,7 @@ async def test_dead_node_with_five_services_is_one_cause_everywhere(cluster: Ale
 
     async def has_level(level: str) -> bool:
         health = await attic.ask(lambda client: client.get_health())
-        return [one.level for one in health.services] == [level] * len(names)
+        return [service.level for service in health.services] == [level] * len(names)
 
     await eventually(lambda: has_level("safe"))
     await colla(attic, "alert", "add", cluster.servers.make_http_url("hook"))
@@ -278,7 +288,7 @@ async def test_advice_for_a_private_address_gives_a_second_sender(cluster: Alert
 
     async def has_second_sender() -> bool:
         (subscription,) = await attic.ask(lambda client: client.list_alerts())
-        states = [one.state for one in subscription.senders]
+        states = [sender.state for sender in subscription.senders]
         return states == ["ready", "refusing", "ready"] and not subscription.findings
 
     await eventually(has_second_sender)

@@ -62,7 +62,7 @@ async def catalog(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, st
         about = {"slogan": "Write together.", "category": "CMS", "logo": "svgs/pad.svg"}
         encoded = {name: base64.b64encode(text.encode()).decode() for name, text in apps.items()}
         return web.Response(
-            text=json.dumps({name: about | {"compose": one} for name, one in encoded.items()})
+            text=json.dumps({name: about | {"compose": compose} for name, compose in encoded.items()})
         )
 
     async with RawTestServer(respond) as server:
@@ -135,7 +135,7 @@ async def test_an_app_follows_its_image_and_definition_and_survives_a_broken_ima
     lines.append(f"two second Notes {password}")
     assert await read_lines(attic) == lines, "the data, the setting and the secret stay"
     assert (
-        await attic.ask(lambda one: one.get_service("pad"))
+        await attic.ask(lambda client: client.get_service("pad"))
     ).specification.limits.memory_bytes == 300 << 20
 
     registry.publish("pad", BROKEN)

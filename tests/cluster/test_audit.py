@@ -51,7 +51,7 @@ async def test_join_token_never_appears_in_a_command_line(
     )
     seen: set[str] = set()
     while not joining.done():
-        seen |= {" ".join(one.info["cmdline"] or ()) for one in psutil.process_iter(["cmdline"])}
+        seen |= {" ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])}
         await asyncio.wait([joining], timeout=0.3)
     assert "in the group circle (member: ben)" in joining.result()
     assert any("colla join" in words for words in seen)

@@ -167,13 +167,13 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     await cluster.deploy(laptop)
     assert "Only the owner" in await colla(attic, f"backup enable wiki --to {base}/stolen", code=1)
     key = (await colla(laptop, f"backup enable wiki --to {address}", **CREDENTIALS)).split()[-1]
-    await wait_for_schedule(laptop, lambda one: one.last_check_s and not one.running_on)
+    await wait_for_schedule(laptop, lambda schedule: schedule.last_check_s and not schedule.running_on)
     backup, before = await cluster.back_up_under_load(laptop)
     assert 0 < backup.files_read < backup.files and not backup.findings
     await colla(laptop, "backup ls")
     assert not find_files_with(attic.home, key, CREDENTIALS["AWS_SECRET_ACCESS_KEY"])
     assert not find_files_with(base / "s3", SECRET, before[0])
-    (plan,) = [one.name for one in await list_backup_names(attic) if one.name.endswith("/plan")]
+    (plan,) = [stored.name for stored in await list_backup_names(attic) if stored.name.endswith("/plan")]
     assert "not one of its recipients" in await colla(attic, f"object get {plan} {base}/plan", code=1)
     for node in (laptop, attic):
         node.cut_power()
@@ -206,7 +206,7 @@ async def test_a_backup_whose_program_is_a_link_publishes_nothing(cluster: Backu
     files = cluster.base / "files"
     await cluster.deploy(desk)
     key = (await colla(desk, f"backup enable wiki --to {disk}")).split()[-1]
-    await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
+    await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
     await run("restic", "--no-cache", "-r", disk, "restore", "latest", "--target", files, RESTIC_PASSWORD=key)
     forge = f"cd {files} && restic --no-cache -r {disk} backup --host colla-00 --tag service=wiki --tag $0 *"
     await run("sh", "-c", forge, "sequence=8", RESTIC_PASSWORD=key)
@@ -226,8 +226,8 @@ async def test_a_lost_pack_and_a_backup_dated_a_year_ahead_do_not_spoil_a_restor
     desk = await cluster.found("desk", everything(("process",)))
     await cluster.deploy(desk)
     key = (await colla(desk, f"backup enable wiki --to {disk}")).split()[-1]
-    await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
-    max(list_packs(disk), key=lambda one: one.stat().st_size).unlink()
+    await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
+    max(list_packs(disk), key=lambda pack: pack.stat().st_size).unlink()
     await eventually(lambda: cluster.write(desk))
     date_file.write_text(time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time.time() + 365 * 86400)))
     assert "lost data of 1 of its 2 backups" in await colla(desk, "backup run wiki")
@@ -264,19 +264,23 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
     await cluster.deploy(desk)
     enable = f"backup enable wiki --to {repository} --every 1m"
     key = (await colla(laptop, enable)).split()[-1]
-    first = await wait_for_schedule(desk, lambda one: one.last_node == "laptop" and not one.running_on)
+    first = await wait_for_schedule(
+        desk, lambda schedule: schedule.last_node == "laptop" and not schedule.running_on
+    )
     laptop.cut_power()
 
     (cluster.base / "forged").write_text("{}")
-    (plan,) = [one.name for one in await list_backup_names(attic) if one.name.endswith("/plan")]
+    (plan,) = [stored.name for stored in await list_backup_names(attic) if stored.name.endswith("/plan")]
     await desk.stop()
     await desk.up()
     await eventually(lambda: sees_nodes(attic, 2))
     await colla(attic, f"object put {cluster.base}/forged {plan} --replace")
     await eventually(lambda: cluster.write(desk))
-    second = await wait_for_schedule(desk, lambda one: one.last_node == "desk" and not one.running_on)
+    second = await wait_for_schedule(
+        desk, lambda schedule: schedule.last_node == "desk" and not schedule.running_on
+    )
     assert second.last_backup_s >= first.last_backup_s + 60 and not second.findings
-    assert {one.owner for one in await list_backup_names(attic)} == {"anna"}
+    assert {stored.owner for stored in await list_backup_names(attic)} == {"anna"}
     assert (await colla(desk, enable)).split()[-1] == key
     await colla(desk, "backup ls wiki")
     await colla(desk, "backup restore wiki --name wiki-old")
@@ -284,13 +288,13 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
 
     repository.parent.rename(cluster.base / "unmounted")
     assert "No repository" in await colla(desk, "backup run wiki", code=1)
-    await wait_for_schedule(desk, lambda one: one.due_s < time.time())
-    await wait_for_schedule(desk, lambda one: one.findings)
+    await wait_for_schedule(desk, lambda schedule: schedule.due_s < time.time())
+    await wait_for_schedule(desk, lambda schedule: schedule.findings)
     assert "wiki: 2 scheduled backups were missed" in await colla(desk, "status")
     assert not repository.exists()
     await colla(desk, "backup disable wiki")
     findings = (await desk.ask(lambda client: client.get_status())).findings
-    assert [(one.service, one.code) for one in findings if "backup" in str(one)] == [
+    assert [(finding.service, finding.code) for finding in findings if "backup" in str(finding)] == [
         ("wiki-old", "no_backup")
     ]
     await eventually(lambda: not list((desk.directory / "backups").glob("*/files")))
@@ -302,19 +306,19 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     await eventually(lambda: sees_nodes(desk, 2))
     await cluster.deploy(desk)
     await colla(desk, f"backup enable wiki --to {cluster.base}/disk")
-    await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
+    await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
     assert "backups of wiki have stopped" in await colla(desk, "service set wiki --owner ben")
     for node in (desk, attic):
-        schedule = await wait_for_schedule(node, lambda one: one.findings)
+        schedule = await wait_for_schedule(node, lambda schedule: schedule.findings)
         assert (schedule.interval_s, schedule.due_s) == (0, 0)
         for line in ("status", "backup ls"):
             assert "wiki: Its backups have stopped" in await colla(node, line)
     assert "wiki: Its backups have stopped" in await colla(desk, "backup ls wiki")
     await colla(attic, "backup disable wiki")
-    await wait_for_schedule(attic, lambda one: not one.service)
+    await wait_for_schedule(attic, lambda schedule: not schedule.service)
 
     assert "backups" not in await colla(attic, "service set wiki --owner anna")
-    await wait_for_schedule(desk, lambda one: one.interval_s and not one.findings)
+    await wait_for_schedule(desk, lambda schedule: schedule.interval_s and not schedule.findings)
 
 
 async def test_a_stopped_service_is_backed_up_from_its_remote_primary(
@@ -327,7 +331,7 @@ async def test_a_stopped_service_is_backed_up_from_its_remote_primary(
     await eventually(lambda: sees_nodes(laptop, 2))
     await cluster.deploy(laptop)
     key = (await colla(laptop, f"backup enable wiki --to {cluster.base}/disk")).split()[-1]
-    await wait_for_schedule(laptop, lambda one: one.last_backup_s)
+    await wait_for_schedule(laptop, lambda schedule: schedule.last_backup_s)
     await eventually(lambda: cluster.write(laptop))
     await colla(laptop, "stop wiki")
     await colla(laptop, "backup run wiki")
@@ -347,8 +351,8 @@ async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its
 
     async def find_standby() -> RealNode | None:
         volume = await desk.ask(lambda client: client.get_volume("wiki"))
-        is_settled = volume.primary and sum(one.has_data for one in volume.replicas) == 2
-        return next(one for one in nodes if one.name != volume.primary) if is_settled else None
+        is_settled = volume.primary and sum(replica.has_data for replica in volume.replicas) == 2
+        return next(node for node in nodes if node.name != volume.primary) if is_settled else None
 
     standby = await eventually(find_standby)
     disk = cluster.base / "disk"
@@ -364,7 +368,7 @@ async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its
 
 
 async def list_codes(node: RealNode) -> list[str]:
-    return [one.code for one in (await node.ask(lambda client: client.get_status())).findings]
+    return [finding.code for finding in (await node.ask(lambda client: client.get_status())).findings]
 
 
 async def back_up_at_bens(cluster: BackupCluster) -> tuple[RealNode, RealNode, str]:
@@ -376,7 +380,7 @@ async def back_up_at_bens(cluster: BackupCluster) -> tuple[RealNode, RealNode, s
     assert "colla backup enable wiki --to member:ben" in await colla(desk, "status")
     assert "no_backup" not in await list_codes(attic)
     key = (await colla(desk, "backup enable wiki --to member:ben")).split()[-1]
-    await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
+    await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
     assert "no_backup" not in await list_codes(desk)
     return attic, desk, key
 

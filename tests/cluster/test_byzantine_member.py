@@ -51,7 +51,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[RealNode, RealNode]]:
         ]
         await attacker.up()
         for node in (owner, attacker):
-            await eventually(lambda one=node: sees_nodes(one, 2), "they see each other")
+            await eventually(lambda node=node: sees_nodes(node, 2), "they see each other")
         yield owner, attacker
     finally:
         owner.cut_power()

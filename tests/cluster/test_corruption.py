@@ -96,7 +96,9 @@ async def test_bit_rot_is_reported_with_a_remedy(attic: RealNode, tmp_path: Path
     assert count_logged(attic, "replica_files_corrupt") == 1
 
     await attic.ask(lambda client: client.put_object(site, "songs"))
-    (chunk,) = (one for one in attic.directory.glob("objects/chunks/*/*") if one.read_bytes() == b"we sing")
+    (chunk,) = (
+        path for path in attic.directory.glob("objects/chunks/*/*") if path.read_bytes() == b"we sing"
+    )
     flip_bit(chunk, 0)
     await attic.ask(lambda client: client.check_objects())
     (lost,) = await eventually(lambda: doctor_findings(attic, "lost", "problem"), "no node has the chunk")
@@ -133,7 +135,7 @@ async def test_clock_skew_and_duplicate_node_key_are_reported(attic: RealNode, t
         await copy.up()
         for node in (attic, cellar, copy):
             (twice,) = await eventually(
-                lambda one=node: doctor_findings(one, "key", "problem"), "the key is told"
+                lambda node=node: doctor_findings(node, "key", "problem"), "the key is told"
             )
             assert "cellar" in twice.text and "colla down" in twice.hint
     finally:

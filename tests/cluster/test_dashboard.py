@@ -84,7 +84,7 @@ async def tab(club: DashboardGroup, request: pytest.FixtureRequest) -> AsyncIter
 
     club.tab.on("console", logged)
     club.tab.on("pageerror", lambda error: errors.append(str(error)))
-    club.tab.on("request", lambda one: asked.add(urlsplit(one.url).hostname))
+    club.tab.on("request", lambda request: asked.add(urlsplit(request.url).hostname))
     await club.set_screen(*SCREENS[0])
     yield club.tab
     assert not errors
@@ -138,7 +138,7 @@ async def test_every_page_is_accessible(club: DashboardGroup, tab: Page) -> None
         await tab.evaluate(AXE.read_text("utf-8") + ";0")
         for theme, width in SCREENS[1:]:
             await club.set_screen(theme, width)
-            found += [(name, theme, one) for one in await tab.evaluate(SERIOUS)]
+            found += [(name, theme, violation) for violation in await tab.evaluate(SERIOUS)]
             assert await tab.evaluate("document.documentElement.scrollWidth") <= width, name
     await tab.emulate_media(reduced_motion="no-preference")
     assert not found
@@ -165,7 +165,7 @@ async def test_invites_are_created_copied_and_revoked(club: DashboardGroup, tab:
     await line.get_by_role("button", name="Revoke").click()
     await line.wait_for(state="detached")
     join_tokens = await club.nodes["attic"].ask(lambda client: client.list_invites())
-    assert [one.status for one in join_tokens if one.member == "anna"] == ["revoked"]
+    assert [token.status for token in join_tokens if token.member == "anna"] == ["revoked"]
 
 
 @pytest.mark.nightly
@@ -216,7 +216,9 @@ async def test_dropped_project_keeps_empty_directories_and_needs_grants(
         await button(tab, "Deploy").click()
         if button_name == "Deploy":  # The second time, the service already has the privilege.
             await tab.get_by_label("Grant public").check()
-            assert "clone" not in [one.name for one in await attic.ask(lambda client: client.list_services())]
+            assert "clone" not in [
+                service.name for service in await attic.ask(lambda client: client.list_services())
+            ]
         await button(tab, button_name).click()
         await wait_for_text(tab, "colla does not apply _redirects")
     assert (await attic.ask(lambda client: client.get_service("clone"))).specification.public

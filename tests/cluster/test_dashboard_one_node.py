@@ -148,12 +148,12 @@ async def test_variables_terminals_and_jobs_reach_the_chosen_container(tmp_path:
         await club.button("Edit ROLE").last.click()
         assert await tab.get_by_label("Value", exact=True).input_value() == "web"
         variables = await attic.ask(lambda client: client.list_variables("shop"))
-        assert [one.container for one in variables if one.name == "QUEUE"] == ["mailer"]
+        assert [variable.container for variable in variables if variable.name == "QUEUE"] == ["mailer"]
         await club.check_accessibility("container-variables")
 
         async def has_restarted() -> bool:
             now = (await attic.ask(lambda client: client.get_service("shop"))).locations
-            return bool(now) and before["attic"] not in [one.replica for one in now]
+            return bool(now) and before["attic"] not in [location.replica for location in now]
 
         await eventually(has_restarted, "the new variable is in effect")
         await club.visit("service/shop/terminal")
@@ -175,7 +175,7 @@ async def test_variables_terminals_and_jobs_reach_the_chosen_container(tmp_path:
             await club.button(f"Run now: {name}").click()
             await club.wait_for_text(outcome)
         jobs = (await attic.ask(lambda client: client.list_jobs("shop"))).jobs
-        assert {one.name: (one.job.container, one.runs[0].exit_code) for one in jobs} == {
+        assert {job.name: (job.job.container, job.runs[0].exit_code) for job in jobs} == {
             "there": ("mailer", 0),
             "main": ("", 1),
         }
@@ -186,9 +186,11 @@ async def test_variables_terminals_and_jobs_reach_the_chosen_container(tmp_path:
         await tab.locator(".danger").click()
         await club.button("Remove ROLE").nth(1).wait_for(state="detached")
         variables = await attic.ask(lambda client: client.list_variables("shop"))
-        assert [one.container for one in variables if one.name == "ROLE" and one.source != "removed"] == [
-            "web"
-        ]
+        assert [
+            variable.container
+            for variable in variables
+            if variable.name == "ROLE" and variable.source != "removed"
+        ] == ["web"]
 
 
 @pytest.mark.usefixtures("podman")
@@ -330,7 +332,10 @@ async def test_an_unreachable_node_stores_a_plain_file_and_invites_a_guest(tmp_p
             finally:
                 shed.cut_power()
             members = await club.nodes["attic"].ask(Client.list_members)
-            assert {one.name: one.role for one in members} == {"anna": "administrator", "ben": "guest"}
+            assert {member.name: member.role for member in members} == {
+                "anna": "administrator",
+                "ben": "guest",
+            }
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -478,8 +483,10 @@ async def test_a_node_is_confirmed_and_each_option_of_a_removal_applies(tmp_path
 
         async def wait_for_nodes(*nodes: RealNode) -> None:
             async def are_listed() -> bool:
-                listed = {one.name for one in await attic.ask(Client.list_nodes)}
-                return listed == {one.name for one in nodes} and (await nodes[-1].ask(Client.get_node)).joined
+                listed = {node.name for node in await attic.ask(Client.list_nodes)}
+                return (
+                    listed == {node.name for node in nodes} and (await nodes[-1].ask(Client.get_node)).joined
+                )
 
             # All nodes have one address, so one may be turned away until the limit for unknown peers resets.
             await eventually(are_listed, f"the group has {len(nodes)} nodes", 120)
@@ -510,4 +517,4 @@ async def test_a_node_is_confirmed_and_each_option_of_a_removal_applies(tmp_path
         await club.check_accessibility("removal")
         await club.button("Remove").click()
         await wait_for_nodes(attic)
-        assert [one.name for one in await attic.ask(Client.list_members)] == ["anna"]
+        assert [member.name for member in await attic.ask(Client.list_members)] == ["anna"]

@@ -173,7 +173,7 @@ async def streamlit_writes(url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.nightly] * (name != "php")) for name in QUICKSTARTS]
+    "name", [pytest.param(name, marks=[] if name == "php" else [pytest.mark.nightly]) for name in QUICKSTARTS]
 )
 def test_framework_quickstart_deploys(
     attic: RealNode, name: str, cache: pytest.Cache, monkeypatch: pytest.MonkeyPatch
@@ -204,7 +204,7 @@ def test_successor_installs_packages_in_advance(cache: pytest.Cache, tmp_path: P
     try:
         assert colla(group[0], "deploy", directory).exit_code == 0
         (place,) = asyncio.run(get_replica_locations(group[0], directory.name))
-        dying, next_one = sorted(group, key=lambda one: one.name != place)
+        dying, next_one = sorted(group, key=lambda node: node.name != place)
         asyncio.run(eventually(lambda: list(next_one.directory.glob("*/process/python/*/complete"))))
         assert list(asyncio.run(get_replica_locations(next_one, directory.name))) == [place]
         died_s = dying.cut_power()
@@ -304,7 +304,7 @@ ALWAYS = ("module", "architecture", "read-only")
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.nightly] * (name not in ALWAYS)) for name in BROKEN]
+    "name", [pytest.param(name, marks=[] if name in ALWAYS else [pytest.mark.nightly]) for name in BROKEN]
 )
 def test_failed_deploy_reports_cause_and_next_step(attic: RealNode, tmp_path: Path, name: str) -> None:
     files, output = BROKEN[name]

@@ -146,7 +146,9 @@ async def upload_in_dashboard(node: RealNode, directory: Path) -> None:
     url = f"http://localhost:{port}/api/uploads/0123abcd"
     headers = {"X-Colla-Dashboard": "1"}
     async with aiohttp.ClientSession(headers=headers, raise_for_status=True) as session:
-        for file in await asyncio.to_thread(lambda: [one for one in directory.rglob("*") if one.is_file()]):
+        for file in await asyncio.to_thread(
+            lambda: [path for path in directory.rglob("*") if path.is_file()]
+        ):
             await session.put(f"{url}/{file.relative_to(directory.parent)}", data=file.read_bytes())
         await session.post(url, json={"name": directory.name, "replace": True})
 
@@ -321,7 +323,11 @@ async def test_key_from_the_dashboard_updates_another_node_and_uploads_are_check
         await browser.wait_for_text("deployed the current version")
         await browser.check_accessibility("deploy-keys")
         refusals = [("PUT", "chunk", "", 9), ("PUT", "chunk", key, 9), ("POST", "deployment", key, 50_000)]
-        assert [await send(*one) for one in refusals] == ["bad_deploy_key", "unexpected_chunk", "too_large"]
+        assert [await send(*refusal) for refusal in refusals] == [
+            "bad_deploy_key",
+            "unexpected_chunk",
+            "too_large",
+        ]
         await browser.confirm("Revoke github")
         await browser.wait_for_text("revoked")
     assert await send("GET", "state", key) == "bad_deploy_key"
@@ -332,7 +338,7 @@ async def test_key_from_the_dashboard_updates_another_node_and_uploads_are_check
 
 async def _runs_on(node: RealNode, name: str) -> bool:
     why = await node.ask(lambda client: client.explain_placement("blog"))
-    return why.serving_versions == (2, 2) and any(one.node == name for one in why.nodes)
+    return why.serving_versions == (2, 2) and any(placement.node == name for placement in why.nodes)
 
 
 async def test_uploads_stay_within_the_disk_space_that_the_gateway_contributes(
@@ -349,5 +355,5 @@ async def test_uploads_stay_within_the_disk_space_that_the_gateway_contributes(
         (site / "large").write_bytes(os.urandom(size_bytes))
         output = await colla(tmp_path / "ci", "deploy", site, "--no-wait", code=code, COLLA_DEPLOY_KEY=key)
         assert ("contributes" in output) == bool(code)
-    stored = [one for one in attic.home.rglob("objects/chunks/*/*") if one.is_file()]
-    assert 5 << 20 < sum(one.stat().st_size for one in stored) < 8 << 20
+    stored = [path for path in attic.home.rglob("objects/chunks/*/*") if path.is_file()]
+    assert 5 << 20 < sum(path.stat().st_size for path in stored) < 8 << 20

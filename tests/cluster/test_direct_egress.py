@@ -72,7 +72,7 @@ import errno, json, socket, sys
 def knock(host, port):
     try:
         with socket.create_connection((host, int(port)), 60) as connection:
-            connection.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n" * (port == "8080"))
+            connection.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n" if port == "8080" else b"")
             return connection.makefile().readlines()[-1] if port == "8080" else connection.recv(99).decode()
     except socket.gaierror:
         return "no such name"
@@ -167,7 +167,7 @@ async def assert_only_outside_was_reached(home: HomeNetwork, python: str = sys.e
     for host in ("neighbor", "router", "attic"):
         assert (home.directory / f"{host}.log").read_text() == "", host
     # The destinations do exist: the same attempts succeed outside the sandbox.
-    targets = [f"{one} {PORT}" for one in list_forbidden_addresses(home)]
+    targets = [f"{address} {PORT}" for address in list_forbidden_addresses(home)]
     done = await home.run("attic", python, "-c", KNOCK, *targets)
     assert all(text.startswith("hello from") for text in json.loads(done.stdout).values()), done
 
@@ -195,7 +195,9 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     output = await colla(home, node, *words, command, "--internet")
     assert f"The connection to {ROUTER}:80 was blocked: that is a private address" in " ".join(output.split())
     checks = await node.ask(lambda client: client.run_diagnostics())
-    assert any("ordinary TCP connections and DNS. Port 25 is closed" in one.text for one in checks), checks
+    assert any("ordinary TCP connections and DNS. Port 25 is closed" in check.text for check in checks), (
+        checks
+    )
 
     async def run(*words: str) -> str:
         return await colla(home, node, "exec", "app", "--", *words)
@@ -216,10 +218,10 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     assert "ConnectionResetError" in output, output
     names = ("nas", "nas6", "mapped", "loop", "own", "missing")
     await check(
-        {f"{one} {PORT}": "hello from outside" for one in (outside, OUTSIDE_IPV6, "both.example.org")}
+        {f"{address} {PORT}": "hello from outside" for address in (outside, OUTSIDE_IPV6, "both.example.org")}
         | {f"{OUTSIDE_NAME} 587": "220 outside", f"{outside} 25": "blocked"}
-        | {f"{one} 81": "[Errno 111] Connection refused" for one in (outside, OUTSIDE_IPV6)}
-        | {f"{one} {PORT}": "blocked" for one in list_forbidden_addresses(home)}
+        | {f"{address} 81": "[Errno 111] Connection refused" for address in (outside, OUTSIDE_IPV6)}
+        | {f"{address} {PORT}": "blocked" for address in list_forbidden_addresses(home)}
         | {f"{name}.example.org {PORT}": "no such name" for name in names}
     )
     # The rules do not depend on anything in the sandbox.
@@ -306,7 +308,7 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
     forbidden = dict.fromkeys([*list_forbidden_addresses(home), "nas.example.org", "own.example.org"], "no")
     allowed = dict.fromkeys((OUTSIDE_NAME, OUTSIDE_IPV6), "hello from outside")
     for name in ("single", "pod"):
-        await eventually(lambda one=name: get_replica_locations(node, one), f"{name} runs")
+        await eventually(lambda name=name: get_replica_locations(node, name), f"{name} runs")
         await check(name, allowed | forbidden | {"127.0.0.1": "hello from the pod"})
     # BusyBox's wget ignores an error that the same `fread` returns along with data, so there is no body.
     download = f"busybox wget -q -O /dev/null http://{OUTSIDE_NAME}:{RESET_PORT}/head 2>&1 || true"
@@ -318,7 +320,9 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
     # All the capabilities that a container can have do not let it change its network.
     assert "refused" in await run("pod --container admin", TAMPER)
     await check("pod --container admin", allowed | {"web": "hello from the pod", ROUTER: "no"})
-    (admin_process,) = [one for one in node.find_processes() if one.cmdline()[-2:] == ["-r", "admin"]]
+    (admin_process,) = [
+        process for process in node.find_processes() if process.cmdline()[-2:] == ["-r", "admin"]
+    ]
     admin_process.kill()
 
     async def reaches_outside() -> bool:
@@ -330,7 +334,7 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
 
     # The same ordinary user can also give a sandboxed process direct egress.
     checks = await node.ask(lambda client: client.run_diagnostics())
-    assert any("ordinary TCP connections and DNS" in one.text for one in checks), checks
+    assert any("ordinary TCP connections and DNS" in check.text for check in checks), checks
 
 
 WITHOUT_NFTABLES = """
@@ -364,7 +368,7 @@ async def test_without_nftables_the_proxy_works_and_the_user_is_told(home: HomeN
             output = " ".join((await colla(home, node, *words)).split())
             assert "only through the proxy" in output and "colla doctor" in output, output
             checks = await node.ask(lambda client: client.run_diagnostics())
-            assert any("nft_tproxy" in one.text and "modprobe" in one.hint for one in checks), checks
+            assert any("nft_tproxy" in check.text and "modprobe" in check.hint for check in checks), checks
             image = oci.write_directory(nobody.directory / "image", oci.image(SITE))
             await deploy(node, image, "single", 1, environment="container", uses=(EGRESS_USE,))
             await eventually(lambda: get_replica_locations(node, "single"), "single runs")

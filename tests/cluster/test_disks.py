@@ -47,7 +47,9 @@ async def begin(attic: RealNode, cellar: RealNode, site: Path) -> None:
 
 
 async def reports_full_disk(node: RealNode) -> bool:
-    return any(FULL in one.text for one in (await node.ask(lambda client: client.get_status())).findings)
+    return any(
+        FULL in finding.text for finding in (await node.ask(lambda client: client.get_status())).findings
+    )
 
 
 @pytest.mark.partition  # It needs namespaces.
@@ -71,8 +73,8 @@ async def test_a_full_disk_leaves_the_node_readable(pair: tuple[RealNode, RealNo
         )
         assert FULL in str(await refused()) and await reports_full_disk(attic)
         for node in pair:
-            await eventually(lambda one=node: sees_nodes(one, 2), "both are online")
-            await eventually(lambda one=node: fetch_front_page(one, "web"), "its replica serves on")
+            await eventually(lambda node=node: sees_nodes(node, 2), "both are online")
+            await eventually(lambda node=node: fetch_front_page(node, "web"), "its replica serves on")
 
         await attic.stop()
         ballast = fill_disk(attic)
@@ -100,7 +102,7 @@ async def test_slow_disk_still_counts_as_copy_and_does_not_block_lookups(
         await asyncio.wait([writing], timeout=1.5 * CoreConfig().records.copies_timeout_s)
         for node in pair:
             await eventually(
-                lambda one=node: one.ask(lambda client: client.explain_placement("web")), "it is told why"
+                lambda node=node: node.ask(lambda client: client.explain_placement("web")), "it is told why"
             )
             assert list(await get_replica_locations(node, "web")) == ["attic"]
         mark.unlink()

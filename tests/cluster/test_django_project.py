@@ -180,7 +180,7 @@ class Shop:
         return json.loads(done.stdout) if done.returncode == 0 else {}
 
     def list_subjects(self) -> list[str]:
-        return [one["Subject"] for one in mailbox.Maildir(self.maildir)]
+        return [message["Subject"] for message in mailbox.Maildir(self.maildir)]
 
     async def check_worker_and_job(self, node: RealNode, item: str) -> dict[str, Any]:
         """Check that the worker confirms a new order by mail, and that a new run of the job sends mail."""
@@ -189,8 +189,8 @@ class Shop:
         await eventually(lambda: f"order {item}" in self.list_subjects(), "the worker's mail arrives", 300)
 
         def has_new_report() -> bool:
-            reports = [one for one in self.list_subjects() if one.startswith("report ")]
-            return any(one.removeprefix("report ") > max(earlier, default="") for one in reports)
+            reports = [subject for subject in self.list_subjects() if subject.startswith("report ")]
+            return any(subject.removeprefix("report ") > max(earlier, default="") for subject in reports)
 
         async def find_recorded_work() -> dict[str, Any] | None:
             page = await self.request(node)
@@ -220,7 +220,12 @@ async def test_django_project_keeps_working_after_its_node_is_killed(
 
     async def is_replicated() -> bool:
         volume = await owner.ask(lambda client: client.get_volume("shop"))
-        return sum(one.role == "voter" and one.online and one.has_data for one in volume.replicas) == 3
+        return (
+            sum(
+                replica.role == "voter" and replica.online and replica.has_data for replica in volume.replicas
+            )
+            == 3
+        )
 
     output = await colla("deploy", ".", "--volume", "/data", "--internet")
     assert "[release]   Applying orders.0001_initial... OK" in output
@@ -246,10 +251,10 @@ async def test_django_project_keeps_working_after_its_node_is_killed(
     output = await colla("deploy", ".")
     assert "Applying orders.0002_order_quantity... OK" in output and "0001_initial" not in output
     last = await shop.check_worker_and_job(survivor, "cocoa")
-    assert {item: one["quantity"] for item, one in last["orders"].items()} == {
+    assert {item: order["quantity"] for item, order in last["orders"].items()} == {
         "tea": 1,
         "coffee": 1,
         "cocoa": 1,
     }
-    reports = [one for one in shop.list_subjects() if one.startswith("report ")]
+    reports = [subject for subject in shop.list_subjects() if subject.startswith("report ")]
     assert len(reports) == len(set(reports)), "no scheduled time has run twice"

@@ -49,7 +49,7 @@ async def wait_for_text(node: RealNode, text: str) -> str:
 
     async def find() -> str:
         checks = await node.ask(lambda client: client.check_domain(DOMAIN))
-        return next((one.advice or one.text for one in checks if text in one.text), "")
+        return next((check.advice or check.text for check in checks if text in check.text), "")
 
     return await eventually(find, f"the check reports {text!r}")
 
@@ -57,7 +57,7 @@ async def wait_for_text(node: RealNode, text: str) -> str:
 async def wait_until_offline(observer: RealNode, name: str) -> None:
     async def is_offline() -> bool:
         (domain,) = await observer.ask(lambda client: client.list_domains())
-        return any((one.node_name, one.status) == (name, "offline") for one in domain.gateways)
+        return any((gateway.node_name, gateway.status) == (name, "offline") for gateway in domain.gateways)
 
     await eventually(is_offline, f"{name} is offline")
 
@@ -83,7 +83,7 @@ async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certifica
         options = ("--dns", "zone", "--acme-directory", internet.acme_url, *gateways)
         assert "not delegated" in await run(internet, vps, "domain", "add", DOMAIN, *options)
         advice = (await wait_for_text(vps, "not delegated")).partition("set: ")[2].split(" and ")
-        internet.delegate({one.split()[0][:-1]: one.split()[2] for one in advice if " A " in one})
+        internet.delegate({line.split()[0][:-1]: line.split()[2] for line in advice if " A " in line})
         await deploy_wiki(vps, tmp_path, WIKI)
         await wait_for_text(vps, "Resolvers reach")
         await wait_until_served(internet, WIKI, *everyone)
@@ -136,7 +136,7 @@ async def test_provider_follows_a_new_address_a_partition_and_a_power_cut(tmp_pa
         await wait_for_text(vps, f"https://{WIKI}/ responds with a valid certificate")
         await wait_until_served(internet, f"{WIKI}", *everyone)
         await wait_for_provider(internet, *everyone)
-        stored = b"".join(one.read_bytes() for one in vps.directory.rglob("*") if one.is_file())
+        stored = b"".join(path.read_bytes() for path in vps.directory.rglob("*") if path.is_file())
         assert TSIG_KEY.encode() not in stored
 
         internet.drop_packets("provider")

@@ -96,7 +96,11 @@ async def request(
 async def wait_until_ready_for_failover(client: ContainerNode, primary: ContainerNode) -> None:
     async def has_three_voters() -> bool:
         report = await client.ask(lambda api: api.get_volume("board"))
-        current = [one for one in report.replicas if one.role == "voter" and one.has_data and one.online]
+        current = [
+            replica
+            for replica in report.replicas
+            if replica.role == "voter" and replica.has_data and replica.online
+        ]
         return len(current) == 3 and report.primary == primary.name
 
     await eventually(has_three_voters, f"three nodes store the volume, and {primary.name} is its primary")
@@ -238,7 +242,9 @@ async def test_plain_docker_runs_other_members_containers_only_after_opting_in()
         await cluster.colla(docker, "node", "contribute", "--no-root-containers")
 
         async def runs_only_its_own() -> bool:
-            return sum(one.replicas for one in await docker.ask(lambda api: api.list_environments())) == 1
+            return (
+                sum(report.replicas for report in await docker.ask(lambda api: api.list_environments())) == 1
+            )
 
         await eventually(runs_only_its_own, "the other member's container has stopped")
         assert await request(docker, "GET", service="mine") == "served"
@@ -256,8 +262,8 @@ async def test_a_transferred_service_loses_host_root_on_its_creators_node() -> N
             assert creator.docker is not None
             engine = creator.docker.engine
             tables = (
-                engine.call("GET", f"/containers/{one['Id']}/top")
-                for one in engine.call("GET", "/containers/json")
+                engine.call("GET", f"/containers/{container['Id']}/top")
+                for container in engine.call("GET", "/containers/json")
             )
             return [row[0] for table in tables for row in table["Processes"] if row[-1].startswith("httpd")]
 
@@ -298,7 +304,9 @@ async def test_owners_survive_a_move_between_remapped_and_rootless_docker() -> N
         assert await request(remapped, "GET") == "70:71 640 1"
         for starts, (source, target) in enumerate(((remapped, rootless), (rootless, remapped)), 2):
             await cluster.colla(target, "node", "contribute", "--environments", "container")
-            await eventually(lambda one=target: one.ask(has_containers), f"{target.name} offers containers")
+            await eventually(
+                lambda target=target: target.ask(has_containers), f"{target.name} offers containers"
+            )
             await cluster.colla(source, "node", "contribute", "--environments", "none")
             assert await request(target, "GET") == f"70:71 640 {starts}"
             assert [path.stat().st_uid for path in target.home.glob("**/live/data/own")] == [

@@ -65,12 +65,12 @@ class CalendarClient:
 
     def summaries(self) -> dict[str, str]:
         components = [event.icalendar_component for event in self.calendar().events()]
-        return {str(one["UID"]): str(one["SUMMARY"]) for one in components}
+        return {str(component["UID"]): str(component["SUMMARY"]) for component in components}
 
     def changed_since(self, token: str) -> tuple[str, set[str]]:
         """Return the current sync token, and the file names of the events that changed since `token`."""
         changes = self.calendar().objects_by_sync_token(token or None)
-        return changes.sync_token, {str(one.url).rpartition("/")[2] for one in changes}
+        return changes.sync_token, {str(change.url).rpartition("/")[2] for change in changes}
 
     def etag(self, uid: str) -> str | None:
         return self._session.get(f"{self.url}{CALENDAR}{uid}.ics").headers.get("ETag")
@@ -134,24 +134,26 @@ async def test_a_calendar_edited_through_two_replicas(group: list[RealNode], tmp
     await deploy_example(group[0], directory, 2)
     replicas = await eventually(lambda: both_run(group[0]), "two replicas run")
     proxies = [ReplicaProxy(endpoint_of(node, replicas[node.name])) for node in group]
-    one, two = clients = [CalendarClient(await proxy.open(), SENT_BY_NODES) for proxy in proxies]
+    first_client, second_client = clients = [
+        CalendarClient(await proxy.open(), SENT_BY_NODES) for proxy in proxies
+    ]
 
-    await asyncio.to_thread(one.create, "lunch", "Lunch")
+    await asyncio.to_thread(first_client.create, "lunch", "Lunch")
     await wait_until_all_show(clients, {"lunch": "Lunch"})
-    first = await asyncio.to_thread(one.etag, "lunch")
-    assert first and first == await asyncio.to_thread(two.etag, "lunch")
-    token, _ = await asyncio.to_thread(two.changed_since, "")
-    await asyncio.to_thread(two.edit, "lunch", "Late lunch")
+    first = await asyncio.to_thread(first_client.etag, "lunch")
+    assert first and first == await asyncio.to_thread(second_client.etag, "lunch")
+    token, _ = await asyncio.to_thread(second_client.changed_since, "")
+    await asyncio.to_thread(second_client.edit, "lunch", "Late lunch")
     await wait_until_all_show(clients, {"lunch": "Late lunch"})
-    assert (await asyncio.to_thread(two.changed_since, token))[1] == {"lunch.ics"}
+    assert (await asyncio.to_thread(second_client.changed_since, token))[1] == {"lunch.ics"}
     # A client with a stale ETag cannot overwrite the edit on any replica.
-    assert await asyncio.to_thread(one.put, "lunch", "Early lunch", If_Match=first) == 412
-    assert await asyncio.to_thread(one.put, "lunch", "Early lunch", If_None_Match="*") == 412
+    assert await asyncio.to_thread(first_client.put, "lunch", "Early lunch", If_Match=first) == 412
+    assert await asyncio.to_thread(first_client.put, "lunch", "Early lunch", If_None_Match="*") == 412
     agreed = await edit_concurrently(clients)
 
-    await asyncio.to_thread(two.create, "dinner", "Dinner")
+    await asyncio.to_thread(second_client.create, "dinner", "Dinner")
     await wait_until_all_show(clients, {"lunch": agreed, "dinner": "Dinner"})
-    await asyncio.to_thread(one.delete, "lunch")
+    await asyncio.to_thread(first_client.delete, "lunch")
     await wait_until_all_show(clients, {"dinner": "Dinner"})
 
     # Writes made through the failed node survive, and the calendar keeps working through the gateway.
@@ -169,7 +171,7 @@ async def test_a_calendar_edited_through_two_replicas(group: list[RealNode], tmp
         return True
 
     await eventually(edited, "an edit at the replica that is left")
-    await wait_until_all_show([left, one], {"dinner": "Supper"})
+    await wait_until_all_show([left, first_client], {"dinner": "Supper"})
     # It also works on the forwarded port that `colla open` offers to programs that cannot resolve
     # `*.localhost`.
     forward = await group[0].ask(lambda client: client.open_port_forward("calendar"))

@@ -61,7 +61,7 @@ async def group(
         await node.up()
         found.append((node, engine))
     for node, _ in found:
-        await eventually(lambda one=node: sees_nodes(one, 2), f"{node.name} sees both")
+        await eventually(lambda node=node: sees_nodes(node, 2), f"{node.name} sees both")
     yield found
     for node, engine in found:
         node.cut_power()

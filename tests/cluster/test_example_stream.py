@@ -87,7 +87,7 @@ async def test_playback_continues_when_serving_node_dies(group: list[RealNode], 
         assert {status for status, _ in served} == {206}
 
         replica = served[-1][1]
-        (victim,) = [one for one in serving if replicas[one.name].startswith(replica)]
+        (victim,) = [node for node in serving if replicas[node.name].startswith(replica)]
         asked_before = len(served)
         victim.cut_power()
         died_at = float(await page.evaluate("document.getElementById('video').currentTime"))
@@ -100,5 +100,5 @@ async def test_playback_continues_when_serving_node_dies(group: list[RealNode], 
         assert quality > 100
         assert await page.evaluate("document.getElementById('video').error") is None
         since = served[asked_before:]
-        assert any(status == 206 and one != replica for status, one in since)
+        assert any(status == 206 and responder != replica for status, responder in since)
         await browser.close()

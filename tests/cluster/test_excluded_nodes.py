@@ -63,7 +63,9 @@ async def test_owner_gets_the_writes_of_a_disallowed_node_back(tmp_path: Path, c
 
         async def is_reported() -> bool:
             status = await owner.ask(lambda client: client.get_status())
-            return ("unsent_writes", friend.name) in [(each.code, each.node) for each in status.findings]
+            return ("unsent_writes", friend.name) in [
+                (finding.code, finding.node) for finding in status.findings
+            ]
 
         await eventually(is_reported, "the owner's node reports the writes")
         (branch,) = (await cluster.wait_for_volume(owner, lambda report: report.branches)).branches

@@ -53,7 +53,7 @@ async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path)
 
     async def runs_programs() -> bool:
         reports = await attic.ask(lambda client: client.list_environments())
-        return any(one.isolation == "bubblewrap" for one in reports)
+        return any(report.isolation == "bubblewrap" for report in reports)
 
     try:
         output = await asyncio.to_thread(

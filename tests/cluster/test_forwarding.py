@@ -28,13 +28,15 @@ SUSPENDED_S = 25.0
 async def expect_path(node: RealNode, peer: RealNode, path: str, forwarder: RealNode | None = None) -> None:
     """Wait until both nodes report this path to each other."""
     wanted = (path, forwarder.name if forwarder else "")
-    for one, other in ((node, peer), (peer, node)):
+    for source, target in ((node, peer), (peer, node)):
 
-        async def has_path(one: RealNode = one, other: RealNode = other) -> bool:
-            nodes = await one.ask(lambda client: client.list_nodes())
-            return [(item.path, item.forwarder) for item in nodes if item.name == other.name] == [wanted]
+        async def has_path(source: RealNode = source, target: RealNode = target) -> bool:
+            nodes = await source.ask(lambda client: client.list_nodes())
+            return [(listed.path, listed.forwarder) for listed in nodes if listed.name == target.name] == [
+                wanted
+            ]
 
-        await eventually(has_path, f"{one.name} reaches {other.name} as {wanted}")
+        await eventually(has_path, f"{source.name} reaches {target.name} as {wanted}")
 
 
 async def count_forwarded_bytes(node: RealNode) -> int:
@@ -93,61 +95,63 @@ async def test_forwarders_behind_nat_replace_each_other_until_the_direct_path_re
         network = stack.enter_context(Network(INTERNET))
         places = {name: network.add(name) for name in ("b", "c")}
         places |= {name: network.add_nat_site(f"site-{name}").add(name) for name in ("one", "two")}
-        b, c, one, two = nodes = [RealNode(tmp_path, name, prefix) for name, prefix in places.items()]
+        b, c, forwarder, other_forwarder = nodes = [
+            RealNode(tmp_path, name, prefix) for name, prefix in places.items()
+        ]
         for node in nodes:
             stack.callback(node.cut_power)
         stack.callback(lambda: print(*(node.log_tail(25) for node in nodes), sep="\n"))
         network.drop_between("site-two", "c")
         b.create_group("circle", "hashing", everything())
         await b.up()
-        for node in (c, one, two):
+        for node in (c, forwarder, other_forwarder):
             invite = await b.ask(lambda client: client.create_invite(InviteRequest()))
             offer = Contribution() if node is c else FORWARDER
             node.prepare_to_join(invite.join_token, offer, member=f"member-of-{node.name}")
             await node.up()
         await expect_path(b, c, "direct")
 
-        # The link fails while it is open. `two` offers forwarding, but cannot reach `c`.
+        # The link fails while it is open. `other_forwarder` offers forwarding, but cannot reach `c`.
         network.drop_between("b", "c")
-        await expect_path(b, c, "forwarded", one)
+        await expect_path(b, c, "forwarded", forwarder)
         network.drop_between("site-two", "c", dropped=False)
-        await expect_path(two, c, "direct")
+        await expect_path(other_forwarder, c, "direct")
 
-        # A download starts through `one`, whose owner limits it and then pauses the node.
+        # A download starts through `forwarder`, whose owner limits it and then pauses the node.
         content = os.urandom(6_000_000)
         (tmp_path / "file").write_bytes(content)
         await b.ask(lambda client: client.put_object(tmp_path / "file", "file"))
-        await run_cli(one, "node", "contribute", "--upload", "50kB")
-        before = await count_forwarded_bytes(one)
+        await run_cli(forwarder, "node", "contribute", "--upload", "50kB")
+        before = await count_forwarded_bytes(forwarder)
         download = asyncio.create_task(c.ask(lambda client: client.get_object("file", tmp_path / "copy")))
 
         async def has_started() -> bool:
-            return await count_forwarded_bytes(one) > before + 300_000
+            return await count_forwarded_bytes(forwarder) > before + 300_000
 
         await eventually(has_started, "the download passes through the forwarder")
-        await run_cli(one, "node", "drain", "--now")
-        at_pause = await count_forwarded_bytes(one)
+        await run_cli(forwarder, "node", "drain", "--now")
+        at_pause = await count_forwarded_bytes(forwarder)
         assert at_pause < len(content)
-        await expect_path(b, c, "forwarded", two)
+        await expect_path(b, c, "forwarded", other_forwarder)
         await download
         assert (tmp_path / "copy").read_bytes() == content
-        assert await count_forwarded_bytes(one) == at_pause
+        assert await count_forwarded_bytes(forwarder) == at_pause
 
-        await run_cli(one, "node", "resume")
-        two.cut_power()
-        await expect_path(b, c, "forwarded", one)
+        await run_cli(forwarder, "node", "resume")
+        other_forwarder.cut_power()
+        await expect_path(b, c, "forwarded", forwarder)
 
         # Without a forwarder, `status` suggests a command, and that command restores the connection.
-        await run_cli(one, "node", "contribute", "--no-forwarding")
+        await run_cli(forwarder, "node", "contribute", "--no-forwarding")
 
         async def has_warning() -> bool:
             report = await c.ask(lambda client: client.get_status())
-            return any("no link between b and c" in one.text for one in report.findings)
+            return any("no link between b and c" in finding.text for finding in report.findings)
 
         await eventually(has_warning, "status names the missing connection")
         assert "colla node contribute --forwarding" in await run_cli(c, "status")
-        await run_cli(one, "node", "contribute", "--forwarding")
-        await expect_path(b, c, "forwarded", one)
+        await run_cli(forwarder, "node", "contribute", "--forwarding")
+        await expect_path(b, c, "forwarded", forwarder)
 
         network.drop_between("b", "c", dropped=False)
         await expect_path(b, c, "direct")

@@ -66,7 +66,7 @@ class Incident:
         assert step in STEPS
         self.followed.add(step)
         return await self.run(
-            self.attic, *(value if one.isupper() else one for one in step.split()), *options
+            self.attic, *(value if word.isupper() else word for word in step.split()), *options
         )
 
     async def add(self, name: str, inviter: RealNode, request: InviteRequest, member: str = "") -> RealNode:
@@ -83,16 +83,20 @@ class Incident:
         return node
 
     async def has_node(self, name: str) -> bool:
-        return name in [one.name for one in await self.attic.ask(Client.list_nodes)]
+        return name in [node.name for node in await self.attic.ask(Client.list_nodes)]
 
     def runs_delivered_caddy(self) -> bool:
         delivered = str(self.attic.directory / "releases")
-        commands = (one.info["cmdline"] or () for one in psutil.process_iter(["cmdline"]))
-        return any("--config" in words and any(delivered in one for one in words) for words in commands)
+        commands = (process.info["cmdline"] or () for process in psutil.process_iter(["cmdline"]))
+        return any(
+            "--config" in words and any(delivered in argument for argument in words) for words in commands
+        )
 
     async def assert_locked_out(self, node: RealNode) -> None:
         async def knows() -> bool:
-            return any(one.code == "node_excluded" for one in (await node.ask(Client.get_status)).findings)
+            return any(
+                finding.code == "node_excluded" for finding in (await node.ask(Client.get_status)).findings
+            )
 
         assert not await self.has_node(node.name)
         await eventually(knows, f"{node.name} learns of its removal")
@@ -150,7 +154,7 @@ async def add_node_for_anna(incident: Incident, eve: RealNode) -> None:
     async def find_request() -> list[Finding]:
         findings = (await incident.attic.ask(Client.get_status)).findings
         is_refused = (node.directory / "api.sock").exists() and (await node.ask(Client.get_node)).join_error
-        return [one for one in findings if one.code == "node_unconfirmed" and is_refused]
+        return [finding for finding in findings if finding.code == "node_unconfirmed" and is_refused]
 
     (request,) = await eventually(find_request, "Anna is asked")
     assert not await incident.has_node(node.name) and await fetch_front_page(node, "diary") is None
@@ -241,7 +245,7 @@ async def remove_thief(incident: Incident) -> None:
     assert "anna removed the node thiefs-pc" in await incident.follow("group audit")
 
     def list_valid(listing: str) -> list[dict[str, str]]:
-        return [one for one in json.loads(listing) if one["status"] in ("valid", "open")]
+        return [credential for credential in json.loads(listing) if credential["status"] in ("valid", "open")]
 
     (token,) = list_valid(await incident.run(attic, "token", "ls", "--json"))
     (invite,) = list_valid(await incident.run(attic, "invite", "ls", "--json"))

@@ -139,9 +139,9 @@ async def test_reachable_node_serves_installer_for_offline_inviter(tmp_path: Pat
             assert await run_in_shell(line, friend) == f"join {join_token}"
             assert kind.count_forwarded_ports() == 2
             async with attic.client() as client:
-                for one in await client.list_invites():
-                    if one.status == "open":
-                        await client.revoke_invite(one.id)
+                for listed_invite in await client.list_invites():
+                    if listed_invite.status == "open":
+                        await client.revoke_invite(listed_invite.id)
             await eventually(
                 lambda: asyncio.to_thread(lambda: kind.count_forwarded_ports() == 1),
                 "only the UDP port is open",

@@ -42,7 +42,7 @@ def write_site(tmp_path: Path) -> Path:
 
 async def list_statuses(node: RealNode) -> dict[str, str]:
     (domain,) = await node.ask(lambda client: client.list_domains())
-    return {one.node_name: one.status for one in domain.gateways}
+    return {gateway.node_name: gateway.status for gateway in domain.gateways}
 
 
 async def wait_for_finding(node: RealNode, status: str, text: str) -> Finding:
@@ -51,7 +51,9 @@ async def wait_for_finding(node: RealNode, status: str, text: str) -> Finding:
 
     async def find() -> Finding | None:
         seen[:] = [
-            one for one in await node.ask(lambda client: client.check_domain(DOMAIN)) if one.status == status
+            check
+            for check in await node.ask(lambda client: client.check_domain(DOMAIN))
+            if check.status == status
         ]
         return seen[0] if seen and text in seen[0].text else None
 
@@ -77,7 +79,7 @@ async def wait_for_refusal(internet: SmallInternet, gateway: str) -> None:
 
 
 def find_caddy(node: RealNode) -> psutil.Process:
-    (caddy,) = (one for one in node.find_processes() if one.name() == "caddy")
+    (caddy,) = (process for process in node.find_processes() if process.name() == "caddy")
     return caddy
 
 
@@ -103,7 +105,9 @@ async def test_three_gateways_share_challenges_and_outlive_each_other(tmp_path: 
         assert f"Its address is {URL}" in deployed.stderr
         certificates = {name: await fetch_certificate(internet, name) for name in internet.nodes}
         assert "secure: true" in await internet.browse(URL)
-        assert len({one.public_key().public_numbers().x for one in certificates.values()}) == 3
+        assert (
+            len({certificate.public_key().public_numbers().x for certificate in certificates.values()}) == 3
+        )
         assert (await internet.fetch(URL, "-o", "/dev/null", "-w", "%{http_version}")).stdout == "2"
         assert ":8643 " in (await internet.run("attic", "ss", "-ltn")).stdout, "it needed no low port"
 
@@ -120,7 +124,8 @@ async def test_three_gateways_share_challenges_and_outlive_each_other(tmp_path: 
         finding = await wait_for_finding(vps, "problem", "the address of cloud, which is not serving")
         assert f"delete the A record with {internet.addresses['cloud']}" in finding.hint
         assert any(
-            "cloud, a gateway" in one.text for one in await vps.ask(lambda client: client.run_diagnostics())
+            "cloud, a gateway" in check.text
+            for check in await vps.ask(lambda client: client.run_diagnostics())
         )
         assert await fetch_certificate(internet, "attic") == certificates["attic"]
 
@@ -185,7 +190,7 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
         checked = await internet.run_colla(vps, "domain", "check", DOMAIN)
         print(checked.stdout, checked.stderr)
         assert checked.returncode == 1 and "Run `colla node contribute --https` on attic." in checked.stderr
-        assert not any(one.name() == "caddy" for one in attic.find_processes())
+        assert not any(process.name() == "caddy" for process in attic.find_processes())
         assert (await internet.run_colla(attic, "node", "contribute", "--https")).returncode == 0
 
         finding = await wait_for_finding(vps, "problem", "DNS does not list")
@@ -305,7 +310,9 @@ async def test_another_member_cannot_lead_a_gateway_into_its_lan(tmp_path: Path)
             f"https://{internet.addresses['vps']}:8080/": f"{internet.addresses['vps']}:8080 is refused",
         }.items():
             await enter(eve, directory)
-            await eventually(lambda one=reason: one in vps.log_tail(200) or received.read_text(), reason)
+            await eventually(
+                lambda reason=reason: reason in vps.log_tail(200) or received.read_text(), reason
+            )
             assert received.read_text() == ""
 
         await enter(vps, f"https://{LAN_DEVICE}:8080/")

@@ -102,17 +102,23 @@ class FloodedGateway:
             done = await internet.run_colla(shed, *words)
             assert done.returncode == 0, done.stderr
         for port in (DNS, HTTP, HTTPS, PLAIN, TCP, UDP):
-            await eventually(lambda one=port: self.visit(one), f"port {port} serves a visitor")
+            await eventually(lambda port=port: self.visit(port), f"port {port} serves a visitor")
         # The process that has ordered the certificate ends soon, which would hide growth.
-        self._processes = [one for one in vps.find_processes() if "acme" not in " ".join(one.cmdline())]
-        assert "caddy" in [one.name() for one in self._processes]
-        self._idle_bytes = {one: one.memory_info().rss for one in self._processes}
+        self._processes = [
+            process for process in vps.find_processes() if "acme" not in " ".join(process.cmdline())
+        ]
+        assert "caddy" in [process.name() for process in self._processes]
+        self._idle_bytes = {process: process.memory_info().rss for process in self._processes}
 
     async def track_growth(self, port: int, samples_mib: list[int]) -> None:
         """Sample the growth of the processes behind a port, including what earlier floods have left."""
-        processes = [one for one in self._processes if port in (HTTP, HTTPS) or one.name() != "caddy"]
+        processes = [
+            process for process in self._processes if port in (HTTP, HTTPS) or process.name() != "caddy"
+        ]
         while True:
-            samples_mib.append(sum(one.memory_info().rss - self._idle_bytes[one] for one in processes) >> 20)
+            samples_mib.append(
+                sum(process.memory_info().rss - self._idle_bytes[process] for process in processes) >> 20
+            )
             await asyncio.sleep(0.1)
 
     async def visit(self, port: int) -> bool:
@@ -131,7 +137,7 @@ class FloodedGateway:
         if not is_ipv6:
             return prefix, self.internet.addresses["vps"], [self.internet.addresses[name]]
         sources = [f"{INTERNET6}:0:{len(self.internet.addresses)}::{number}" for number in range(1, 31)]
-        script = "; ".join(f"ip address add {one}/32 dev home0 nodad" for one in sources)
+        script = "; ".join(f"ip address add {address}/32 dev home0 nodad" for address in sources)
         assert (await self.internet.run(name, "sh", "-ec", script)).returncode == 0
         return prefix, f"{INTERNET6}::1", sources
 
@@ -199,7 +205,9 @@ async def test_one_client_neither_locks_out_others_nor_fills_memory(
     attacker = await asyncio.create_subprocess_exec(*command, stdin=-1, stdout=-1)
     try:
         await attacker.stdout.readline()
-        served_s = [one for one in await visit_repeatedly(gateway, port) if one is not None]
+        served_s = [
+            duration_s for duration_s in await visit_repeatedly(gateway, port) if duration_s is not None
+        ]
     finally:
         tracking.cancel()
         attacker.stdin.close()

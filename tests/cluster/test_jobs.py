@@ -70,8 +70,8 @@ async def wait_for_run(node: RealNode, service: str, job: str, state: str, *skip
     async def find() -> JobRunInfo | None:
         await asyncio.sleep(0.5)
         found = await node.ask(lambda client: client.list_jobs(service))
-        runs = next(one.runs for one in found.jobs if one.name == job)
-        return next((one for one in runs if one.state == state and one.node not in skipped_nodes), None)
+        runs = next(listed.runs for listed in found.jobs if listed.name == job)
+        return next((run for run in runs if run.state == state and run.node not in skipped_nodes), None)
 
     return await eventually(find, f"a run of {job} is {state}", 180.0)
 

@@ -54,7 +54,11 @@ def make_web_image() -> dict[str, bytes]:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesCluster]:
     """The cluster with the shipped namespace, quota and permissions, but without the node."""
     with run_cluster(tmp_path_factory.mktemp("kube")) as cluster:
-        objects = [one for one in yaml.safe_load_all(MANIFESTS.read_text()) if one["kind"] != "StatefulSet"]
+        objects = [
+            manifest
+            for manifest in yaml.safe_load_all(MANIFESTS.read_text())
+            if manifest["kind"] != "StatefulSet"
+        ]
         cluster.run("kubectl", "apply", "-f", "-", text=yaml.safe_dump_all(objects))
         yield cluster
 
@@ -78,9 +82,9 @@ def test_conformance_suite_passes(cluster: KubernetesCluster, web_image: str, tm
     artifact = oci.write_directory(tmp_path / "image", make_web_image())
     done = cluster.attempt(*as_account(cluster, "colla"), *suite, "--artifact", artifact, *ENVIRONMENT)
     outcomes = [json.loads(line) for line in done.stdout.splitlines()]
-    assert [one for one in outcomes if one["verdict"] == "failed"] == []
+    assert [outcome for outcome in outcomes if outcome["verdict"] == "failed"] == []
     assert (done.returncode, len(outcomes)) == (0, len(CHECKS)), done.stderr
-    skipped = {one["name"] for one in outcomes if one["verdict"] == "skipped"}
+    skipped = {outcome["name"] for outcome in outcomes if outcome["verdict"] == "skipped"}
     assert skipped == {"prepare", "change_capture", "freeze", "stats", "signals", "secret_protection"}
     assert cluster.list_objects("pods,secrets,networkpolicies") == []
 
@@ -193,7 +197,9 @@ async def group(cluster: KubernetesCluster, node_image: str, tmp_path: Path) -> 
             nodes = await group.gateway.ask(lambda client: client.list_nodes())
             # The node restarts once after it has joined, and only then logs to its container.
             ready = " is up" in cluster.attempt("kubectl", "logs", "colla-0").stdout
-            return ready and any("kubernetes" in one.environments and one.status == "online" for one in nodes)
+            return ready and any(
+                "kubernetes" in node.environments and node.status == "online" for node in nodes
+            )
 
         await eventually(is_contributing, "the cluster contributes", 240)
         yield group

@@ -62,7 +62,7 @@ async def game_cluster(
 
         async def is_tolerant() -> bool:
             reports = await cluster.nodes[0].ask(lambda client: client.get_fault_tolerance())
-            return [one.outcome for one in reports] == ["survives"]
+            return [report.outcome for report in reports] == ["survives"]
 
         await eventually(is_tolerant, "another node could take over")
         yield cluster
@@ -117,7 +117,8 @@ async def test_unsent_writes_are_reported_and_kept(tmp_path: Path, how: str) -> 
             await first.stop()
             assert warning in first.log_tail()
         else:
-            down = await start_command(first, "down", *[how] * (how == "--force"))
+            options = [how] if how == "--force" else []
+            down = await start_command(first, "down", *options)
             if how == "Ctrl-C":
                 assert down.stdout is not None
                 await down.stdout.readuntil(b"sending the last writes")
@@ -126,7 +127,8 @@ async def test_unsent_writes_are_reported_and_kept(tmp_path: Path, how: str) -> 
 
         async def is_reported() -> bool:
             return any(
-                warning in one.text for one in (await other.ask(lambda client: client.get_status())).findings
+                warning in finding.text
+                for finding in (await other.ask(lambda client: client.get_status())).findings
             )
 
         assert await list_saved_sizes(cluster, other) == []

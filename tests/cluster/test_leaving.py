@@ -77,7 +77,7 @@ async def test_branch_is_refused_at_once_with_advice_that_works(tmp_path: Path) 
         await primary.ask(lambda client: client.restore_volume("wiki", snapshot))
         with pytest.raises(CollaError, match="the branch wiki@branch-") as refusal:
             await primary.ask(lambda client: client.check_leave())
-        export, remove = (one.split()[1:] for one in re.findall("`(.*?)`", refusal.value.hint))
+        export, remove = (command.split()[1:] for command in re.findall("`(.*?)`", refusal.value.hint))
         for words in ([*export, "saved.tar"], [*remove, "--yes"]):
             command = [sys.executable, "-m", "colla", *words, "--home", primary.home]
             await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, check=True)

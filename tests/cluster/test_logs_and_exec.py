@@ -113,7 +113,7 @@ async def test_logs_and_stats_of_all_replicas(group: list[RealNode], tmp_path: P
                 heard[line.node] = None
 
     following = asyncio.create_task(follow())
-    (other,) = [each for each in group[1:] if each.name in runs][:1] or [group[1]]
+    (other,) = [node for node in group[1:] if node.name in runs][:1] or [group[1]]
     try:
         await ask_until_each_answered(other, heard, 1)
         assert heard and set(heard) <= set(runs)
@@ -122,7 +122,7 @@ async def test_logs_and_stats_of_all_replicas(group: list[RealNode], tmp_path: P
         await asyncio.gather(following, return_exceptions=True)
 
     # Other members see only their own node's logs, and a note that explains why.
-    non_owner = next(each for each in group[1:])
+    non_owner = next(node for node in group[1:])
     lines = await lines_of(non_owner)
     elsewhere = [line for line in lines if line.node != non_owner.name]
     assert elsewhere and {line.stream for line in elsewhere} == {"note"}

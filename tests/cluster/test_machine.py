@@ -225,7 +225,7 @@ async def test_power_cut_of_the_only_disk_loses_no_row_of_postgresql(group: Mach
     await run_sql("INSERT INTO accounts (balance) SELECT 0 FROM generate_series(1, 10000)")
     await assert_is_tracked(group, "ledger")
     report = await attic.ask(lambda client: client.get_volume("ledger"))
-    assert [one.node for one in report.replicas if one.has_data] == [HOST_NAME]
+    assert [replica.node for replica in report.replicas if replica.has_data] == [HOST_NAME]
     async with asyncio.TaskGroup() as tasks:
         writers = [tasks.create_task(write_forever(client)) for client in range(3)]
         await eventually(lambda: len(confirmed) >= 50, "rows are confirmed")
@@ -327,4 +327,4 @@ async def test_uninstall_refuses_the_last_copy_and_then_leaves_nothing(group: Ma
     assert leftovers == ""
     await group.write_until_confirmed(attic)
     assert await group.find_lost_notes(attic) == []
-    assert HOST_NAME not in [one.name for one in await attic.ask(lambda client: client.list_nodes())]
+    assert HOST_NAME not in [node.name for node in await attic.ask(lambda client: client.list_nodes())]

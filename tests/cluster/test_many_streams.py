@@ -99,7 +99,7 @@ class StreamCluster:
     def print_memory(self, when: str) -> None:
         for node in (self.gateway, self.runner):
             own = psutil.Process(node.process.pid).memory_info().rss
-            rest = sum(one.memory_info().rss for one in node.find_processes()) - own
+            rest = sum(process.memory_info().rss for process in node.find_processes()) - own
             print(f"{when}: {node.name} {own >> 20} MiB, its other processes {rest >> 20} MiB")
 
 

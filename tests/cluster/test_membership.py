@@ -32,14 +32,14 @@ async def catalog(node: RealNode) -> dict[str, tuple[str, bool]]:
 
 
 async def members(node: RealNode) -> dict[str, str]:
-    return {one.name: one.role for one in await node.ask(lambda client: client.list_members())}
+    return {member.name: member.role for member in await node.ask(lambda client: client.list_members())}
 
 
 async def get_exclusion_reason(node: RealNode) -> str | None:
     """Return why the node is no longer in the group, or None while it is a member or has a link."""
     report = await node.ask(lambda client: client.get_node())
-    others = [one for one in await node.ask(lambda client: client.list_nodes()) if not one.me]
-    return report.join_error if not report.joined and not any(one.path for one in others) else None
+    others = [peer for peer in await node.ask(lambda client: client.list_nodes()) if not peer.me]
+    return report.join_error if not report.joined and not any(peer.path for peer in others) else None
 
 
 def site(tmp_path: Path) -> Path:
@@ -68,7 +68,7 @@ async def test_removed_member_is_disconnected_and_service_awaits_transfer(tmp_pa
         assert await catalog(third) == {"web": ("member-of-home2", False)}
 
         async def at_rest() -> bool:
-            return all([(await one.ask(lambda client: client.get_node())).replicas == 0 for one in nodes])
+            return all([(await node.ask(lambda client: client.get_node())).replicas == 0 for node in nodes])
 
         await eventually(at_rest, "its service stops everywhere, on its own node too")
         await first.ask(lambda client: client.transfer_service("web"))
@@ -119,10 +119,10 @@ async def test_removed_members_writes_during_partition_are_discarded(tmp_path: P
                 node.prepare_to_join(answer.join_token, everything(), member=f"member-of-{node.name}")
                 await node.up()
             for node in nodes:
-                await eventually(lambda one=node: sees_nodes(one, 3), f"{node.name} sees all")
+                await eventually(lambda node=node: sees_nodes(node, 3), f"{node.name} sees all")
             await deploy(third, site(tmp_path), "before", 1)
             for node in nodes:
-                await eventually(lambda one=node: knows(one, "before"), "all know what was before")
+                await eventually(lambda node=node: knows(node, "before"), "all know what was before")
 
             network.partition(["home2", "home3"])
             await deploy(third, site(tmp_path), "during", 1)
@@ -138,7 +138,7 @@ async def test_removed_members_writes_during_partition_are_discarded(tmp_path: P
             print(f"known everywhere {time.monotonic() - healed:.1f} s after healing")
             for node in (first, second):
                 assert await catalog(node) == {"before": ("member-of-home3", False)}
-                statuses = [one.status for one in await node.ask(lambda client: client.list_invites())]
+                statuses = [invite.status for invite in await node.ask(lambda client: client.list_invites())]
                 assert "open" not in statuses
             why = await eventually(lambda: get_exclusion_reason(third), "the removed one is told")
             assert why == "anna removed member-of-home3 from the group."

@@ -60,7 +60,7 @@ async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
     try:
         await deploy_app(nodes[0], tmp_path, "app")
         for node in nodes:
-            await eventually(lambda one=node: fetch_front_page(one, "app"), "the app responds")
+            await eventually(lambda node=node: fetch_front_page(node, "app"), "the app responds")
         yield nodes
     finally:
         for node in nodes:
@@ -95,7 +95,7 @@ async def get_gateway(node: RealNode) -> str:
 @contextmanager
 def run_prometheus(directory: Path, scrape_configs: list[str]) -> Iterator[str]:
     """Run Prometheus with the configurations that `colla metrics --enable` printed, and yield its URL."""
-    jobs = "".join(one.removeprefix("scrape_configs:\n") for one in scrape_configs)
+    jobs = "".join(config.removeprefix("scrape_configs:\n") for config in scrape_configs)
     (directory / "prometheus.yml").write_text(f"global:\n  scrape_interval: 3s\nscrape_configs:\n{jobs}")
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
@@ -127,7 +127,7 @@ async def expect(prometheus: str, expression: str) -> None:
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="Prometheus is not installed")
 async def test_prometheus_scrapes_a_group(group: list[RealNode], tmp_path: Path) -> None:
-    configs = [await run_colla(one, "metrics", "--enable", "--listen", "127.0.0.1:0") for one in group]
+    configs = [await run_colla(node, "metrics", "--enable", "--listen", "127.0.0.1:0") for node in group]
     endpoint = await group[1].ask(lambda client: client.get_metrics_endpoint())
     gateway = await get_gateway(group[1])
     url = f"http://{endpoint.listen}/metrics"
@@ -192,12 +192,12 @@ async def check_usage(group: list[RealNode]) -> None:
     async def is_measured() -> bool:
         await fetch_front_page(group[2], "app")
         report = await group[0].ask(lambda client: client.get_usage("app"))
-        parts = {one.name: one.current for one in report.services[0].nodes}
+        parts = {usage.name: usage.current for usage in report.services[0].nodes}
         return bool(len(parts) == 3 and parts[runner].cpu_cores and parts["home3"].requests_per_s)
 
     await eventually(is_measured, "CPU and requests are measured")
     report = json.loads(await run_colla(group[0], "stats", "--json"))
-    assert [one["usage"]["name"] for one in report["nodes"]] == ["home1", "home2", "home3"]
+    assert [node["usage"]["name"] for node in report["nodes"]] == ["home1", "home2", "home3"]
     assert report["nodes"][0]["memory_bytes"] == psutil.virtual_memory().total
     usage = report["services"][0]["usage"]
     assert usage["current"]["memory_bytes"] > 1e6 and usage["current"]["disk_bytes"] >= len(APP)
@@ -205,7 +205,7 @@ async def check_usage(group: list[RealNode]) -> None:
     assert "MEMORY    ···" in await run_colla(group[0], "stats", "app", terminal=True)
     assert "home2" in await run_colla(group[0], "stats", terminal=True)
     (other,) = (await group[1].ask(lambda client: client.get_usage("app"))).services
-    assert other.is_partial and [one.name for one in other.nodes] == ["home2"]
+    assert other.is_partial and [usage.name for usage in other.nodes] == ["home2"]
 
 
 async def test_incidents_and_usage_of_a_group(group: list[RealNode], tmp_path: Path) -> None:
@@ -231,8 +231,8 @@ async def test_incidents_and_usage_of_a_group(group: list[RealNode], tmp_path: P
     await wait_for_incident(group[1], "loop", 1, "deactivated")
 
     (runner,) = await get_replica_locations(group[0], "app")
-    victim = next(one for one in group if one.name == runner)
-    others = [one for one in group if one is not victim]
+    victim = next(node for node in group if node.name == runner)
+    others = [node for node in group if node is not victim]
     victim.cut_power()
     incident = await wait_for_incident(others[0], "app", 1, "resolved")
     assert incident.cause.startswith((f"{runner} went offline", f"{runner} stopped responding"))
@@ -244,7 +244,7 @@ async def test_incidents_and_usage_of_a_group(group: list[RealNode], tmp_path: P
     await eventually(lambda: sees_nodes(victim, 3), "the node is back")
     stored = victim.directory / "monitoring" / "availability"
     await eventually(
-        lambda: any(incident.cause.encode() in one.read_bytes() for one in stored.glob("[0-9a-f]" * 32)),
+        lambda: any(incident.cause.encode() in path.read_bytes() for path in stored.glob("[0-9a-f]" * 32)),
         "the incident is on its disk",
     )
     for node in group:

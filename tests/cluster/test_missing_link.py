@@ -38,7 +38,7 @@ async def test_service_recovers_after_its_primary_was_suspended_and_why_names_th
             hub,
             lambda report: (
                 report.primary == hub.name
-                and [one.role for one in report.replicas if one.has_data] == ["voter"] * 3
+                and [replica.role for replica in report.replicas if replica.has_data] == ["voter"] * 3
             ),
         )
         assert not await cluster.find_lost_notes(hub)

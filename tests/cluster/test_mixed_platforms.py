@@ -57,7 +57,7 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
         pytest.skip(problem)
     base = tmp_path_factory.mktemp("mixed")
     bundles = emulation.build_bundles(base / "dist", PLATFORMS)
-    files = [str(bundles / name_bundle_file(one)) for one in PLATFORMS]
+    files = [str(bundles / name_bundle_file(platform)) for platform in PLATFORMS]
     with emulation.emulate_arm64(base / "arm64") as prefix:
         attic = InstalledNode(base, "attic", "club")
         pi = InstalledNode(base, "pi", "club", prefix)
@@ -84,7 +84,7 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
 
 async def move_to(target: RealNode, nodes: Sequence[RealNode], service: str) -> None:
     """Pause all nodes but `target`, and wait until every node finds the service's only replica there."""
-    for node in sorted(nodes, key=lambda one: one is not target):
+    for node in sorted(nodes, key=lambda node: node is not target):
         async with node.client() as client:
             await client.contribute(
                 replace((await client.get_node()).contribution, paused=node is not target)
@@ -94,7 +94,7 @@ async def move_to(target: RealNode, nodes: Sequence[RealNode], service: str) -> 
         return list(await get_replica_locations(observer, service)) == [target.name]
 
     for node in nodes:
-        await eventually(lambda one=node: is_there(one), f"{node.name} finds {service} on {target.name}")
+        await eventually(lambda node=node: is_there(node), f"{node.name} finds {service} on {target.name}")
 
 
 async def fetch_from_all(nodes: Sequence[RealNode], service: str) -> set[str]:
@@ -106,13 +106,13 @@ async def fetch_from_all(nodes: Sequence[RealNode], service: str) -> set[str]:
         response = await node.fetch(service)
         return response.text if response.status == 200 else None
 
-    return {await eventually(lambda one=node: fetch(one), f"{node.name} gets {service}") for node in nodes}
+    return {await eventually(lambda node=node: fetch(node), f"{node.name} gets {service}") for node in nodes}
 
 
 async def test_invite_installs_the_same_release_on_each_platform(nodes: MixedGroup) -> None:
-    listed = {one.name: one for one in await nodes.attic.ask(lambda client: client.list_nodes())}
+    listed = {node.name: node for node in await nodes.attic.ask(lambda client: client.list_nodes())}
     assert [listed[node.name].platform for node in nodes] == list(PLATFORMS)
-    assert len({one.version for one in listed.values()}) == 1
+    assert len({node.version for node in listed.values()}) == 1
 
 
 async def test_node_that_joins_later_is_named_if_it_cannot_run_a_service(nodes: MixedGroup) -> None:

@@ -57,7 +57,7 @@ def write_project(project: Path) -> str:
 
 
 def has_private_bytes(node: RealNode) -> bool:
-    return any(PRIVATE_BYTES in one.read_bytes() for one in node.home.rglob("*") if one.is_file())
+    return any(PRIVATE_BYTES in path.read_bytes() for path in node.home.rglob("*") if path.is_file())
 
 
 async def test_data_moves_in_although_the_command_is_killed(tmp_path: Path) -> None:
@@ -112,4 +112,4 @@ async def test_data_moves_in_although_the_command_is_killed(tmp_path: Path) -> N
         assert "instance/server.key is not applied" in await run_cli(attic, "deploy", project)
         assert await fetch_front_page(attic, "diary") == digest
         assert has_private_bytes(cellar) and not has_private_bytes(friend)
-        assert any(one.is_file() and APP.encode() in one.read_bytes() for one in friend.home.rglob("*"))
+        assert any(path.is_file() and APP.encode() in path.read_bytes() for path in friend.home.rglob("*"))

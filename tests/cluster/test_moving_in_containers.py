@@ -94,7 +94,7 @@ async def check_moving_back(cluster: ContainerCluster, project: Path, rows: str)
     await cluster.colla(anna, "stop", "board")
     await cluster.colla(anna, "volume", "export", "board", str(archive := project / "board.tar"))
     names = (await run_as(anna, cluster, "tar", "-tf", str(archive))).split()
-    (inner,) = [one for one in names if re.fullmatch(r"volumes/uploads-\w+/", one)]
+    (inner,) = [name for name in names if re.fullmatch(r"volumes/uploads-\w+/", name)]
     await podman("rm", "db")
     await podman("volume", "rm", "board_rows")
     await run_as(anna, cluster, "sh", "-ec", 'cd "$0"; mv uploads uploads.old; mkdir uploads', str(project))

@@ -55,7 +55,9 @@ async def join(node: RealNode, inviter: RealNode, contribution: Contribution) ->
 async def paths(node: RealNode) -> dict[str, str]:
     """Return the link type to each other node that is online or suspected, by node name."""
     reports = await node.ask(lambda client: client.list_nodes())
-    return {one.name: one.path for one in reports if not one.me and one.status in ("online", "suspected")}
+    return {
+        node.name: node.path for node in reports if not node.me and node.status in ("online", "suspected")
+    }
 
 
 async def expect(node: RealNode, **expected: str) -> None:

@@ -85,7 +85,7 @@ def chunk_files(node: RealNode) -> list[Path]:
 
 def holders(nodes: list[RealNode], object_id: str) -> list[RealNode]:
     """Return the nodes that store the complete object."""
-    return [one for one in nodes if (one.directory / "objects" / "held" / object_id).exists()]
+    return [node for node in nodes if (node.directory / "objects" / "held" / object_id).exists()]
 
 
 def flip_bit(path: Path, seed: int = 0) -> None:
@@ -129,7 +129,7 @@ async def test_corrupt_chunks_are_detected_never_served_and_repaired(
     for node in trio:
         await node.ask(lambda client: client.check_objects())
     for node in trio:
-        await eventually(lambda one=node: _is_whole(one, good), f"{node.name} is healed by the others")
+        await eventually(lambda node=node: _is_whole(node, good), f"{node.name} is healed by the others")
     await anna.ask(lambda client: client.get_object("things", tmp_path / "again"))
     assert digest_of(tmp_path / "again/large") == digest_of(source / "large")
 
@@ -181,7 +181,7 @@ async def test_named_objects_are_shared_replaced_and_removed(trio: list[RealNode
 
     async def is_replaced() -> bool:
         versions = await anna.ask(lambda client: client.list_object_versions("holidays/2026"))
-        return [one.status for one in versions] == ["current", "earlier"]
+        return [version.status for version in versions] == ["current", "earlier"]
 
     await eventually(is_replaced, "the first owner sees who replaced it")
     await anna.ask(lambda client: client.remove_object("holidays/2026", replace=True))
@@ -194,7 +194,7 @@ async def test_named_objects_are_shared_replaced_and_removed(trio: list[RealNode
 
 async def test_only_recipients_can_decrypt_an_object(trio: list[RealNode], tmp_path: Path) -> None:
     anna, ben, carl = trio
-    names = [(await one.ask(lambda client: client.get_node())).member_name for one in trio]
+    names = [(await node.ask(lambda client: client.get_node())).member_name for node in trio]
     secret = make_file(tmp_path / "secret", 3, seed=4711)
     async with anna.client() as client:
         put = await client.put_object(secret, "secret", encrypted_for=(names[1],))
@@ -247,7 +247,7 @@ async def test_object_survives_losing_two_holders_during_and_after_put(
     for node in first[:2]:
         node.cut_power()
     put = await putting
-    left = [one for one in five if one not in first[:2]]
+    left = [node for node in five if node not in first[:2]]
     assert put.copies == put.desired_copies == 3
     # On a fast machine, one node may acknowledge its copy before it dies, which leaves only two for a long
     # time.
@@ -258,9 +258,9 @@ async def test_object_survives_losing_two_holders_during_and_after_put(
         shutil.rmtree(node.directory / "objects")
         await node.up()
     for node in five:
-        await eventually(lambda one=node: sees_nodes(one, 5), f"{node.name} sees all again")
+        await eventually(lambda node=node: sees_nodes(node, 5), f"{node.name} sees all again")
     # Two holders die permanently. The last one serves the object, and new copies are made.
-    dead = [one for one in left if one is not kept[-1]]
+    dead = [node for node in left if node is not kept[-1]]
     survivors = [kept[-1], *first[:2]]
     for node in dead:
         node.cut_power()
@@ -278,7 +278,7 @@ async def test_object_survives_losing_two_holders_during_and_after_put(
 
 async def _nodes_fetching(nodes: list[RealNode]) -> list[RealNode] | None:
     """Return the nodes that store part of a large object, or None if there are fewer than two."""
-    found = [one for one in nodes if len(chunk_files(one)) > 2]
+    found = [node for node in nodes if len(chunk_files(node)) > 2]
     return found if len(found) >= 2 else None
 
 
@@ -296,10 +296,10 @@ async def test_put_and_get_resume_after_a_crash(alone: list[RealNode], tmp_path:
     client.kill()
     await client.wait()
     # The node owns the transfer, so it continues without the client.
-    (running,) = await anna.ask(lambda one: one.list_transfers())
+    (running,) = await anna.ask(lambda client: client.list_transfers())
     assert (running.kind, running.name) == ("put", "large")
     assert anna.process is not None
-    os.kill((await anna.ask(lambda one: one.get_node())).pid, signal.SIGKILL)
+    os.kill((await anna.ask(lambda client: client.get_node())).pid, signal.SIGKILL)
     anna.process.wait()
     stored = {path: path.stat().st_mtime_ns for path in chunk_files(anna)}
     assert len(stored) > 100
@@ -307,20 +307,22 @@ async def test_put_and_get_resume_after_a_crash(alone: list[RealNode], tmp_path:
     await eventually(lambda: sees_nodes(anna, 3), "the node is back")
     kept = {path: path.stat().st_mtime_ns for path in chunk_files(anna)}
     assert len(kept) >= len(stored) - 8, "what had been stored is still there"
-    put = await anna.ask(lambda one: one.put_object(source, "large"))
+    put = await anna.ask(lambda client: client.put_object(source, "large"))
     assert put.copies == 3
     now = {path: path.stat().st_mtime_ns for path in chunk_files(anna)}
     assert all(now[path] == at for path, at in kept.items()), "and was not stored again"
     # An interrupted download resumes too.
     for node in alone:
-        await eventually(lambda one=node: has_copies(one, "large", 3), "all have it")
+        await eventually(lambda node=node: has_copies(node, "large", 3), "all have it")
     newcomer = RealNode(tmp_path, "home9")
-    answer = await anna.ask(lambda one: one.create_invite(InviteRequest()))
+    answer = await anna.ask(lambda client: client.create_invite(InviteRequest()))
     newcomer.prepare_to_join(answer.join_token, Contribution(), member="newcomer")
     try:
         await newcomer.up()
         await eventually(lambda: sees_nodes(newcomer, 4), "the newcomer sees all")
-        getting = asyncio.create_task(newcomer.ask(lambda one: one.get_object("large", tmp_path / "out")))
+        getting = asyncio.create_task(
+            newcomer.ask(lambda client: client.get_object("large", tmp_path / "out"))
+        )
         await eventually(lambda: _has_chunks(newcomer, 60), "a part came")
         newcomer.cut_power()
         with pytest.raises(CollaError):
@@ -330,7 +332,7 @@ async def test_put_and_get_resume_after_a_crash(alone: list[RealNode], tmp_path:
         assert not (tmp_path / "out").exists()
         await newcomer.up()
         await eventually(lambda: sees_nodes(newcomer, 4), "the newcomer is back")
-        await newcomer.ask(lambda one: one.get_object("large", tmp_path / "out"))
+        await newcomer.ask(lambda client: client.get_object("large", tmp_path / "out"))
         assert digest_of(tmp_path / "out") == digest_of(source)
         now_there = {path.name: path.stat().st_mtime_ns for path in chunk_files(newcomer)}
         assert all(now_there[name] == at for name, at in came.items()), "what came was not fetched again"

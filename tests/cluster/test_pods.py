@@ -189,8 +189,8 @@ async def post_through_failover(writer: ContainerNode, *people: Callable[[str], 
         died_s = time.monotonic()
         await asyncio.to_thread(writer.cut_power)
         await more(3)
-        for one in posting:
-            one.cancel()
+        for task in posting:
+            task.cancel()
     print(
         f"a post took {sorted(waited_s)[len(waited_s) // 2]:.2f} s; {time.monotonic() - died_s:.0f} s from "
         f"the death of user {writer.user}'s node to three more each"
@@ -389,14 +389,16 @@ async def test_mariadb_survives_ten_deaths_of_the_primary(tmp_path: Path) -> Non
 
         async def find_tracked_primary() -> str | None:
             report = await other.ask(lambda client: client.get_volume("ledger"))
-            voters = sum(one.role == "voter" and one.has_data and one.online for one in report.replicas)
+            voters = sum(
+                replica.role == "voter" and replica.has_data and replica.online for replica in report.replicas
+            )
             return report.primary if (voters, report.capture_mode) == (3, "tracking") else None
 
         confirmed: set[tuple[str, ...]] = set()
         for death in range(10):
             name = await eventually(find_tracked_primary, "three nodes store the tracked volume")
             writer, other, _ = sorted(cluster.nodes, key=lambda node: node.name != name)
-            clients = [partial(one, other, death) for one in (book, book, book, rewrite_tables)]
+            clients = [partial(workload, other, death) for workload in (book, book, book, rewrite_tables)]
             confirmed |= {(str(death), text) for text in await post_through_failover(writer, *clients)}
             await writer.up()
             assert confirmed <= set(map(tuple, await run_sql(other, "SELECT * FROM posts")))

@@ -15,7 +15,9 @@ from internet import DOMAIN, SEARCH_PATH, SmallInternet, needs_internet
 from real_nodes import everything
 from waiting import eventually
 
-MISSING = [one for one in ("nginx", "wg", "wireguard-go") if shutil.which(one, path=SEARCH_PATH) is None]
+MISSING = [
+    program for program in ("nginx", "wg", "wireguard-go") if shutil.which(program, path=SEARCH_PATH) is None
+]
 pytestmark = [
     *(pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet),
     pytest.mark.skipif(bool(MISSING), reason=f"needs {', '.join(MISSING)}"),
@@ -98,14 +100,14 @@ async def test_a_token_works_behind_the_proxy_and_the_program_sees_the_visitor(
     await colla(internet, deploy)
     start_proxy(internet, proxy)
     for url in (WIKI, f"https://login.{DOMAIN}"):
-        await eventually(lambda one=url: responds(internet, one), f"the proxy serves {url}")
+        await eventually(lambda url=url: responds(internet, url), f"the proxy serves {url}")
     untrusted = json.loads(await colla(internet, f"{create_token} --json"))["password"]
     assert "No such service" in (await internet.fetch(WIKI, "-u", f"me:{untrusted}")).stdout
 
     await colla(internet, contribute)
     password = re.findall(rf"{WIKI}/\.colla/token#(\S+)", await colla(internet, create_token))[0]
     lies = ("X-Forwarded-For: 10.0.0.1", "X-Forwarded-Proto: http", "Remote-User: anna", "Remote_User: anna")
-    forged = [word for one in lies for word in ("-H", one)]
+    forged = [word for header in lies for word in ("-H", header)]
     for credential in (("-u", f"me:{password}"), ("-H", f"X-Colla-Access-Token: {password}")):
         page = (await internet.fetch(WIKI, *credential, *forged, "--data", "text")).stdout
         seen = json.loads(page)

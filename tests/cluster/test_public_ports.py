@@ -76,7 +76,7 @@ async def internet(tmp_path: Path) -> AsyncIterator[SmallInternet]:
 
 
 async def knows_gateway(internet: SmallInternet) -> bool:
-    return any(one.https for one in await internet.nodes["loft"].ask(lambda client: client.list_nodes()))
+    return any(node.https for node in await internet.nodes["loft"].ask(lambda client: client.list_nodes()))
 
 
 async def run(internet: SmallInternet, *words: str, on: str = "loft", code: int = 0) -> str:
@@ -136,7 +136,9 @@ async def test_gitea_accepts_git_push_over_ssh_before_and_after_a_failover(inter
 
     async def find_primary() -> str:
         status = await internet.nodes["attic"].ask(lambda client: client.get_volume("git"))
-        is_safe = sum(one.role == "voter" and one.has_data for one in status.replicas) == len(SERVERS)
+        is_safe = sum(replica.role == "voter" and replica.has_data for replica in status.replicas) == len(
+            SERVERS
+        )
         return status.primary if is_safe else ""
 
     remote = f"git@git.{DOMAIN}:anna/club.git"

@@ -72,7 +72,7 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
         await colla(anna, "group", "recovery", "export", str(file))
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
         for node in nodes:
-            await eventually(lambda one=node: is_warning(one, False))
+            await eventually(lambda node=node: is_warning(node, False))
 
         anna.cut_power()
         assert "refused" in await colla(laptop, *restore, str(revoked), succeeds=False)
@@ -86,11 +86,11 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
 
         async def has_accepted(node: RealNode) -> bool:
             members = await node.ask(lambda client: client.list_members())
-            found = {one.name: one.nodes for one in members if one.role == "administrator"}
+            found = {member.name: member.nodes for member in members if member.role == "administrator"}
             return found == {"anna": ("laptop",), "member-of-home2": (ben.name,)}
 
         for node in (ben, cleo):
-            await eventually(lambda one=node: has_accepted(one))
+            await eventually(lambda node=node: has_accepted(node))
             assert await is_warning(node, False)
     finally:
         for node in (*nodes, laptop):

@@ -18,9 +18,9 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[RealNode]:
-    (one,) = await make_group(tmp_path, "hashing", 1, ("static", "process"))
-    yield one
-    one.cut_power()
+    (started,) = await make_group(tmp_path, "hashing", 1, ("static", "process"))
+    yield started
+    started.cut_power()
 
 
 async def run_cli(node: RealNode, *words: str | Path) -> str:
@@ -85,4 +85,4 @@ async def test_domain_is_refused_until_it_is_released(node: RealNode, tmp_path: 
     await run_cli(node, *refused.value.hint.split("`")[1].split()[1:])
     await deploy(node, site, "second", 1, domains=("bücher.example",))
     status = await node.ask(lambda client: client.get_status())
-    assert [one.specification.domains for one in status.services] == [(), ("xn--bcher-kva.example",)]
+    assert [service.specification.domains for service in status.services] == [(), ("xn--bcher-kva.example",)]

@@ -164,9 +164,11 @@ class NoteWriter:
         await eventually(lambda: len(self.pages) > count, "another note is written", 120)
         acknowledged = set(self.acknowledged)
         page = await read_page(node, "notes", code)
-        assert page["steps"] == [f"{step} {one}" for one in migrations for step in ("begin", "end")]
+        assert page["steps"] == [
+            f"{step} {migration}" for migration in migrations for step in ("begin", "end")
+        ]
         assert acknowledged <= set(page["notes"])
-        assert all(one["steps"][-1] == f"end {one['code']}" for one in self.pages), "code and data agree"
+        assert all(page["steps"][-1] == f"end {page['code']}" for page in self.pages), "code and data agree"
 
 
 async def wait_for_migration(asked: RealNode, nodes: list[RealNode], attempt: int) -> RealNode:
@@ -174,7 +176,7 @@ async def wait_for_migration(asked: RealNode, nodes: list[RealNode], attempt: in
 
     async def probe() -> RealNode | None:
         phase = await asked.ask(lambda client: client.get_release_phase("notes"))
-        node = next((one for one in nodes if one.name == phase.node and phase.attempt >= attempt), None)
+        node = next((node for node in nodes if node.name == phase.node and phase.attempt >= attempt), None)
         signs = list(node.directory.glob(f"{TEMPORARY}/waiting")) if node else []
         for sign in signs:
             sign.unlink()
@@ -218,7 +220,7 @@ async def test_failed_release_restores_version_and_data_together(nodes: list[Rea
         await writer.check(owner, "e", "ae")
     finally:
         writing.cancel()
-    old_notes = [one for one in writer.pages if one["code"] == "a"][-1]["notes"]
+    old_notes = [page for page in writer.pages if page["code"] == "a"][-1]["notes"]
     assert (await colla(owner, "rollback", "notes", "--with-volume", "--yes"))[0] == 0
     page = await read_page(owner, "notes", "a")
     assert page["steps"] == ["begin a", "end a"] and set(old_notes) <= set(page["notes"])
@@ -268,11 +270,11 @@ async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: li
     owner = nodes[0]
     assert (await deploy(owner, "notes", "a", "", "--volume", "/data", "--consistency", "consistent"))[0] == 0
     (name,) = await get_replica_locations(owner, "notes")
-    other = next(one for one in nodes[1:] if one.name != name)
+    other = next(node for node in nodes[1:] if node.name != name)
 
     async def is_replicated() -> bool:
         volume = await owner.ask(lambda client: client.get_volume("notes"))
-        return sum(one.role == "voter" and one.has_data for one in volume.replicas) == 3
+        return sum(replica.role == "voter" and replica.has_data for replica in volume.replicas) == 3
 
     await eventually(is_replicated, "three nodes store the volume", 180)
     writer = NoteWriter((await other.ask(lambda client: client.get_node())).gateway)
@@ -295,7 +297,7 @@ async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: li
 
         primary.process.kill()  # It must not see its command die, which would be a failed release.
         primary.cut_power()
-        survivors = [one for one in nodes if one is not primary]
+        survivors = [node for node in nodes if node is not primary]
         writer.gateway = (await survivors[0].ask(lambda client: client.get_node())).gateway
         successor = await wait_for_migration(survivors[0], survivors, 3)
         assert len(writer.pages) == responses, "no request reaches the service during its release"
@@ -323,8 +325,8 @@ async def test_commit_outranks_a_cancellation_if_the_primary_dies_before_its_rep
 
     async def can_fail_over() -> bool:
         volume = await owner.ask(lambda client: client.get_volume("notes"))
-        voters = [one for one in volume.replicas if one.role in ("voter", "witness")]
-        return len(voters) == 3 and sum(one.has_data for one in voters) >= 2
+        voters = [voter for voter in volume.replicas if voter.role in ("voter", "witness")]
+        return len(voters) == 3 and sum(voter.has_data for voter in voters) >= 2
 
     await eventually(can_fail_over, "three nodes vote", 180)
     writer = NoteWriter((await owner.ask(lambda client: client.get_node())).gateway)
@@ -335,7 +337,7 @@ async def test_commit_outranks_a_cancellation_if_the_primary_dies_before_its_rep
             (node.home / "hold").touch()
         assert (await deploy(owner, "notes", "b", "", "--no-wait"))[0] == 0
         (primary,) = await eventually(
-            lambda: [one for one in nodes if (one.home / "held").exists()], "the trial is committed", 180
+            lambda: [node for node in nodes if (node.home / "held").exists()], "the trial is committed", 180
         )
         assert (await owner.ask(lambda client: client.cancel_release_phase("notes"))).restored_version == 1
         for node in nodes:
@@ -361,7 +363,8 @@ async def test_dashboard_shows_and_cancels_a_release(tmp_path: Path) -> None:
 
         def has_command() -> bool:
             return any(
-                "migrate.py" in one.as_dict(["cmdline"], [])["cmdline"] for one in node.find_processes()
+                "migrate.py" in process.as_dict(["cmdline"], [])["cmdline"]
+                for process in node.find_processes()
             )
 
         await eventually(lambda: not has_command(), "the command has stopped")

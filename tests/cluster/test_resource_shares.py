@@ -189,11 +189,11 @@ async def test_member_and_invitees_have_one_share_and_are_removed_together(group
     otto = await group.add("otto", NO_CONTRIBUTION, anna)
     twin = await group.add("twin", NO_CONTRIBUTION, otto)
     taken = []
-    for one in (otto, twin):
-        await deploy(one, group.app, one.name, 1, limits=ResourceLimits(memory_bytes=200 << 20))
+    for node in (otto, twin):
+        await deploy(node, group.app, node.name, 1, limits=ResourceLimits(memory_bytes=200 << 20))
         taken += [
-            await wait_for_placement(one, one.name, "share"),
-            await group.put_object(one, one.name, os.urandom(200_000)),
+            await wait_for_placement(node, node.name, "share"),
+            await group.put_object(node, node.name, os.urandom(200_000)),
         ]
     assert taken == ["runs", "stored", "refused", "no_capacity"]
     assert await group.put_object(anna, "anna", os.urandom(400_000)) == "stored"

@@ -22,7 +22,8 @@ async def test_restarted_holder_is_asked_again(tmp_path: Path) -> None:
         return sum(path.is_file() for path in (holder.directory / "objects").rglob("*"))
 
     try:
-        before, node = files(), psutil.Process(putter.process.pid)
+        before = files()
+        node = psutil.Process(putter.process.pid)
         putting = asyncio.create_task(putter.ask(lambda client: client.put_object(film)))
         await eventually(lambda: files() > before, "the holder fetches")
         # A suspended node detects no failures, so the restart seems instant to it even on a slow machine.

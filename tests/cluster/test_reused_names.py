@@ -144,7 +144,9 @@ async def test_state_ends_with_its_service(
     await site.start(public=public)
     await visit(tab, url, "new page")
     assert await tab.evaluate(STORED) == []
-    left = [one["name"] for one in await tab.context.cookies() if not one["name"].startswith("colla-")]
+    left = [
+        cookie["name"] for cookie in await tab.context.cookies() if not cookie["name"].startswith("colla-")
+    ]
     assert left == (["deep"] if public and worker else [])
 
     await tab.evaluate(STORE)

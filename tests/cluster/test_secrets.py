@@ -52,11 +52,12 @@ def colla(node: RealNode, *words: str, stdin_text: str) -> None:
 def find_leaks(nodes: list[RealNode]) -> list[str]:
     """Return the files and command lines that contain a secret value."""
     values = [value.encode() for value in (FIRST, SECOND)]
-    files = [path for one in nodes for path in one.home.rglob("*") if path.is_file()]
+    files = [path for node in nodes for path in node.home.rglob("*") if path.is_file()]
     found = [str(path) for path in files if any(value in path.read_bytes() for value in values)]
     for process in psutil.process_iter(["cmdline"]):
         line = " ".join(process.info["cmdline"] or []).encode()
-        found += [line.decode()] * any(value in line for value in values)
+        if any(value in line for value in values):
+            found.append(line.decode())
     return found
 
 
@@ -84,9 +85,9 @@ async def test_a_secret_reaches_the_program_and_no_disk(tmp_path: Path, group: l
     assert find_leaks(group) == []
 
     running = await get_replica_locations(owner, "shop")
-    victim = next(one for one in others if one.name in running)
+    victim = next(node for node in others if node.name in running)
     victim.cut_power()
-    left = [one for one in group if one is not victim]
+    left = [node for node in group if node is not victim]
     await eventually(lambda: runs_on(left), "another has it")
     await eventually(lambda: answers(left, f"live {SECOND}"), "with its secret")
     assert find_leaks(group) == []
@@ -98,4 +99,4 @@ async def answers(nodes: list[RealNode], text: str) -> bool:
 
 
 async def runs_on(nodes: list[RealNode]) -> bool:
-    return sorted(await get_replica_locations(nodes[0], "shop")) == sorted(one.name for one in nodes)
+    return sorted(await get_replica_locations(nodes[0], "shop")) == sorted(node.name for node in nodes)

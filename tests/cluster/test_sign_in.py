@@ -83,7 +83,9 @@ class OnlineClub:
 
     async def find_primary(self, name: str) -> str:
         status = await self.admin.ask(lambda client: client.get_volume(name))
-        is_safe = sum(one.role == "voter" and one.has_data for one in status.replicas) == len(HOMES)
+        is_safe = sum(replica.role == "voter" and replica.has_data for replica in status.replicas) == len(
+            HOMES
+        )
         return status.primary if is_safe else ""
 
     async def create_link(self, *words: str) -> str:
@@ -203,7 +205,7 @@ async def test_gitea_signs_a_member_in_by_openid_connect_also_after_a_failover(
 
     async def list_users() -> list[str]:
         found = await internet.fetch(f"{url}/api/v1/users/search", "--fail")
-        return [one["login"] for one in json.loads(found.stdout)["data"]] if found.returncode == 0 else []
+        return [user["login"] for user in json.loads(found.stdout)["data"]] if found.returncode == 0 else []
 
     own_link = await club.create_link("my-phone", "--personal")
     assert await sign_in(own_link, "first") == "anna"

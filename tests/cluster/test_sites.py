@@ -59,7 +59,9 @@ async def add_node(cluster: WikiCluster, member: str) -> None:
 async def wait_until_any_home_may_fail(node: RealNode) -> None:
     async def survives() -> bool:
         reports = await node.ask(lambda client: client.get_fault_tolerance())
-        outcomes = {site: one.outcome for report in reports for site, one in report.site_forecasts.items()}
+        outcomes = {
+            site: forecast.outcome for report in reports for site, forecast in report.site_forecasts.items()
+        }
         return outcomes == dict.fromkeys(HOMES.values(), "survives")
 
     await eventually(survives, "the wiki would survive the loss of any home", 300)

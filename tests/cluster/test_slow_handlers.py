@@ -68,7 +68,7 @@ async def test_requests_wait_for_a_live_replica_only(group: list[RealNode], tmp_
     serving, *others = sorted(group, key=lambda node: node.name != name)
     assert await ask(others[0], "POST", f"/{replica}/40") == (200, "POST")
 
-    get, post = (asyncio.create_task(ask(others[0], one, f"/{replica}/500")) for one in ("GET", "POST"))
+    get, post = (asyncio.create_task(ask(others[0], method, f"/{replica}/500")) for method in ("GET", "POST"))
 
     async def both_arrived() -> bool:
         return await ask(others[0], "GET") == (200, "GET POST POST")

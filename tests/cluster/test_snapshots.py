@@ -57,8 +57,8 @@ class SnapshotCluster:
         )
         node.prepare_to_join(invited.join_token, contribution, member)
         await node.up()
-        for one in self.nodes.values():
-            await eventually(lambda one=one: sees_nodes(one, len(self.nodes)))
+        for joined in self.nodes.values():
+            await eventually(lambda joined=joined: sees_nodes(joined, len(self.nodes)))
         return node
 
     async def colla(self, line: str, at: str = "laptop", code: int = 0, typed: str = "") -> str:
@@ -82,7 +82,7 @@ class SnapshotCluster:
 
     async def wait_for_voters(self, count: int) -> VolumeStatusResponse:
         return await self.until(
-            lambda now: sum(one.has_data and one.role == "voter" for one in now.replicas) == count
+            lambda now: sum(replica.has_data and replica.role == "voter" for replica in now.replicas) == count
         )
 
     async def _ask(self, method: str, name: str, text: str | None = None) -> list[str] | None:
@@ -150,7 +150,7 @@ async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(cluster
     await cluster.colla(f"volume export wiki {cluster.base}/now.tar")
     assert read_export(cluster.base / "now.tar")[0] == await cluster.read() == ["one", "two", "three"]
     await cluster.colla(f"snapshot rm wiki@{branch} --yes")
-    await cluster.until(lambda now: branch not in [one.name for one in now.branches])
+    await cluster.until(lambda now: branch not in [listed.name for listed in now.branches])
 
 
 async def test_a_manual_snapshot_is_restored_after_a_restart(cluster: SnapshotCluster) -> None:
@@ -181,7 +181,7 @@ async def test_volume_replicas_retain_snapshots_that_outlive_the_primary(cluster
     name = json.loads(await cluster.colla("snapshot create wiki --json"))["snapshot"]
 
     def count_copies(report: VolumeStatusResponse) -> int:
-        return sum(len(one.nodes or ()) for one in report.snapshots if one.name == name)
+        return sum(len(snapshot.nodes or ()) for snapshot in report.snapshots if snapshot.name == name)
 
     await cluster.until(lambda now: count_copies(now) == 3)
     assert re.search(f"{name}.*manual.*cellar", await cluster.colla("snapshot ls wiki"))
@@ -275,7 +275,9 @@ async def test_large_volume_round_trips_and_snapshots_deduplicate(cluster: Snaps
     await cluster.deploy("--env NEW=1")
     await cluster.write("one")
     await cluster.deploy("--env NEW=2")
-    report = await cluster.until(lambda now: sum(one.trigger == "update" for one in now.snapshots) == 2)
+    report = await cluster.until(
+        lambda now: sum(snapshot.trigger == "update" for snapshot in now.snapshots) == 2
+    )
     assert report.snapshots_bytes < 0.1 * len(film)
     for name, state in (("now", "wiki"), ("snapshot", "wiki@0s")):
         await cluster.colla(f"volume export {state} {cluster.base}/{name}.tar")
@@ -304,18 +306,21 @@ async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: Snap
         ):
             await cluster.colla(line, at, code=1)
     assert "needs no failover" in await cluster.colla("failover wiki --force", code=1)
-    await cluster.until(lambda now: sorted(one.role for one in now.replicas) == ["voter", "voter", "witness"])
+    await cluster.until(
+        lambda now: sorted(replica.role for replica in now.replicas) == ["voter", "voter", "witness"]
+    )
     loft = await cluster.join("loft", "anna")
     await cluster.colla("volume set wiki --replicas 3")
     await cluster.wait_for_voters(3)
     await cluster.until(lambda now: len(now.replicas) == 3 and not now.error)
-    await asyncio.gather(*(asyncio.to_thread(cluster.nodes[one].cut_power) for one in ("attic", "cellar")))
+    await asyncio.gather(*(asyncio.to_thread(cluster.nodes[name].cut_power) for name in ("attic", "cellar")))
     await cluster.until(lambda now: "colla failover" in now.error)
     output = await cluster.colla("failover wiki --force --yes")
     assert "loft has the writes up to" in output and "attic" in output and "may be missing" in output
     assert await cluster.read() == ["my-diary"]
     assert [
-        one.blocked_by for one in await cluster.laptop.ask(lambda client: client.forecast_failure("loft"))
+        forecast.blocked_by
+        for forecast in await cluster.laptop.ask(lambda client: client.forecast_failure("loft"))
     ] == ["data"]
     loft.cut_power()
     await eventually(lambda: sees_nodes(cluster.laptop, 2))

@@ -53,7 +53,7 @@ async def run_colla(node: RealNode, *words: str, code: int = 0) -> str:
 async def wait_for_summaries(cluster: WikiCluster, text: str, count: int = 1) -> None:
     async def is_reported() -> bool:
         reports = await cluster.nodes[0].ask(lambda client: client.get_fault_tolerance())
-        return sum(text in one.summary for one in reports) == count
+        return sum(text in report.summary for report in reports) == count
 
     await eventually(is_reported, f"the report says {text!r}")
 
@@ -123,12 +123,12 @@ async def test_drill_proves_each_standby_while_clients_write(tmp_path: Path) -> 
         async with cluster.background_writes(cluster.nodes):
             await cluster.wait_for_more_notes(10)
             steps = json.loads(await run_colla(at, "drill", "--yes", "--json"))
-            assert [one["node"] for one in steps if one["service"] == "wiki"] == [
+            assert [step["node"] for step in steps if step["service"] == "wiki"] == [
                 first.name,
                 second.name,
                 home.name,
             ]
-            assert len(steps) > 4 and all("status 200" in one["detail"] for one in steps)
+            assert len(steps) > 4 and all("status 200" in step["detail"] for step in steps)
             assert await cluster.wait_for_primary(3) is home
 
             drill = await start_colla(at, "drill", "wiki", "--yes")

@@ -308,7 +308,7 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
 
     async def is_safe() -> bool:
         reports = await nodes[0].ask(lambda client: client.get_fault_tolerance())
-        return [one.outcome for one in reports] == ["survives"]
+        return [report.outcome for report in reports] == ["survives"]
 
     await eventually(is_safe, "the app would survive the loss of any node")
     hosts = await get_replica_locations(nodes[0], app)

@@ -109,7 +109,7 @@ async def test_a_cold_start_of_all_brings_the_services_back(pair: list[RealNode]
     await left.up()
     await right.up()
     for node in (left, right):
-        text = await eventually(lambda one=node: fetch_front_page(one, "web"), "the service is back")
+        text = await eventually(lambda node=node: fetch_front_page(node, "web"), "the service is back")
         assert "our site" in text
     await eventually(lambda: full(right, "web", 2), "in full number")
 
@@ -165,5 +165,5 @@ async def test_node_owners_restriction_is_enforced_and_explained(pair: list[Real
 
     await eventually(explained, "why tells of the owner's decision")
     status = await left.ask(lambda client: client.get_status())
-    assert any("1 of 2 replicas" in one.text for one in status.findings)
+    assert any("1 of 2 replicas" in finding.text for finding in status.findings)
     assert (await right.ask(lambda client: client.get_node())).replicas == 0

@@ -53,7 +53,7 @@ async def execute(cluster: WikiCluster, at: RealNode, statements: str) -> str:
 
 
 def find_process(node: RealNode, text: str) -> psutil.Process:
-    return next(one for one in node.find_processes() if text in " ".join(one.cmdline()[:8]))
+    return next(process for process in node.find_processes() if text in " ".join(process.cmdline()[:8]))
 
 
 async def run_maintenance(cluster: WikiCluster) -> None:

@@ -54,7 +54,8 @@ async def test_large_write_on_slow_uplinks_survives_a_reboot_and_the_loss_of_the
         note = os.urandom(PHOTO_BYTES).hex()
         posting = asyncio.create_task(cluster.ask(primary, "POST", "/", data=note))
         await cluster.wait_for_volume(
-            primary, lambda data: any(one.node == other.name and one.lag_s > 3 for one in data.replicas)
+            primary,
+            lambda data: any(replica.node == other.name and replica.lag_s > 3 for replica in data.replicas),
         )
         await rebooting.up()
         assert (await posting).status == 200
@@ -73,7 +74,7 @@ async def test_restore_that_loses_its_second_disk_reports_an_unknown_outcome(tmp
         archive = tmp_path / "wiki.tar"
         await primary.ask(lambda client: client.export_volume("wiki", archive, ""))
         with tarfile.open(archive, "a") as tar:
-            database = next(one.name for one in tar.getmembers() if one.name.endswith("wiki.db"))
+            database = next(member.name for member in tar.getmembers() if member.name.endswith("wiki.db"))
             photo = tarfile.TarInfo(database.replace("wiki.db", "photo"))
             photo.size = PHOTO_BYTES
             tar.addfile(photo, io.BytesIO(os.urandom(PHOTO_BYTES)))

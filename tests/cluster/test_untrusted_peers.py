@@ -90,7 +90,9 @@ async def test_non_member_learns_nothing_about_the_group(
             for name in names:
                 records = mdns.zeroconf.cache.entries_with_name(name)
                 if any(getattr(record, "port", 0) == report.port for record in records):
-                    return b"".join(name.encode() + one.text for one in records if isinstance(one, DNSText))
+                    return b"".join(
+                        name.encode() + record.text for record in records if isinstance(record, DNSText)
+                    )
             return b""
 
         observed = {"on the network": await eventually(announced, "it announces itself")}

@@ -47,7 +47,8 @@ pytestmark = [
 ]
 
 UNIT_STATE = f"systemctl --user show --property=MainPID,NRestarts,ActiveState {UNIT}"
-SERVER_PORT, SERVER = 8000, f"http://{OUTSIDE_ADDRESS}:8000"
+SERVER_PORT = 8000
+SERVER = f"http://{OUTSIDE_ADDRESS}:{SERVER_PORT}"
 """It stands in for the project's download address and for PyPI, because the machine has no Internet."""
 WIKI = "http://wiki.localhost:8642"
 SENTENCE = "The picnic is on Sunday"

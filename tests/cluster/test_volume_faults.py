@@ -54,7 +54,7 @@ async def wiki(
         for node in cluster.running_nodes:
             await cluster.write_until_confirmed(node)
             assert not await cluster.find_lost_notes(node)
-        assert not [one.name for one in cluster.nodes if "Traceback" in one.log_tail(10_000)]
+        assert not [node.name for node in cluster.nodes if "Traceback" in node.log_tail(10_000)]
 
 
 @asynccontextmanager
@@ -96,12 +96,12 @@ async def deploy_update(cluster: WikiCluster, consistency: Consistency) -> None:
 
 
 def program_of(node: RealNode) -> psutil.Process:
-    return next(one for one in node.find_processes() if one.cmdline()[1:] == ["wiki.py"])
+    return next(process for process in node.find_processes() if process.cmdline()[1:] == ["wiki.py"])
 
 
 def sidecar_of(node: RealNode) -> psutil.Process:
     program = program_of(node)
-    return next(one for one in program.parent().children() if one != program)
+    return next(child for child in program.parent().children() if child != program)
 
 
 @both_modes
@@ -138,11 +138,12 @@ async def test_writes_continue_through_update_drain_and_shutdowns(
 async def test_writes_continue_when_both_non_voters_vanish(tmp_path: Path, consistency: Consistency) -> None:
     async with wiki(tmp_path, consistency, 1, min_replicas=1) as (cluster, primary):
         laptops = [await record_low_uptime(await cluster.add()) for _ in range(2)]
-        await asyncio.gather(*(one.up() for one in laptops))
+        await asyncio.gather(*(laptop.up() for laptop in laptops))
         await cluster.wait_for_volume(
             primary,
             lambda data: (
-                [one.role for one in data.replicas if one.has_data] == ["voter", "non_voter", "non_voter"]
+                [replica.role for replica in data.replicas if replica.has_data]
+                == ["voter", "non_voter", "non_voter"]
             ),
         )
         program = program_of(primary)
@@ -161,9 +162,9 @@ async def test_dead_standby_is_replaced(tmp_path: Path, consistency: Consistency
         volume_replicas = (await cluster.wait_for_volume(primary, bool)).replicas
         await fail_power(
             next(
-                cluster.named(one.node)
-                for one in volume_replicas
-                if one.role == "voter" and one.node != primary.name
+                cluster.named(replica.node)
+                for replica in volume_replicas
+                if replica.role == "voter" and replica.node != primary.name
             )
         )
         assert await cluster.wait_for_primary(3) is primary
@@ -209,7 +210,7 @@ async def test_two_nodes_lose_standby_then_primary(tmp_path: Path, consistency: 
         await other.up()
         await cluster.wait_for_primary(2)
         await cluster.wait_for_volume(
-            first, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
+            first, lambda data: all(replica.online and not replica.lag_writes for replica in data.replicas)
         )
         await fail_power(first, destroyed=first)
         if consistency == "consistent":
@@ -221,7 +222,9 @@ async def test_witness_enables_automatic_failover_with_two_copies(tmp_path: Path
     async with wiki(tmp_path, "consistent", 2) as (cluster, first):
         witness = await cluster.add(replace(DEFAULT_CONTRIBUTION, disk_bytes=0, environments=()))
         await witness.up()
-        await cluster.wait_for_volume(first, lambda data: any(one.role == "witness" for one in data.replicas))
+        await cluster.wait_for_volume(
+            first, lambda data: any(replica.role == "witness" for replica in data.replicas)
+        )
         async with writes_during(cluster, witness, "the first one dies"):
             await fail_power(first, destroyed=first)
         await cluster.wait_for_volume(
@@ -276,13 +279,15 @@ async def test_slow_replication_delays_only_consistent_writes(
         posting = asyncio.create_task(cluster.ask(primary, "POST", "/", data=photo))
         if consistency == "available":
             await posting
-        await cluster.wait_for_volume(primary, lambda data: sum(one.lag_s > 3 for one in data.replicas) == 2)
+        await cluster.wait_for_volume(
+            primary, lambda data: sum(replica.lag_s > 3 for replica in data.replicas) == 2
+        )
         assert posting.done() == (consistency == "available")
         await primary.ask(lambda client: client.contribute(DEFAULT_CONTRIBUTION))
         assert (await posting).status == 200
         cluster.confirmed[photo] = time.monotonic()
         await cluster.wait_for_volume(
-            primary, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
+            primary, lambda data: all(replica.online and not replica.lag_writes for replica in data.replicas)
         )
         await fail_power(primary, destroyed=primary)
 
@@ -306,7 +311,7 @@ async def test_corrupt_page_is_fetched_from_another_node(tmp_path: Path, consist
         corrupt, other = cluster.running_except(primary)
         await other.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, environments=())))
         await cluster.wait_for_volume(
-            primary, lambda data: all(one.online and not one.lag_writes for one in data.replicas)
+            primary, lambda data: all(replica.online and not replica.lag_writes for replica in data.replicas)
         )
         await fail_power(corrupt)
         with (

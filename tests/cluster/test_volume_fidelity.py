@@ -94,7 +94,7 @@ HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
 
 async def wait_for_corruption_event(client: Client) -> str:
     async with aclosing(client.follow_node_events()) as events:
-        return await anext(one.text async for one in events if one.kind == "volume_file_corrupt")
+        return await anext(event.text async for event in events if event.kind == "volume_file_corrupt")
 
 
 async def test_bit_that_flips_in_a_warm_cache_is_repaired_and_never_replicated(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ async def test_bit_that_flips_in_a_warm_cache_is_repaired_and_never_replicated(t
 
         def find_cached(node: RealNode) -> Path | None:
             found = node.directory.glob(f"{VOLUMES_DIRECTORY}/*/{CACHE_DIRECTORY}/data/photo")
-            return next((one for one in found if one.read_bytes() == photo), None)
+            return next((path for path in found if path.read_bytes() == photo), None)
 
         for standby in cluster.running_except(first):
             flip_bit_silently(await eventually(partial(find_cached, standby)), 5_000_000)

@@ -59,7 +59,9 @@ async def count(node: ContainerNode) -> tuple[str, int]:
 def kill(node: ContainerNode, text: str) -> None:
     """Kill the one process of the node whose command line contains `text`."""
     (process,) = {
-        one for one in node.find_processes() if one.is_running() and text in " ".join(one.cmdline())
+        process
+        for process in node.find_processes()
+        if process.is_running() and text in " ".join(process.cmdline())
     }
     process.kill()
 

@@ -27,7 +27,11 @@ async def wait_until_serving(cluster: WikiCluster, but: str = "") -> tuple[RealN
     async def found() -> tuple[RealNode, str] | None:
         places = await get_replica_locations(cluster.running_nodes[-1], "wiki")
         return next(
-            ((one, places[one.name]) for one in cluster.running_nodes if places.get(one.name, but) != but),
+            (
+                (node, places[node.name])
+                for node in cluster.running_nodes
+                if places.get(node.name, but) != but
+            ),
             None,
         )
 
@@ -61,7 +65,7 @@ async def test_no_write_is_lost_across_update_crash_failover_and_drain(tmp_path:
             lambda client: client.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, draining=True))
         )
         assert (await wait_until_serving(cluster, but=replica))[0] is not primary
-        assert not [one.name for one in cluster.nodes if "Traceback" in one.log_tail(10_000)]
+        assert not [node.name for node in cluster.nodes if "Traceback" in node.log_tail(10_000)]
 
 
 async def test_capture_resumes_after_crash_and_successor_uses_warm_cache(
@@ -82,9 +86,9 @@ async def test_capture_resumes_after_crash_and_successor_uses_warm_cache(
         await second.up()
         (inode,) = await eventually(
             lambda: [
-                one.stat().st_ino
-                for one in second.directory.glob(f"{VOLUMES_DIRECTORY}/*/{CACHE_DIRECTORY}/*/*")
-                if one.stat().st_size == len(film)
+                path.stat().st_ino
+                for path in second.directory.glob(f"{VOLUMES_DIRECTORY}/*/{CACHE_DIRECTORY}/*/*")
+                if path.stat().st_size == len(film)
             ]
         )
         await first.ask(

@@ -169,7 +169,7 @@ async def test_node_stops_and_starts_again(group: MixedGroup) -> None:
     assert "already running" in (await laptop.colla("up", "-d", check=False)).stderr
     await laptop.stop()
     assert "not running" in (await laptop.colla("status", check=False)).stderr
-    assert not [one for one in laptop.find_processes() if "python" in one.name()]
+    assert not [process for process in laptop.find_processes() if "python" in process.name()]
     await laptop.up()
     await eventually(lambda: sees_nodes(laptop, 3), "the laptop sees all")
     assert "node\tThe node is running" in (await laptop.colla("doctor", "-v")).stdout
@@ -232,7 +232,11 @@ async def test_python_packages_for_linux_are_bundled_on_windows(group: MixedGrou
 async def wait_for_roles(at: RealNode, name: str, **roles: str) -> VolumeStatusResponse:
     async def read() -> VolumeStatusResponse:
         status = await at.ask(lambda client: client.get_volume(name))
-        found = {one.node: one.role for one in status.replicas if one.online and not one.lag_writes}
+        found = {
+            replica.node: replica.role
+            for replica in status.replicas
+            if replica.online and not replica.lag_writes
+        }
         if found != roles or not status.primary:
             raise CollaError("not_yet", repr(status))
         return status
@@ -250,7 +254,7 @@ async def test_windows_vote_decides_a_failover(group: MixedGroup, role: str, cop
     await deploy(group.servers[0], directory, name, 1, environment="process", command=command, volume=volume)
     status = await wait_for_roles(laptop, name, home1="voter", home2="voter", laptop=role)
     await fetch_until_ok(laptop, name, "/", "Written before the failure.")
-    primary = next(one for one in group.servers if one.name == status.primary)
+    primary = next(node for node in group.servers if node.name == status.primary)
     primary.cut_power()
     await fetch_until_ok(laptop, name, "/", "Written after the failure.")
     notes = await fetch_until_ok(laptop, name, "/sentences")

@@ -108,6 +108,32 @@ async def program_on(node: RealNode) -> WorkloadApiClient:
     )
 
 
+async def check_keys(creator: WorkloadApiClient, updater: WorkloadApiClient) -> None:
+    # Only the first creation of a key succeeds. The other replica must read it and then update it
+    # conditionally.
+    status, first, _ = await creator.ask("PUT", "keys/notes/a.txt", "first", If_None_Match="*")
+    assert status == 200 and first["durable_nodes"] >= 1
+
+    async def arrived() -> bool:
+        return (await updater.ask("GET", "keys/notes/a.txt"))[1] == "first"
+
+    await eventually(arrived, "the key is known on the other node")
+    status, refused, _ = await updater.ask("PUT", "keys/notes/a.txt", "mine", If_None_Match="*")
+    assert (status, refused["code"]) == (412, "changed_meanwhile")
+    status, _, tag = await updater.ask("GET", "keys/notes/a.txt")
+    assert (status, tag) == (200, f'"{first["object"]}"')
+    assert (await updater.ask("GET", "keys/notes/a.txt", If_None_Match=tag))[0] == 304
+    status, second, _ = await updater.ask("PUT", "keys/notes/a.txt", "second", If_Match=tag)
+    assert status == 200 and second["object"] != first["object"]
+    status, listed, _ = await updater.ask("GET", "keys?prefix=notes/")
+    assert [(entry["key"], entry["size_bytes"]) for entry in listed["keys"]] == [("notes/a.txt", 6)]
+    for wrong in ("keys/../../other/a.txt", "keys/%2e%2e/x", "keys/a%5Cb", "keys/.history/0"):
+        assert (await updater.ask("PUT", wrong, "x"))[0] in (400, 404)
+    assert (await updater.ask("DELETE", "keys/notes/a.txt", If_Match=tag))[0] == 412
+    assert (await updater.ask("DELETE", "keys/notes/a.txt", If_Match=f'"{second["object"]}"'))[0] == 200
+    assert (await updater.ask("GET", "keys/notes/a.txt"))[0] == 404
+
+
 async def test_replicas_use_keys_events_and_discovery(group: list[RealNode], tmp_path: Path) -> None:
     directory = tmp_path / "app"
     directory.mkdir()
@@ -118,45 +144,27 @@ async def test_replicas_use_keys_events_and_discovery(group: list[RealNode], tmp
     await deploy(group[0], page, "our-pages", 1)
     command = ("python3", "app.py")
     await deploy(group[0], directory, "app", 2, environment="process", command=command, uses=("our-pages",))
-    one, two = [await program_on(node) for node in group]
+    first_program, second_program = [await program_on(node) for node in group]
 
-    status, own, _ = await one.ask("GET", "self")
+    status, own, _ = await first_program.ask("GET", "self")
     assert (status, own["service"], own["group"]) == (200, "app", "circle")
-    assert (await one.ask("GET", "self", X_Colla_Token="wrong"))[0] == 403
+    assert (await first_program.ask("GET", "self", X_Colla_Token="wrong"))[0] == 403
 
-    # Only the first creation of a key succeeds. The other replica must read it and then update it
-    # conditionally.
-    status, first, _ = await one.ask("PUT", "keys/notes/a.txt", "first", If_None_Match="*")
-    assert status == 200 and first["durable_nodes"] >= 1
+    await check_keys(first_program, second_program)
 
-    async def arrived() -> bool:
-        return (await two.ask("GET", "keys/notes/a.txt"))[1] == "first"
-
-    await eventually(arrived, "the key is known on the other node")
-    status, refused, _ = await two.ask("PUT", "keys/notes/a.txt", "mine", If_None_Match="*")
-    assert (status, refused["code"]) == (412, "changed_meanwhile")
-    status, _, tag = await two.ask("GET", "keys/notes/a.txt")
-    assert (status, tag) == (200, f'"{first["object"]}"')
-    assert (await two.ask("GET", "keys/notes/a.txt", If_None_Match=tag))[0] == 304
-    status, second, _ = await two.ask("PUT", "keys/notes/a.txt", "second", If_Match=tag)
-    assert status == 200 and second["object"] != first["object"]
-    status, listed, _ = await two.ask("GET", "keys?prefix=notes/")
-    assert [(each["key"], each["size_bytes"]) for each in listed["keys"]] == [("notes/a.txt", 6)]
-    for wrong in ("keys/../../other/a.txt", "keys/%2e%2e/x", "keys/a%5Cb", "keys/.history/0"):
-        assert (await two.ask("PUT", wrong, "x"))[0] in (400, 404)
-    assert (await two.ask("DELETE", "keys/notes/a.txt", If_Match=tag))[0] == 412
-    assert (await two.ask("DELETE", "keys/notes/a.txt", If_Match=f'"{second["object"]}"'))[0] == 200
-    assert (await two.ask("GET", "keys/notes/a.txt"))[0] == 404
-
-    status, place, _ = await one.ask("GET", "services/app")
-    assert status == 200 and {each["node"] for each in place["replicas"]} == {each.name for each in group}
-    assert (await one.ask("GET", "services/nothing"))[0] == 404
-    status, published, _ = await one.ask("POST", "events", '{"topic": "app.saved", "data": {"n": 1}}')
+    status, place, _ = await first_program.ask("GET", "services/app")
+    assert status == 200
+    assert {replica["node"] for replica in place["replicas"]} == {node.name for node in group}
+    assert (await first_program.ask("GET", "services/nothing"))[0] == 404
+    status, published, _ = await first_program.ask(
+        "POST", "events", '{"topic": "app.saved", "data": {"n": 1}}'
+    )
     assert status == 200 and published["durable_nodes"] >= 1
 
-    assert (await one.ask("POST", "report", '{"text": "the disk of the printer is full"}'))[0] == 200
-    assert (await one.ask("POST", "log", '{"text": "a line for the log"}'))[0] == 200
-    assert (await one.ask("POST", "report", "nonsense"))[0] == 400
+    report = '{"text": "the disk of the printer is full"}'
+    assert (await first_program.ask("POST", "report", report))[0] == 200
+    assert (await first_program.ask("POST", "log", '{"text": "a line for the log"}'))[0] == 200
+    assert (await first_program.ask("POST", "report", "nonsense"))[0] == 400
     async with group[0].client() as client:
         async for notice in client.follow_node_events():
             if notice.kind == "replica_reported":
@@ -164,7 +172,7 @@ async def test_replicas_use_keys_events_and_discovery(group: list[RealNode], tmp
                 break
 
     # Both replicas reach the service that they use, although it is on another node for one of them.
-    for program in (one, two):
+    for program in (first_program, second_program):
         assert (await program.ask("USE", "COLLA_USES_OUR_PAGES"))[:2] == (200, "what it uses")
 
     # The program keeps running across an agent restart, and its token stays valid.

@@ -79,7 +79,9 @@ def test_only_authorized_members_can_revoke_a_token() -> None:
     def valid() -> str:
         group.run(2.0)
         return "".join(
-            sorted(one.grant.name for one in ada.core.access_tokens.list_all(EARLY) if one.state == "valid")
+            sorted(
+                token.grant.name for token in ada.core.access_tokens.list_all(EARLY) if token.state == "valid"
+            )
         )
 
     def forge(number: int, kind: str, name: str, body: bytes) -> None:

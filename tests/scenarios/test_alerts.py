@@ -89,7 +89,7 @@ def subscribe(group: SimGroup, host: SimHost, url: str = URL, **options: Any) ->
 
 def deploy_on(group: SimGroup, name: str, owner: SimHost, *others: SimHost) -> ServiceId:
     """Deploy a service that only the given hosts may run."""
-    runs_on = AllowedNodes(nodes=tuple(one.node.hex() for one in (owner, *others)))
+    runs_on = AllowedNodes(nodes=tuple(host.node.hex() for host in (owner, *others)))
     specification = replace(group.make_specification(name, owner), runs_on=runs_on)
     owner.put_object(specification.object, specification.object_bytes)
     group.call(owner, PlaceObject(specification.object, specification.object_bytes))
@@ -107,16 +107,16 @@ def deploy_with_job(group: SimGroup, name: str, owner: SimHost, **fields: Any) -
 def list_items(group: SimGroup, url: str = URL) -> list[ReceivedItem]:
     """Return each alert and resolution that the server has received, in order."""
     return sorted(
-        ReceivedItem(one.at_s, one.sender, paragraph.partition(". ")[0].rstrip("."))
+        ReceivedItem(delivery.at_s, delivery.sender, paragraph.partition(". ")[0].rstrip("."))
         for host in group.hosts
-        for one in host.alerts.delivered
-        for paragraph in one.effect.text.split("\n\n")[:-1]
-        if one.effect.url.text == url
+        for delivery in host.alerts.delivered
+        for paragraph in delivery.effect.text.split("\n\n")[:-1]
+        if delivery.effect.url.text == url
     )
 
 
 def list_titles(group: SimGroup, url: str = URL) -> list[str]:
-    return [one.title for one in list_items(group, url)]
+    return [item.title for item in list_items(group, url)]
 
 
 def expect(group: SimGroup, *titles: str) -> None:
@@ -154,7 +154,7 @@ def check_kill(seed: int) -> None:
     group = start_group(rng.choice((3, 3, 4, 5)), seed)
     subscriber = rng.choice(group.hosts)
     victim = subscriber if rng.random() < 0.5 else rng.choice(group.hosts)
-    partner = rng.choice([one for one in group.hosts if one is not victim])
+    partner = rng.choice([host for host in group.hosts if host is not victim])
     deploy_on(group, "pinned", victim)
     deploy_on(group, "pair", victim, partner)
     group.run(5.0)
@@ -178,18 +178,18 @@ def check_kill(seed: int) -> None:
             group.run(0.1)
         sender = find_sender(group, subscription)
         if moment == "sending":
-            sender = next(one for one in group.hosts if one.name == list_items(group)[-1].sender)
+            sender = next(host for host in group.hosts if host.name == list_items(group)[-1].sender)
         if moment and sender in may_die and sender.is_up and len(group.get_up_hosts()) > 1:
             kill(sender)
         group.run(since_s + BOUND_S - group.world.now_s)
         items = list_items(group)[count:]
-        assert sorted({one.title for one in items}) == sorted(wanted), (seed, items, deaths)
+        assert sorted({item.title for item in items}) == sorted(wanted), (seed, items, deaths)
         for title in wanted:
-            for repeated in [one for one in items if one.title == title][:-1]:
+            for repeated in [item for item in items if item.title == title][:-1]:
                 died = [at_s - repeated.at_s for at_s, name in deaths if name == repeated.sender]
                 assert any(0 <= after_s < 10 for after_s in died), (seed, "duplicate", items, deaths)
 
-    bystanders = [one for one in group.hosts if one not in (victim, partner)]
+    bystanders = [host for host in group.hosts if host not in (victim, partner)]
     kill(victim)
     run_phase([DOWN.format("pinned"), OFFLINE.format(victim.name)], bystanders)
     group.restart(*group.hosts)
@@ -200,8 +200,9 @@ def check_kill(seed: int) -> None:
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(n, marks=() if n < 1 else pytest.mark.extended if n < 10 else pytest.mark.nightly)
-        for n in range(50)
+        0,
+        *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 10)),
+        *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(10, 50)),
     ],
 )
 def test_node_kill_misses_no_alert(seed: int) -> None:
@@ -261,14 +262,14 @@ def test_only_allowed_nodes_can_read_and_use_the_url() -> None:
     subscription = subscribe(group, group[0], allows_any_node=False, senders=senders)
     group.run(6.0)
     known = group[3].core.subscriptions.get(subscription)
-    assert {one.node for one in known.body.keys} == {one.node for one in group.hosts[:3]}
+    assert {key.node for key in known.body.keys} == {host.node for host in group.hosts[:3]}
     assert group[3].core.subscriptions.decrypt_url(known) is None
-    assert all(b"secret-topic" not in one.payload for one in group[0].disk.snapshot().records.values())
-    answers = [group.call(group[0], SendTestAlert(subscription, one.node)) for one in group.hosts]
+    assert all(b"secret-topic" not in record.payload for record in group[0].disk.snapshot().records.values())
+    answers = [group.call(group[0], SendTestAlert(subscription, host.node)) for host in group.hosts]
     assert answers == ["", "", "its owner does not allow egress", "it does not know the subscription yet"]
     inject_message(group[1], group[2].node, AlertTestOrder(subscription, 1))
     group.run(5.0)
-    assert [[one.effect.is_own for one in host.alerts.delivered] for host in group.hosts] == [
+    assert [[delivery.effect.is_own for delivery in host.alerts.delivered] for host in group.hosts] == [
         [True],
         [False],
         [],
@@ -457,7 +458,7 @@ def test_heartbeat_continues_until_the_last_node_dies() -> None:
     for _ in group.hosts:
         group.run(150.0)
         group.crash(find_sender(group, subscription))
-    beats = sorted(one.at_s for host in group.hosts for one in host.alerts.delivered)
+    beats = sorted(delivery.at_s for host in group.hosts for delivery in host.alerts.delivered)
     gaps = [after - before for before, after in zip(beats, [*beats[1:], group.world.now_s], strict=True)]
     assert max(gaps) < 90
     assert len(beats) <= 10
@@ -484,7 +485,9 @@ def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> N
     attacker.core.writes.submit(TOPIC_ALERTS, forged, attacker.clock.now())
     group.run(5.0)
     registry = group[0].core.subscriptions
-    assert [registry.decrypt_url(one) for one in registry.list_all() if one.id != subscription] == [None]
+    assert [registry.decrypt_url(listed) for listed in registry.list_all() if listed.id != subscription] == [
+        None
+    ]
     group.crash(group[2])
     expect(group, DOWN.format("pinned"))
 
@@ -537,7 +540,7 @@ def test_causes_that_end_while_deliveries_fail_are_reported_later(count: int) ->
     expect_silence(group, 60.0)
     fail_deliveries(group, "")
     expect(group, UP.format("pinned"), "Resolved: The backup of web no longer fails")
-    (message,) = [one.effect.text for host in group.hosts for one in host.alerts.delivered]
+    (message,) = [delivery.effect.text for host in group.hosts for delivery in host.alerts.delivered]
     assert 'The alert "pinned is down" was due' in message and "`colla stats pinned --incidents`" in message
     expect_silence(group)
 
@@ -632,7 +635,7 @@ def test_private_address_needs_a_second_node_of_the_subscriber(has_egress: bool)
     def describe() -> tuple[list[str], str]:
         group.run(15.0)
         info = describe_subscription(group[0].core, group[0].core.subscriptions.get(subscription))
-        return [one.state for one in info.senders], join_findings(info.findings)
+        return [sender.state for sender in info.senders], join_findings(info.findings)
 
     states, advice = describe()
     assert states == ["ready", "refusing"]
@@ -653,7 +656,7 @@ def test_sender_is_ready_only_while_it_can_reach_the_server() -> None:
     def list_states(after_s: float) -> list[str]:
         group.run(after_s)
         info = describe_subscription(group[0].core, group[0].core.subscriptions.get(subscription))
-        return [one.state for one in info.senders]
+        return [sender.state for sender in info.senders]
 
     assert list_states(10.0) == ["ready", "failing"]
     group[1].alerts.error = ""
@@ -689,7 +692,7 @@ def run_until_next_item(group: SimGroup) -> SimHost:
     for _ in range(int(BOUND_S * 10)):
         group.run(0.1)
         if items := list_items(group)[count:]:
-            return next(one for one in group.hosts if one.name == items[0].sender)
+            return next(host for host in group.hosts if host.name == items[0].sender)
     raise AssertionError("No message has arrived.")
 
 
@@ -790,13 +793,17 @@ def test_slow_first_start_is_neither_an_alert_nor_an_incident(step: str) -> None
     assert not group.count_serving(new) and is_shown_as_starting(group, new)
     expect_silence(group, 60.0)
     assert not is_shown_as_starting(group, new)
-    assert [one.state for one in group.get_master(new).core.dispatcher.list_observations(new)] == ["up"]
+    assert [
+        observation.state for observation in group.get_master(new).core.dispatcher.list_observations(new)
+    ] == ["up"]
 
 
 def test_first_start_may_wait_for_its_volume_but_not_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     update = Executor.update_primary_wait
     monkeypatch.setattr(
-        Executor, "update_primary_wait", lambda self, one, why, now: update(self, one, "no lease", now)
+        Executor,
+        "update_primary_wait",
+        lambda self, replica, why, now: update(self, replica, "no lease", now),
     )
     group = start_group(3)
     new = start_slowly(group, "volume")
@@ -813,7 +820,9 @@ def test_end_of_the_first_release_command_is_no_incident(release_s: int) -> None
     for host in group.hosts:
         host.environment.behavior = ReplicaBehavior(release_s=release_s)
     group.run(release_s + 8.0)
-    assert [one.state for one in group.get_master(new).core.dispatcher.list_observations(new)] == ["up"]
+    assert [
+        observation.state for observation in group.get_master(new).core.dispatcher.list_observations(new)
+    ] == ["up"]
 
 
 @pytest.mark.parametrize("step", ["program", "release"])
@@ -942,7 +951,7 @@ def test_certificate_that_no_gateway_renews_is_reported() -> None:
     group = start_group(3)
     gateways = group.hosts[1:]
     day_s = 86400
-    settings = DomainSettings(tuple(one.node for one in gateways))
+    settings = DomainSettings(tuple(gateway.node for gateway in gateways))
     group.call(group[0], SetDomain(GroupDomain("club.example", group.get_owner(group[0]).id, settings)))
     subscribe(group, group[0])
 

@@ -85,11 +85,11 @@ def test_concurrent_changes_have_the_same_winner_everywhere(new_scenario):
     group.run(5.0)
     group.partition([group[0], group[1]], [second, group[2], group[3]])
     group.run(6.0)
-    one = group.scale(web, 1, at=group[0])
+    earlier = group.scale(web, 1, at=group[0])
     group.run(10.0)
-    other = group.scale(web, 3, at=second)
+    later = group.scale(web, 3, at=second)
     group.run(3.0)
-    assert isinstance(one.result, ServiceWritten) and isinstance(other.result, ServiceWritten)
+    assert isinstance(earlier.result, ServiceWritten) and isinstance(later.result, ServiceWritten)
     group.heal()
     scenario.settle(150.0)
     services = [node.core.catalog.service(web) for node in group.get_up_hosts()]
@@ -132,7 +132,7 @@ def test_restored_disk_forks_log_without_losing_records(new_scenario):
     author.power_off()
     group.run(3.0)
     # Isolated with its old disk, the node reuses record numbers.
-    cut = group.partition([author], [one for one in group.hosts if one is not author])
+    cut = group.partition([author], [host for host in group.hosts if host is not author])
     author.restore_disk(backup, objects)
     author.start()
     group.run(8.0)

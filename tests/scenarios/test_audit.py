@@ -26,8 +26,8 @@ def test_node_retains_own_audit_events_longer_than_the_group() -> None:
     bob.power_off()
     bob.start()
     own, others = (
-        [trace.event.text.partition(": ")[2] for trace in one.core.group_events.audit_records()]
-        for one in (bob, ada)
+        [trace.event.text.partition(": ")[2] for trace in host.core.group_events.audit_records()]
+        for host in (bob, ada)
     )
     assert own == [f"echo {number}" for number in range(2, 10)]
     assert set(others) == {"echo"} and len(others) < len(own)
@@ -48,7 +48,7 @@ def test_rotation_is_suggested_for_exposed_secrets_until_done() -> None:
 
     def after(request: object) -> list[str]:
         group.call(ada, request)
-        return sorted(one.service for one in secret_rotation_warnings(ada.core))
+        return sorted(warning.service for warning in secret_rotation_warnings(ada.core))
 
     for service in (anywhere, pinned):
         assert after(SetSecrets(service, (("KEY", SecretText("one")),))) == []

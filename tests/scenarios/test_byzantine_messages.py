@@ -148,10 +148,13 @@ class FrameFuzzer:
             holder[key] = self._copy(other_holder[other_key])
 
     def _walk(self, value: Any, places: list[tuple[Any, Any]]) -> None:
-        pairs = (
-            enumerate(value) if isinstance(value, list) else value.items() if isinstance(value, dict) else ()
-        )
-        for key, inner in list(pairs):
+        if isinstance(value, list):
+            pairs = list(enumerate(value))
+        elif isinstance(value, dict):
+            pairs = list(value.items())
+        else:
+            return
+        for key, inner in pairs:
             places.append((value, key))
             self._walk(inner, places)
 
@@ -244,7 +247,7 @@ def test_group_recovers_after_one_member_sends_fuzzed_messages(election: Electio
     )
     attacker.power_off()
     group.run_until(lambda: len(group.get_masters(web)) == 1, RECOVERED_S, "one master")
-    group.run_until(lambda: sum(one.is_serving(web) for one in honest) == 2, RECOVERED_S, "the full number")
+    group.run_until(lambda: sum(host.is_serving(web) for host in honest) == 2, RECOVERED_S, "the full number")
     written = group.call(honest[0], group.make_create_request("other", honest[0]))
     assert isinstance(written, ServiceWritten), written
 
@@ -280,7 +283,7 @@ def assert_master_can_scale(group: SimGroup, web: ServiceId, honest: list[SimHos
 
 
 def reactivations(group: SimGroup) -> list[str]:
-    return [one.text for one in group.call(group[1], ListEvents()).events if one.kind == "reactivated"]
+    return [event.text for event in group.call(group[1], ListEvents()).events if event.kind == "reactivated"]
 
 
 @pytest.mark.standard
@@ -335,7 +338,7 @@ def test_third_party_reports_of_ballots_are_ignored(election: ElectionKind, term
     group, web, honest, attacker = make_unrestricted_service(election)
     master = group.get_master(web)
     before = master.core.dispatcher.ballot_of(web)
-    for node in (*(one.node for one in honest), NodeId(b"x" * 32)):
+    for node in (*(host.node for host in honest), NodeId(b"x" * 32)):
         ballot = Ballot(1, term, 2**64 - 1, node)
         entries = (MastershipEntry(web, ballot),)
         inject_messages(
@@ -346,7 +349,7 @@ def test_third_party_reports_of_ballots_are_ignored(election: ElectionKind, term
             report = ReplicaReport((), True, (SupervisionEntry(web, ballot),), False, b"", CAPACITY)
             inject_messages(attacker, honest, ClaimResponse(web, ballot, False, True), report)
         group.run(1.0)
-        assert {one.core.dispatcher.master_of(web, one.clock.now()) for one in honest} == {master.node}
+        assert {host.core.dispatcher.master_of(web, host.clock.now()) for host in honest} == {master.node}
         assert master.core.dispatcher.ballot_of(web) == before
     group.crash(master)
     group.run_until(lambda: len(group.get_masters(web)) == 1, 30.0, "a successor")
@@ -408,7 +411,7 @@ def test_guest_node_runs_nothing_whatever_it_announces(election: ElectionKind) -
             assert guest.node not in [item.node for item in node.core.user.locations(service)]
     for service in services:
         assert group.get_serving_hosts(service) == honest
-        assert len([one for one in honest if service in one.core.dispatcher.mastered_services()]) == 1
+        assert len([host for host in honest if service in host.core.dispatcher.mastered_services()]) == 1
     # Its announcements count again as soon as its role allows it.
     assert isinstance(group.call(honest[0], SetMemberRole(member, Role.MEMBER)), GroupChanged)
     group.run_until(lambda: group.count_serving(services[0]) == 4, RECOVERED_S, "it may carry replicas again")
@@ -418,7 +421,7 @@ def deploy_restricted_service(group: SimGroup, *named: SimHost) -> ServiceId:
     """Deploy a service with a secret that only the first member's nodes and those of `named` may run."""
     owner = group[0]
     creation = group.make_create_request("shop", owner, replicas=2)
-    runs_on = AllowedNodes(members=tuple(group.get_owner(one).id.hex() for one in named))
+    runs_on = AllowedNodes(members=tuple(group.get_owner(host).id.hex() for host in named))
     specification = msgspec.structs.replace(creation.specification, secrets=("PASSWORD",), runs_on=runs_on)
     owner.put_object(specification.object, OBJECT_BYTES)
     group.call(owner, PlaceObject(specification.object, OBJECT_BYTES))
@@ -461,7 +464,7 @@ def test_byzantine_member_cannot_take_over_restricted_service(
     owner, friend, *others, attacker = group.hosts
     shop = deploy_restricted_service(group, friend)
     group.run_until(lambda: group.count_serving(shop) == 2, 30.0, "it runs where it may")
-    replicas = {one.core.executor.replicas()[0].id for one in (owner, friend)}
+    replicas = {host.core.executor.replicas()[0].id for host in (owner, friend)}
     object.__setattr__(attacker.core.context, "__class__", PermissiveContext)
     for node in group.hosts:
         node.core.user.watch(shop, node.clock.now())
@@ -475,9 +478,11 @@ def test_byzantine_member_cannot_take_over_restricted_service(
             found = {item.node for item in node.core.user.locations(shop)}
             assert found == {owner.node, friend.node}, (turn, node.name)
             assert node.core.user.master_of(shop) in (owner.node, friend.node)
-        assert len([one for one in (owner, friend) if shop in one.core.dispatcher.mastered_services()]) == 1
+        assert (
+            len([host for host in (owner, friend) if shop in host.core.dispatcher.mastered_services()]) == 1
+        )
     # No replica was stopped or replaced.
-    assert {one.core.executor.replicas()[0].id for one in (owner, friend)} == replicas
+    assert {host.core.executor.replicas()[0].id for host in (owner, friend)} == replicas
 
 
 @pytest.mark.parametrize("election", list(ElectionKind))
@@ -490,7 +495,7 @@ def test_change_of_allowed_nodes_takes_effect_at_once(election: ElectionKind) ->
     only = AllowedNodes(nodes=(others[0].node.hex(),))
     assert isinstance(group.call(owner, SetAllowedNodes(shop, only)), ServiceWritten)
     group.run_until(lambda: group.get_serving_hosts(shop) == [owner, others[0]], 30.0, "it moved")
-    assert len([one for one in (owner, others[0]) if shop in one.core.dispatcher.mastered_services()]) == 1
+    assert len([host for host in (owner, others[0]) if shop in host.core.dispatcher.mastered_services()]) == 1
     # While the owner's nodes are offline, another allowed node becomes master.
     group.crash(owner)
     group.run_until(lambda: group.get_masters(shop) == [others[0]], 30.0, "who may masters it")

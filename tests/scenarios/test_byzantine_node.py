@@ -66,7 +66,7 @@ class ByzantineAttack(HostObserver):
 
     def on_effect(self, host: SimHost, effect: Effect) -> None:
         if isinstance(effect, SendToPeer) and isinstance(effect.message, KeysResponse | Offer):
-            among = host is self.attacker or effect.to in [one.node for one in self.named]
+            among = host is self.attacker or effect.to in [host.node for host in self.named]
             self.require(among, f"keys and replicas go to allowed nodes only: {effect}")
 
     def require(self, condition: bool, what: str) -> None:
@@ -78,8 +78,8 @@ class ByzantineAttack(HostObserver):
 
     def is_healthy(self) -> bool:
         """Return whether two replicas serve and every honest node knows exactly their locations."""
-        serving = {one.node for one in self.named if one.is_serving(self.shop)}
-        return len(serving) == 2 and all(self.found_by(one) == serving for one in self.honest if one.is_up)
+        serving = {host.node for host in self.named if host.is_serving(self.shop)}
+        return len(serving) == 2 and all(self.found_by(host) == serving for host in self.honest if host.is_up)
 
     def turn(self) -> None:
         """Send one round of forged messages, advance time, and check the safety invariants."""
@@ -89,16 +89,16 @@ class ByzantineAttack(HostObserver):
             self.attacker.perform(send)
         self.group.run(TURN_S)
         self.require(not self.attacker.core.keyring.decrypt_all(self.shop), "the liar reads no secret")
-        for one in (one for one in self.honest if one.is_up):
-            called = one.core.catalog.by_name("shop")
-            ballot = one.core.dispatcher.ballot_of(self.shop)
+        for host in (candidate for candidate in self.honest if candidate.is_up):
+            called = host.core.catalog.by_name("shop")
+            ballot = host.core.dispatcher.ballot_of(self.shop)
             self.require(called is not None and called.id == self.shop, "it keeps its name")
-            self.require(one.core.catalog.by_domain(DOMAIN) == called, "it keeps its domain")
-            full = one.core.catalog.by_name("shop--m0")
+            self.require(host.core.catalog.by_domain(DOMAIN) == called, "it keeps its domain")
+            full = host.core.catalog.by_name("shop--m0")
             self.require(
                 (full.id, full.epoch) == (self.shop, 1), "its full name leads to it, as it was activated"
             )
-            self.require(self.attacker.node not in self.found_by(one), "no request goes to the liar")
+            self.require(self.attacker.node not in self.found_by(host), "no request goes to the liar")
             self.require(ballot is None or ballot.term < FORGED_TERM_MIN, "no term of the liar's counts")
 
 
@@ -109,7 +109,7 @@ def test_byzantine_node_cannot_access_or_disrupt_restricted_service(number: int)
     while len(attack.changed.forged_counts) < len(attack.attacker.core.codec.types):
         attack.turn()
         attack.require(attack.is_healthy(), "the service is undisturbed")
-    group.crash(attack.rng.choice([one for one in attack.named if one.is_serving(attack.shop)]))
+    group.crash(attack.rng.choice([host for host in attack.named if host.is_serving(attack.shop)]))
     until_s = group.world.now_s + REPAIRED_S
     while not attack.is_healthy():
         attack.turn()
@@ -136,7 +136,7 @@ def test_byzantine_node_cannot_take_a_name_or_domain(number: int) -> None:
 
     def attack_and_check(*observers: SimHost) -> None:
         def has_arrived() -> bool:
-            return all(len(one.core.catalog.list_claims().get(DOMAIN, ())) > 1 for one in observers)
+            return all(len(host.core.catalog.list_claims().get(DOMAIN, ())) > 1 for host in observers)
 
         # The attacker garbles many of its own messages, so it may have to try again.
         for attempt in range(300):

@@ -57,7 +57,7 @@ class LimitedAuthority:
 
     def _count(self, events: list, period_s: float, limit: int, *key: str) -> None:
         events.append((self.now_s, *key))
-        recent = [one for one in events if one[1:] == key and one[0] > self.now_s - period_s]
+        recent = [event for event in events if event[1:] == key and event[0] > self.now_s - period_s]
         assert len(recent) <= limit, f"more than {limit} in {period_s} s for {key[-1:]}"
 
     async def run(self, job: AcmeJob, present: Callable[[AcmeChallenges], Awaitable[None]]) -> AcmeResult:
@@ -125,7 +125,7 @@ class SimGateways:
         owner = group.hosts[0]
         service = group.call(owner, group.make_create_request("wiki", owner, 1)).service
         hosts = tuple(HostBinding(f"host{number}.{CLUB}", service) for number in range(names - 1))
-        settings = DomainSettings(tuple(one.node for one in group.hosts), hosts=hosts)
+        settings = DomainSettings(tuple(host.node for host in group.hosts), hosts=hosts)
         self.domain = GroupDomain(CLUB, group.get_owner(owner).id, settings)
         group.call(owner, SetDomain(self.domain))
         group.run(2.0)
@@ -210,7 +210,7 @@ def inject_fault(gateways: SimGateways, week: int) -> None:
         case 1:
             authority.down_until_s = authority.now_s + rng.uniform(1, 6) * DAY_S
         case 2:
-            group.partition([victim], [one for one in group.hosts if one is not victim])
+            group.partition([victim], [host for host in group.hosts if host is not victim])
         case 3 if victim in group.get_up_hosts():
             gateways.lose_disk(victim)
         case 4:
@@ -238,8 +238,8 @@ async def test_a_year_of_failures_stays_within_the_limits_and_lists_no_expired_c
         nonlocal unlisted
         viewer = group.hosts[0]
         listed = [
-            group.get_host(one.node)
-            for one in viewer.core.domains.list_serving(gateways.domain, Instant(0, authority.now_s))
+            group.get_host(gateway.node)
+            for gateway in viewer.core.domains.list_serving(gateways.domain, Instant(0, authority.now_s))
         ]
         assert viewer in listed, "a gateway that stays online never loses a certificate"
         assert all(gateways.count_valid(host) == names for host in listed)

@@ -60,7 +60,7 @@ def test_pause_stops_replicas_on_isolated_node(new_scenario):
     group = scenario.group
     web = scenario.services["web"]
     alone = group.get_serving_hosts(web)[0]
-    group.partition([alone], [one for one in group.hosts if one is not alone])
+    group.partition([alone], [host for host in group.hosts if host is not alone])
     group.run(1.0)
     asked = change(alone, paused=True)
     group.run(2.0)
@@ -131,7 +131,7 @@ def test_reduced_contribution_stops_replica_at_once(new_scenario, less):
     scenario = new_scenario(5)
     group = scenario.group
     web = scenario.services["web"]
-    unwilling = next(one for one in group.get_serving_hosts(web) if one is not group[0])
+    unwilling = next(host for host in group.get_serving_hosts(web) if host is not group[0])
     change(unwilling, **less)
     group.run_until(lambda: unwilling not in group.get_serving_hosts(web), 0.5, "it stops")
     group.run_until(lambda: group.count_serving(web) == 3, 5.0, "another takes its place")
@@ -147,7 +147,7 @@ def test_executor_refuses_offer_based_on_stale_contribution(new_scenario):
     # If it were the master, it would know its own current contribution.
     change(unwilling, agents=(AgentKind.USER, AgentKind.EXECUTOR))
     group.run_until(
-        lambda: all(unwilling.node not in one.core.context.dispatchers() for one in group.hosts),
+        lambda: all(unwilling.node not in host.core.context.dispatchers() for host in group.hosts),
         5.0,
         "all know",
     )
@@ -158,7 +158,7 @@ def test_executor_refuses_offer_based_on_stale_contribution(new_scenario):
     web = group.deploy("web", replicas=5, at=group[0])
     group.run_until(lambda: group.count_serving(web) == 4, 8.0, "the others run it")
     why = group.call(group[0], ExplainService(web))
-    (line,) = [one for one in why.lines if one.node == unwilling.node]
+    (line,) = [line for line in why.lines if line.node == unwilling.node]
     assert line.verdict == "refused" and line.code == "own_only"
 
 
@@ -185,11 +185,11 @@ def test_memory_limits_are_reserved(new_scenario):
         group[0].put_object(limits.object, limits.object_bytes)
         services.append(group.call(group[0], msgspec.structs.replace(creation, specification=limits)).service)
     group.run(15.0)
-    assert [len(one.environment.replicas) for one in group.hosts] == [1, 1]
+    assert [len(host.environment.replicas) for host in group.hosts] == [1, 1]
     (missing,) = [service for service in services if not group.count_serving(service)]
     # Either the master computes this reason, or the executor has just reported it.
     reasons = [line.reason for line in group.call(group[0], ExplainService(missing)).lines]
-    assert len(reasons) == 2 and all("memory" in one for one in reasons), reasons
+    assert len(reasons) == 2 and all("memory" in reason for reason in reasons), reasons
 
 
 @ONE_SEED
@@ -197,7 +197,7 @@ def test_service_removed_during_downtime_stops_at_startup(new_scenario):
     scenario = new_scenario(4)
     group = scenario.group
     web = scenario.services["web"]
-    down = next(one for one in group.get_serving_hosts(web) if one is not group[0])
+    down = next(host for host in group.get_serving_hosts(web) if host is not group[0])
     down.kill()
     group.remove_service(web, group[0])
     group.run(10.0)
@@ -230,7 +230,9 @@ def test_replica_limit_is_enforced(new_scenario):
     group = scenario.group
     services = [group.deploy(f"s{number}", replicas=3, at=group[number]) for number in range(2)]
     group.run_until(
-        lambda: all(group.count_serving(one) == 3 for one in services), 30.0, "all six places are taken"
+        lambda: all(group.count_serving(service) == 3 for service in services),
+        30.0,
+        "all six places are taken",
     )
     more = group.deploy("more", replicas=1, at=group[0])
     group.run(15.0)

@@ -132,7 +132,7 @@ def test_only_progress_extends_the_time_for_fetching_a_volume(progress: bool) ->
         if progress:
             fetching.post(VolumeTransferProgressed(wiki.service, source.node))
         wiki.group.run(10.0)
-    assert (waiting.id in [one.id for one in fetching.core.executor.replicas()]) == progress
+    assert (waiting.id in [replica.id for replica in fetching.core.executor.replicas()]) == progress
 
 
 def test_primary_whose_program_cannot_be_stopped_gives_up_the_lease() -> None:

@@ -112,8 +112,8 @@ class KeyedService:
         self.group.run_until(
             lambda: len(set(self.group.get_catalog_fingerprints())) == 1, 90.0, "records converge"
         )
-        first, *others = (one.core.catalog.service(service or self.id) for one in self.group.get_up_hosts())
-        assert all(one == first for one in others)
+        first, *others = (host.core.catalog.service(service or self.id) for host in self.group.get_up_hosts())
+        assert all(other == first for other in others)
         return first.specification.object
 
 
@@ -133,8 +133,8 @@ def test_deployment_runs_while_the_owner_is_offline_and_is_confirmed_later() -> 
     assert isinstance(shop.submit(shop.sign("two")), ServiceWritten)
 
     def list_running() -> list[ObjectId]:
-        tables = (one.core.executor._lifecycle.table for one in shop.group.get_serving_hosts(shop.id))
-        return [one.get(shop.id).specification.object for one in tables]
+        tables = (host.core.executor._lifecycle.table for host in shop.group.get_serving_hosts(shop.id))
+        return [table.get(shop.id).specification.object for table in tables]
 
     shop.group.run_until(lambda: list_running() == [name_object("two")] * 2, 60.0, "the new version runs")
     shop.group.restart(shop.admin, shop.owner, shop.other)
@@ -178,7 +178,7 @@ def test_gateway_can_neither_replay_nor_retract(shop: KeyedService, is_confirmed
     withheld = shop.sign("withheld", version=500)
     shop.submit(old)
     shop.submit(shop.sign("new"))
-    assert [shop.submit(one) for one in (old, withheld)] == ["deployment_outdated"] * 2
+    assert [shop.submit(deployment) for deployment in (old, withheld)] == ["deployment_outdated"] * 2
     for data in (old, withheld, b"", b"\xc1" * 99):
         for kind in DEPLOYMENT_KINDS:
             shop.forge(data, kind)
@@ -233,7 +233,7 @@ def test_key_and_gateway_together_change_no_fixed_setting() -> None:
 
 @pytest.mark.parametrize("end", ["owner", "administrator", "transfer", "there and back", "removal", "guest"])
 def test_key_loses_its_power_and_its_last_version_stays(shop: KeyedService, end: str) -> None:
-    owner, other = (shop.group.get_owner(one).id for one in (shop.owner, shop.other))
+    owner, other = (shop.group.get_owner(host).id for host in (shop.owner, shop.other))
     shop.submit(shop.sign("good"))
     withheld = shop.sign("withheld")
     requests = {
@@ -286,7 +286,7 @@ def test_only_the_owner_creates_keys_and_delegates_revoke_none(shop: KeyedServic
     create = CreateDeployKey(shop.id, b"n" * 32, "new")
     revoke = RevokeDeployKey(shop.id, KEY.public)
     attempts = [(shop.admin, create), (shop.other, create), (shop.gateway, create), (shop.other, revoke)]
-    assert [shop.call(*one) for one in attempts] == ["not_owner"] * 4
+    assert [shop.call(*attempt) for attempt in attempts] == ["not_owner"] * 4
     assert shop.call(shop.owner, replace(create, name="ci")) == "name_taken"
 
 
@@ -381,10 +381,10 @@ def test_gateway_cannot_undo_a_rollback_even_after_all_nodes_restart(shop: Keyed
     shop.group.crash(*shop.group.hosts)
     shop.group.restart(shop.gateway, shop.other)
     shop.group.run(30.0)
-    for one in (data, withheld):
-        assert shop.submit(one) == "deployment_outdated"
+    for deployment in (data, withheld):
+        assert shop.submit(deployment) == "deployment_outdated"
         for kind in DEPLOYMENT_KINDS:
-            shop.forge(one, kind)
+            shop.forge(deployment, kind)
         assert shop.get_object() == shop.first
 
 

@@ -136,7 +136,7 @@ def test_single_node_with_full_disk_keeps_serving(new_scenario):
     group.run(300.0)
     assert answer(group, full, AuditExec(full.node, web, ("env",))).code == "disk_full"
     answer(group, full, LocateService(web))
-    assert [one.replica for one in full.core.user.locations(web)] == running
+    assert [location.replica for location in full.core.user.locations(web)] == running
     full.disk.free_space()
     scenario.settle(30.0)
     assert list(full.environment.replicas) == running
@@ -187,7 +187,7 @@ def test_full_disk_makes_only_that_node_read_only(new_scenario):
     assert all(node.core.presence.is_present(full.node) for node in writers)
     assert full.core.catalog.fingerprint() == writers[0].core.catalog.fingerprint()
     answer(group, full, LocateService(web))
-    assert len({one.node for one in full.core.user.locations(web)} - {full.node}) >= 3
+    assert len({location.node for location in full.core.user.locations(web)} - {full.node}) >= 3
     assert group.count_serving(web) >= 3
     full.disk.free_space()
     scenario.settle(90.0)
@@ -218,7 +218,7 @@ def test_wiped_node_rejoins_and_catches_up(new_scenario):
     wiped = group[2]
     wiped.wipe()
     group.run(10.0)
-    wiped.settings.peers = tuple((one.node, (one.address,)) for one in group.hosts if one is not wiped)
+    wiped.settings.peers = tuple((host.node, (host.address,)) for host in group.hosts if host is not wiped)
     wiped.start()
     group.run_until(lambda: group.has_joined(wiped), 60.0, "it is known to belong")
     scenario.settle(90.0)

@@ -37,7 +37,9 @@ EARLY = Instant(0.0, 0.0)
 
 
 def make_domain(group: SimGroup, owner: SimHost, *gateways: SimHost) -> GroupDomain:
-    return GroupDomain(CLUB, group.get_owner(owner).id, DomainSettings(tuple(one.node for one in gateways)))
+    return GroupDomain(
+        CLUB, group.get_owner(owner).id, DomainSettings(tuple(gateway.node for gateway in gateways))
+    )
 
 
 def write(group: SimGroup, host: SimHost, request: SetDomain | RemoveDomain | PublishGateway) -> None:
@@ -49,7 +51,7 @@ def forge(group: SimGroup, author: SimHost, kind: str, subject: bytes, body: byt
     """Write a record without the checks of an honest node, and hand it to all nodes."""
     records, _ = author.core.record_set.write(TOPIC_DOMAINS, [(RecordKey(kind, subject), body)], EARLY)
     for host in group.hosts:
-        host.core.record_set.receive([one.signed for one in records])
+        host.core.record_set.receive([record.signed for record in records])
     group.run(3.0)
 
 
@@ -105,7 +107,10 @@ def test_a_host_name_needs_the_approval_of_the_domain_owner() -> None:
     write(group, bob, SetDomain(replace(domain, settings=DomainSettings(hosts=bindings))))
     assert registry.find_service(WIKI).id == wiki
     assert registry.find_service("login.club.example") is None
-    assert [registry.list_hosts_of(ada.core.catalog.service(one)) for one in (wiki, impostor)] == [[WIKI], []]
+    assert [registry.list_hosts_of(ada.core.catalog.service(service)) for service in (wiki, impostor)] == [
+        [WIKI],
+        [],
+    ]
     registry.check_claims([WIKI, "free.club.example"], wiki)
     for host in (WIKI, "login.club.example"):
         with pytest.raises(CollaError, match=host):
@@ -127,7 +132,7 @@ def test_only_consenting_online_gateways_with_valid_certificates_serve() -> None
         write(group, host, PublishGateway(GatewayBody((address,), True), certificates))
 
     def serving(at_s: float = 0.0) -> list[SimHost]:
-        return [group.get_host(one.node) for one in registry.list_serving(domain, Instant(0.0, at_s))]
+        return [group.get_host(gateway.node) for gateway in registry.list_serving(domain, Instant(0.0, at_s))]
 
     publish(ada, "192.88.99.1", wiki=10**6, login=10**7)
     publish(bob, "192.88.99.2", any=10**7)
@@ -152,4 +157,4 @@ def test_only_consenting_online_gateways_with_valid_certificates_serve() -> None
     assert serving() == [ada] and registry.describe_gateway(bob.node).addresses == ("192.88.99.2",)
     group.call(ada, RemoveNode(bob.node, "stolen"))
     assert registry.list_former_gateways(domain) == [bob.node]
-    assert [one.name for one in registry.list_certificates(bob.node)] == [f"*.{CLUB}"]
+    assert [certificate.name for certificate in registry.list_certificates(bob.node)] == [f"*.{CLUB}"]

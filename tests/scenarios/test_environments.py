@@ -14,10 +14,10 @@ SURVEYED_S = 75.0
 
 def break_one_environment(scenario, behavior):
     """Make all future replicas on one node of `web` misbehave, crash the current one, and return the node."""
-    one = scenario.group.get_serving_hosts(scenario.services["web"])[0]
-    one.environment.behavior = behavior
-    one.environment.crash(scenario.services["web"])
-    return one
+    host = scenario.group.get_serving_hosts(scenario.services["web"])[0]
+    host.environment.behavior = behavior
+    host.environment.crash(scenario.services["web"])
+    return host
 
 
 @pytest.mark.standard
@@ -28,7 +28,7 @@ def test_crash_loops_and_failing_starts_move_elsewhere(new_scenario):
     for behavior in (CRASHES, ReplicaBehavior(launch_error="no memory", launch_error_probability=0.7)):
         bad = break_one_environment(scenario, behavior)
         group.run_until(
-            lambda bad=bad: sum(one is not bad for one in group.get_serving_hosts(web)) == 3,
+            lambda bad=bad: sum(host is not bad for host in group.get_serving_hosts(web)) == 3,
             30.0,
             "runs elsewhere",
         )

@@ -60,7 +60,7 @@ class SharedWiki:
         return host.core.volumes.controllers[self.service]
 
     def cut_off(self, *hosts: SimHost) -> None:
-        self.group.partition([one for one in self.group.hosts if one not in hosts], hosts)
+        self.group.partition([host for host in self.group.hosts if host not in hosts], hosts)
 
     def await_writes(self, *hosts: SimHost) -> None:
         """Run until one of `hosts` has acknowledged three more writes."""
@@ -73,7 +73,7 @@ class SharedWiki:
 
     def exclude(self, how: Exclusion, *hosts: SimHost) -> None:
         if how == "disallow":
-            allowed = sorted(one.node.hex() for one in self.group.hosts if one not in hosts)
+            allowed = sorted(host.node.hex() for host in self.group.hosts if host not in hosts)
             self.request(SetAllowedNodes(self.service, AllowedNodes(nodes=tuple(allowed))))
         for host in hosts:
             if how == "guest":
@@ -134,7 +134,7 @@ def test_writes_of_a_disallowed_node_become_a_branch_that_the_owner_sees(how: Ex
     assert len(wiki.list_events("volume_branched")) == 1
     # The node has received nothing newer, does not count as a copy, and keeps the branch.
     assert friend.volumes.get_state(wiki.service).notes == notes
-    assert friend.node not in [one.node for one in wiki.status(asks_excluded=True).replicas]
+    assert friend.node not in [replica.node for replica in wiki.status(asks_excluded=True).replicas]
     assert not wiki.controller(friend).deleted_ms
 
 

@@ -53,7 +53,9 @@ class UpdatedService:
         def is_done() -> bool:
             service = self.get_service()
             hosts = self.group.get_serving_hosts(self.id)
-            found = [one.specification for host in hosts for one in host.environment.get_replicas(self.id)]
+            found = [
+                replica.specification for host in hosts for replica in host.environment.get_replicas(self.id)
+            ]
             is_wanted = "".join(service.specification.command) == command
             return is_wanted and service.release.is_proven and found == [service.specification]
 
@@ -129,14 +131,16 @@ def test_fault_of_the_group_does_not_fail_an_update(fault):
 
     def find_starting():
         replicas = (
-            (host, one) for host in group.get_up_hosts() for one in host.environment.get_replicas(shop.id)
+            (host, replica)
+            for host in group.get_up_hosts()
+            for replica in host.environment.get_replicas(shop.id)
         )
-        return [host for host, one in replicas if one.specification.version == 2 and one.launched]
+        return [host for host, replica in replicas if replica.specification.version == 2 and replica.launched]
 
     for _ in range(3):
         group.run_until(lambda: bool(find_starting()), 120.0, "the new version starts")
         (primary,) = find_starting()
-        lost = [primary] if fault == "node" else [one for one in group.hosts[1:] if one is not primary]
+        lost = [primary] if fault == "node" else [host for host in group.hosts[1:] if host is not primary]
         group.crash(*lost)
         group.run_until(lambda host=primary: host not in find_starting(), 60.0, "the start is interrupted")
         for host in lost:

@@ -51,7 +51,7 @@ def make_group(*others: Contribution, names: str = "a", **specification: Any) ->
 
 def forecast(group: SimGroup, victim: SimHost, observed: GroupObservation | None = None) -> list[str]:
     found = forecast_failure(group[0].core.context, observed or observe_group(group, group[0]), victim.node)
-    return [f"{one.outcome} {one.blocked_by}".strip() for one in found]
+    return [f"{forecast.outcome} {forecast.blocked_by}".strip() for forecast in found]
 
 
 def with_report(group: SimGroup, host: SimHost, **changes: Any) -> GroupObservation:
@@ -102,7 +102,7 @@ def test_domain_needs_another_gateway_and_a_way_to_change_dns(gateways, dns_node
     group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION)
     observed = observe_group(group, group[0])
     access = DomainAccess(
-        *(tuple(group[at].node for at in one) for one in (gateways, dns_nodes)), is_own_zone
+        *(tuple(group[at].node for at in indexes) for indexes in (gateways, dns_nodes)), is_own_zone
     )
     observed = replace(observed, domains=dict.fromkeys(observed.locations, (access,)))
     assert forecast(group, group[1], observed) == [expected]
@@ -165,7 +165,7 @@ async def test_report_says_how_to_let_another_node_run_a_service_with_egress(
     before = await report()
     assert before.outcome == ("stops" if options else "survives")
     advice = before.cause.advice if before.cause else ""
-    assert advice == f"Run `colla node contribute {options}`{ELSEWHERE}on n1." * bool(options)
+    assert advice == (f"Run `colla node contribute {options}`{ELSEWHERE}on n1." if options else "")
     other.contribute(is_open)
     assert (await report()).summary == "a survives the failure of any one node."
 
@@ -319,7 +319,7 @@ async def test_service_survives_only_if_those_that_it_uses_do() -> None:
     watch_active_services(group, renew=True)
     group.run(15.0)
     reports = await describe(group)
-    assert [one.outcome for one in reports] == ["stops", "stops", "stops", "unknown", "survives"]
+    assert [report.outcome for report in reports] == ["stops", "stops", "stops", "unknown", "survives"]
     assert reports[0].summary.startswith("a would stop if n0 failed: it depends on c (no other node")
     assert reports[3].summary.endswith("it depends on x (no replica is running).")
 
@@ -369,7 +369,7 @@ def test_update_does_not_move_a_volume_to_a_standby_that_is_ready_first() -> Non
     group[1].post(StandbysChanged({service.id: service.specification.version + 1}))
     group.call(group[0], ModifyService(service.id, service.specification))
     group.run(20.0)
-    assert [one.environment.launches for one in group.hosts] == [2, 0, 0]
+    assert [host.environment.launches for host in group.hosts] == [2, 0, 0]
 
 
 CONSISTENT = VolumeSpec(consistency="consistent")
@@ -386,7 +386,7 @@ async def list_causes(group: SimGroup) -> list[str]:
     with patch("colla.node.monitoring.fault_tolerance._check_volume", AsyncMock(side_effect=lambda *_: [])):
         reports = await describe_fault_tolerance(node, observed)
     causes = group_by_cause(core.context, observed, list_risks(core, observed, reports).values())
-    return [str(one).replace(ELSEWHERE, " ") for one in causes]
+    return [str(cause).replace(ELSEWHERE, " ") for cause in causes]
 
 
 async def test_offline_nodes_are_one_cause() -> None:
@@ -439,7 +439,9 @@ async def test_offline_node_that_could_not_help_is_not_the_cause() -> None:
 async def test_services_that_share_an_obstacle_share_a_finding(
     others: tuple[dict[str, Any], ...], volume: VolumeSpec | None, expected: str
 ) -> None:
-    group = make_group(*(replace(DEFAULT_CONTRIBUTION, **one) for one in others), names="ab", volume=volume)
+    group = make_group(
+        *(replace(DEFAULT_CONTRIBUTION, **changes) for changes in others), names="ab", volume=volume
+    )
     (cause,) = await list_causes(group)
     assert cause.startswith(expected)
 
@@ -455,6 +457,6 @@ def test_replica_that_would_wait_for_its_volume_competes_for_capacity(is_running
     if not is_running:
         observed = replace(observed, locations={site: observed.locations[site]})
     forecasts = forecast_failure(group[0].core.context, observed, group[0].node)
-    assert [(one.outcome, one.is_contended) for one in forecasts if one.service == site] == [
-        ("unknown", True)
-    ]
+    assert [
+        (forecast.outcome, forecast.is_contended) for forecast in forecasts if forecast.service == site
+    ] == [("unknown", True)]

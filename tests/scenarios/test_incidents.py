@@ -103,7 +103,7 @@ class ObservedGroup:
             timeline = self.histories[host.node].get_timeline(self.web)
             service = host.core.catalog.service(self.web)
             reports.append(summarize_timeline("web", timeline, self.now_ms, is_active=service.active))
-        assert all(one.incidents == reports[0].incidents for one in reports)
+        assert all(report.incidents == reports[0].incidents for report in reports)
         return reports[0]
 
     async def only_incident(self) -> IncidentInfo:
@@ -142,7 +142,11 @@ async def test_crash_loop_is_one_incident_with_the_reason_of_the_crash(observed:
     await observed.run(20.0)
     incident = await observed.only_incident()
     assert incident.status == "ongoing" and incident.failures > 3 and "no such file" in incident.cause
-    missing = [one.notice.text for _, one in events.get_host(Notify) if one.notice.kind == "missing_replicas"]
+    missing = [
+        effect.notice.text
+        for _, effect in events.get_host(Notify)
+        if effect.notice.kind == "missing_replicas"
+    ]
     assert missing and all("missing: it failed on" in text and "no such file" in text for text in missing)
 
     # A new master has seen none of the failures, and learns the reason from the refusals.

@@ -66,16 +66,16 @@ def test_unanswered_probe_is_evaluated_in_the_same_iteration() -> None:
     group.crash(group[5])
     group.run(1.0)
     next_iteration(group)
-    for one in group.get_up_hosts():
-        entry = one.core.presence.entry(group[5].node)
+    for host in group.get_up_hosts():
+        entry = host.core.presence.entry(group[5].node)
         assert entry is not None
-        assert entry.phase is PresencePhase.OFFLINE, one.name
+        assert entry.phase is PresencePhase.OFFLINE, host.name
 
 
 def test_live_nodes_are_not_suspected() -> None:
     group = begin(8)
     next_iteration(group, 10)
-    assert not [n for one in group.hosts for _, n in one.notices if n.kind == "node_suspected"]
+    assert not [n for host in group.hosts for _, n in host.notices if n.kind == "node_suspected"]
 
 
 @BOTH
@@ -117,7 +117,7 @@ def test_winning_master_adopts_losers_replicas(election: ElectionKind) -> None:
     services = [group.deploy(f"s{number}", replicas=3) for number in range(8)]
     next_iteration(group)
     loser = group.get_master(services[0])
-    group.partition([loser], [one for one in group.hosts if one is not loser])
+    group.partition([loser], [host for host in group.hosts if host is not loser])
     next_iteration(group, 4)
     assert len(group.get_masters(services[0])) == 2
     group.heal()
@@ -135,7 +135,7 @@ def test_unsupervised_replica_is_reported_in_the_same_iteration(election: Electi
     services = [group.deploy(f"s{number}", replicas=3) for number in range(8)]
     next_iteration(group)
     loser = group.get_master(services[0])
-    group.partition([loser], [one for one in group.hosts if one is not loser])
+    group.partition([loser], [host for host in group.hosts if host is not loser])
     next_iteration(group, 4)
     group.heal()
     group.network.add_rule(DropInventoryMessages())
@@ -208,7 +208,7 @@ def test_reactivated_service_ignores_ballots_of_earlier_activation(election: Ele
         for service in services:
             group.crash(group.get_master(service))
             next_iteration(group)
-            group.restart(*[one for one in group.hosts if not one.is_running])
+            group.restart(*[host for host in group.hosts if not host.is_running])
         next_iteration(group)
         for service in services:
             group.set_active(service, False)

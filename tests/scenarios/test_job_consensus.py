@@ -69,14 +69,14 @@ def list_voters(group: SimGroup, service: ServiceId, host: SimHost) -> list[SimH
 def test_jobs_continue_after_their_node_dies_and_nothing_runs_again() -> None:
     group, service = start_group(4)
     assert claim(group, service, group[0], 60)
-    outsider = next(one for one in group.hosts if one not in list_voters(group, service, group[0]))
+    outsider = next(host for host in group.hosts if host not in list_voters(group, service, group[0]))
     group.crash(group[0])
     assert not claim(group, service, outsider, 60)
     assert claim(group, service, outsider, 120)
     group.restart(group[0])
     group.run(3.0)
     history = group.call(group[0], FetchJobLedger(service)).get_history(JOB)
-    assert [(one.scheduled_s, one.state) for one in history.runs] == [(60, "succeeded"), (120, "succeeded")]
+    assert [(run.scheduled_s, run.state) for run in history.runs] == [(60, "succeeded"), (120, "succeeded")]
 
 
 def test_a_server_keeps_running_jobs_while_the_other_nodes_go_offline_in_turn() -> None:
@@ -135,7 +135,7 @@ def test_the_node_with_the_replica_breaks_the_tie_before_any_job_has_run() -> No
 def test_a_forced_failover_keeps_the_spent_times_even_if_another_node_proposes_first() -> None:
     group, service = start_group(4)
     voters = list_voters(group, service, group[0])
-    outsider = next(one for one in group.hosts if one not in voters)
+    outsider = next(host for host in group.hosts if host not in voters)
     group.crash(outsider)
     assert claim(group, service, group[0], 60)
     for host in voters[1:]:
@@ -190,7 +190,7 @@ def test_removing_the_service_removes_its_ledger() -> None:
     group, service = start_group(2)
     group.remove_service(service)
     group.run(2.0)
-    assert [one.disk.read_entry(f"jobs/{service.hex()}") for one in group.hosts] == [None, None]
+    assert [host.disk.read_entry(f"jobs/{service.hex()}") for host in group.hosts] == [None, None]
     assert isinstance(group.call(group[0], FetchJobLedger(service)), RequestRefusal)
 
 
@@ -250,7 +250,8 @@ class ModelRunner:
             self.submit(service, JobRun(next(TOKENS), int(now.wall_s // PERIOD_S), self.host.node, 0))
 
     def submit(self, service: ServiceId, run: JobRun) -> None:
-        self.run, self.asked_s = run, self.host.clock.boot_s()
+        self.run = run
+        self.asked_s = self.host.clock.boot_s()
         self.request = self.host.submit(RecordJobRun(service, JOB, run))
 
 
@@ -266,7 +267,7 @@ def inject_fault(group: SimGroup) -> None:
             group.crash_at_effect(
                 rng.randrange(4),
                 power=True,
-                effect=lambda one: "JobLedgerAccept" in type(getattr(one, "message", 0)).__name__,
+                effect=lambda effect: "JobLedgerAccept" in type(getattr(effect, "message", 0)).__name__,
             )
         case 2 | 3:
             group.heal()
@@ -277,7 +278,7 @@ def inject_fault(group: SimGroup) -> None:
             host.clock.jump(rng.choice([-40.0, -7.0, 7.0, 40.0]))
         case _:
             group.heal()
-            group.restart(*(one for one in group.hosts if not one.is_running))
+            group.restart(*(host for host in group.hosts if not host.is_running))
 
 
 def run_with_faults(seed: int, seconds: int) -> None:
@@ -296,23 +297,25 @@ def run_with_faults(seed: int, seconds: int) -> None:
                 if host.name not in runners or runners[host.name].process is not host.process:
                     runners[host.name] = ModelRunner(host, host.process)
                 runners[host.name].step(service, starts, rng.choice(durations_s))
-            assert sum(one.ends_s is not None for one in runners.values()) <= 1, f"overlap, seed {seed}"
+            assert sum(run.ends_s is not None for run in runners.values()) <= 1, f"overlap, seed {seed}"
             assert max(starts.values(), default=0) <= 1, f"a time ran twice, seed {seed}"
             group.run(STEP_S)
 
     while group.world.now_s < seconds:
         inject_fault(group)
         run(rng.choice([1.0, 4.0, 12.0, 12.0, 50.0]), [0.1] * 12 + [15.0, 70.0])
-    group.observers[:] = [one for one in group.observers if isinstance(one, AgreementChecker)]
+    group.observers[:] = [observer for observer in group.observers if isinstance(observer, AgreementChecker)]
     group.heal()
-    group.restart(*(one for one in group.hosts if not one.is_running))
+    group.restart(*(host for host in group.hosts if not host.is_running))
     before = len(starts)
     while len(starts) < before + 3:
         assert group.world.now_s < seconds + 500, f"the job did not resume, seed {seed}"
         run(5.0, [0.1])
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(one, marks=pytest.mark.extended) for one in range(2, 6))])
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 6))]
+)
 def test_no_time_runs_twice_and_no_runs_overlap_under_random_faults(seed: int) -> None:
     run_with_faults(seed, 60 if seed == 1 else 240)
 

@@ -27,7 +27,7 @@ def test_join_through_another_node_while_inviter_is_offline(new_scenario):
     joiner.start()
     group.run_until(lambda: group.has_joined(joiner), 15.0, "it joined")
     group.run(10.0)
-    assert all(one.core.membership.node(joiner.node) is not None for one in group.get_up_hosts())
+    assert all(host.core.membership.node(joiner.node) is not None for host in group.get_up_hosts())
     group.restart(inviter)
     group.run_until(lambda: inviter.core.membership.node(joiner.node) is not None, 20.0, "the inviter knows")
     scenario.settle(60.0)
@@ -40,24 +40,24 @@ def test_join_token_used_on_both_sides_of_partition_admits_one(new_scenario):
     inviter = group[0]
     join_token = group.invite(inviter)
     group.run(5.0)
-    one = group.prepare_join(join_token)
-    other = group.prepare_join(join_token)
-    group.partition([inviter, group[1], one], [group[2], group[3], group[4], other])
+    winner = group.prepare_join(join_token)
+    loser = group.prepare_join(join_token)
+    group.partition([inviter, group[1], winner], [group[2], group[3], group[4], loser])
     group.run(8.0)
-    for joiner in (one, other):
+    for joiner in (winner, loser):
         joiner.start()
     group.run(12.0)
-    assert group.has_joined(one), "the inviter's side admits at once"
+    assert group.has_joined(winner), "the inviter's side admits at once"
     group.heal()
     group.run(60.0)
     members = group.hosts[:5]
-    for node in [*members, one]:
+    for node in [*members, winner]:
         names = {info.id for info in node.core.membership.nodes()}
-        assert one.node in names, "the inviter's log names the holder"
-        assert other.node not in names
+        assert winner.node in names, "the inviter's log names the holder"
+        assert loser.node not in names
     assert len({node.core.membership.fingerprint() for node in members}) == 1
-    assert "invite was used too many times" in other.core.admission.exclusion_reason()
-    other.power_off()
+    assert "invite was used too many times" in loser.core.admission.exclusion_reason()
+    loser.power_off()
     scenario.settle(90.0)
 
 
@@ -73,7 +73,7 @@ def test_a_used_and_an_expired_join_token_are_refused(new_scenario):
     second.start()
     group.run(20.0)
     assert not group.has_joined(second)
-    assert all(one.core.membership.node(second.node) is None for one in group.hosts[:4])
+    assert all(host.core.membership.node(second.node) is None for host in group.hosts[:4])
     issued = group.call(group[1], CreateJoinToken(expiry_s=60.0))
     assert isinstance(issued, JoinTokenIssued)
     group.run(90.0)

@@ -22,14 +22,14 @@ def outcomes(wiki: SimulatedWiki, viewer: SimHost) -> dict[str, str]:
     wiki.group.run(1.0)
     observed = observe_group(wiki.group, viewer)
     return {
-        host.name: one.outcome
+        host.name: forecast.outcome
         for host in wiki.group.get_up_hosts()
-        for one in forecast_failure(viewer.core.context, observed, host.node)
+        for forecast in forecast_failure(viewer.core.context, observed, host.node)
     }
 
 
 def holders(wiki: SimulatedWiki, note: int) -> list[str]:
-    return [one.name for one in wiki.group.hosts if one.volumes.get_state(wiki.service).has_note(note)]
+    return [host.name for host in wiki.group.hosts if host.volumes.get_state(wiki.service).has_note(note)]
 
 
 def test_status_says_why_writes_wait_for_a_stalled_standby() -> None:
@@ -93,7 +93,7 @@ def test_stalled_voter_of_a_large_volume_is_replaced() -> None:
     first, _, stalled, spare = wiki.clients.rank_hosts()
     wiki.apply(acts.LoseSegments(at_s=0, node=stalled.name))
     wiki.group.run(130.0)
-    assert spare.node in [one.node for one in wiki.status(first).replicas]
+    assert spare.node in [replica.node for replica in wiki.status(first).replicas]
 
 
 def test_min_replicas_1_waits_for_a_standby_that_has_returned() -> None:
@@ -141,4 +141,6 @@ def test_removed_voter_is_not_awaited() -> None:
     change(wiki, paused, paused=True)
     wiki.apply(acts.ExpelNode(at_s=0, node=removed.name, by=owner.name))
     wiki.group.run(30.0)
-    assert removed.node not in [one.node for one in wiki.status(owner).replicas if one.role == "voter"]
+    assert removed.node not in [
+        replica.node for replica in wiki.status(owner).replicas if replica.role == "voter"
+    ]

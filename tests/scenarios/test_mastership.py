@@ -83,9 +83,9 @@ def test_node_with_dead_masters_higher_ballot_accepts_live_master(new_scenario):
     def master_at(node):
         return node.core.dispatcher.master_of(web, node.clock.now())
 
-    group.run_until(lambda: master_at(few[0]) == master_at(few[1]) in [one.node for one in few], 60.0)
+    group.run_until(lambda: master_at(few[0]) == master_at(few[1]) in [host.node for host in few], 60.0)
     rival = group.get_host(master_at(few[0]))
-    [bystander] = [one for one in few if one is not rival]
+    [bystander] = [host for host in few if host is not rival]
     assert rival.core.dispatcher.ballot_of(web) > master.core.dispatcher.ballot_of(web)
     group.partition([rival], many)
     group.network.remove_rule(apart)
@@ -152,13 +152,13 @@ def test_a_partition_with_two_masters_heals(new_scenario):
     right = group.hosts[3:]
     group.partition(left, right)
     group.run_until(
-        lambda: all(any(one in side for one in group.get_masters(web)) for side in (left, right)),
+        lambda: all(any(host in side for host in group.get_masters(web)) for side in (left, right)),
         15.0,
         "both sides have a master",
     )
     for side in (left, right):
         group.run_until(
-            lambda side=side: sum(one in side for one in group.get_serving_hosts(web)) == 3,
+            lambda side=side: sum(host in side for host in group.get_serving_hosts(web)) == 3,
             15.0,
             "three replicas serve on each side",
         )
@@ -199,7 +199,7 @@ def test_master_behind_one_way_partition_is_replaced(new_scenario, deaf):
     else:
         group.block_one_way([master], others)
     group.run_until(
-        lambda: any(one is not master for one in group.get_masters(web)), 30.0, "somebody else masters web"
+        lambda: any(host is not master for host in group.get_masters(web)), 30.0, "somebody else masters web"
     )
     group.run(20.0)
     group.heal()
@@ -269,12 +269,12 @@ def test_replicas_keep_running_when_dispatchers_are_withdrawn(new_scenario):
     no_dispatcher = msgspec.structs.replace(contribution, agents=agents)
     master.contribute(no_dispatcher)
     group.run_until(
-        lambda: any(one is not master for one in group.get_masters(web)), 15.0, "somebody else masters web"
+        lambda: any(host is not master for host in group.get_masters(web)), 15.0, "somebody else masters web"
     )
     scenario.settle(40.0)
     for node in group.hosts:
         node.contribute(no_dispatcher)
     lonely = group.get_serving_hosts(web)[0]
-    group.partition([lonely], [one for one in group.hosts if one is not lonely])
+    group.partition([lonely], [host for host in group.hosts if host is not lonely])
     group.run(60.0)
     assert not group.get_masters(web) and group.count_serving(web) == 3

@@ -26,7 +26,7 @@ def election() -> ElectionKind:
 
 
 def send(group: SimGroup, author: SimHost, to: tuple[SimHost, ...], text: str) -> bytes:
-    answer = group.call(author, SendMessage(tuple(group.get_owner(one).id for one in to), text))
+    answer = group.call(author, SendMessage(tuple(group.get_owner(host).id for host in to), text))
     assert isinstance(answer, MessageSent), answer
     return answer.message
 
@@ -99,7 +99,9 @@ def test_offline_node_catches_up_within_seconds(new_scenario):
         group.run(0.02)
     service = scenario.services["web"]
     owner = next(
-        one for one in group.hosts if group.get_owner(one).id == group[0].core.catalog.service(service).owner
+        host
+        for host in group.hosts
+        if group.get_owner(host).id == group[0].core.catalog.service(service).owner
     )
     existing = owner.core.catalog.service(service)
     renamed = msgspec.structs.replace(existing.specification, name="site")
@@ -155,7 +157,7 @@ def test_messages_and_events_cross_a_healed_partition(new_scenario):
     for node in group.hosts:
         data = received(group, node)
         for side in (b"left", b"right"):
-            assert [one for one in data if side in one] == [
+            assert [payload for payload in data if side in payload] == [
                 b'"%s %d"' % (side, number) for number in range(10)
             ]
 
@@ -199,7 +201,7 @@ def test_restored_disk_loses_and_duplicates_no_event(new_scenario):
         data = received(group, node)
         assert sorted(data) == sorted(expected), node.name
         for word in (b"before", b"lost", b"new"):
-            branch = [one for one in data if word in one]
+            branch = [payload for payload in data if word in payload]
             assert branch == sorted(branch)
     assert sorted(inbox(group[0])) == ["after the disk died", "before the disk died"]
     publish(group, author, b'"later"')
@@ -254,7 +256,9 @@ def test_subscriber_processes_each_event_once_across_crashes(new_scenario):
         reader.power_off()
         reader.start()
         group.run(3.0)
-    group.run_until(lambda: all(one.is_up for one in group.hosts) and equal(group), 60.0, "all hold the same")
+    group.run_until(
+        lambda: all(host.is_up for host in group.hosts) and equal(group), 60.0, "all hold the same"
+    )
     while True:
         found = group.call(reader, ask)
         assert isinstance(found, EventPage)
@@ -336,7 +340,7 @@ def test_each_group_event_is_recorded_once(new_scenario):
         found = group.call(node, ListEvents(topics=("group",)))
         assert isinstance(found, EventPage)
         events_seen[node.name] = sorted((event.kind, event.text, event.author) for event in found.events)
-    assert len({str(each) for each in events_seen.values()}) == 1
+    assert len({str(events) for events in events_seen.values()}) == 1
     kinds = [kind for kind, _, _ in events_seen["n0"]]
     assert kinds.count("joined") == 5 and kinds.count("created") == 1
     texts = [text for _, text, _ in events_seen["n0"]]
@@ -388,7 +392,7 @@ def test_the_same_seed_gives_the_same_trace(new_scenario):
 
 def list_group_events(group, host, *kinds: str) -> list[str]:
     events = group.call(host, ListEvents(topics=("group",))).events
-    return [one.text.partition(" (")[0] for one in events if one.kind in kinds]
+    return [event.text.partition(" (")[0] for event in events if event.kind in kinds]
 
 
 @pytest.mark.parametrize(
@@ -401,16 +405,16 @@ def list_group_events(group, host, *kinds: str) -> list[str]:
 )
 def test_node_that_goes_offline_and_returns_is_one_group_event_each(new_scenario, victims):
     group = new_scenario(4, replicas=0).group
-    hosts = sorted(group.hosts, key=lambda one: one.node)
+    hosts = sorted(group.hosts, key=lambda host: host.node)
     killed = [hosts[index] for index in victims]
     group.crash(*killed)
     group.run(25.0)
     gone = list_group_events(group, group.get_first_up_host(), "node_went_offline", "node_returned")
-    assert sorted(gone) == sorted(f"{one.name} is offline" for one in killed)
+    assert sorted(gone) == sorted(f"{host.name} is offline" for host in killed)
     group.restart(*killed)
     group.run(20.0)
     seen = list_group_events(group, killed[0], "node_went_offline", "node_returned")
-    assert sorted(seen) == sorted(gone + [f"{one.name} is online again" for one in killed])
+    assert sorted(seen) == sorted(gone + [f"{host.name} is online again" for host in killed])
     killed[0].stop()
     group.run(15.0)
     gone_again = list_group_events(group, group.get_first_up_host(), "node_went_offline")

@@ -17,7 +17,9 @@ from sim import scenario_actions as acts
 from sim.missing_links import MissingLinksCheck
 
 EXTENDED = pytest.mark.extended
-ROLES = [pytest.param(*one, marks=[EXTENDED] * bool(n)) for n, one in enumerate(permutations(range(3), 2))]
+ROLES = [
+    pytest.param(*roles, marks=[EXTENDED] if n else []) for n, roles in enumerate(permutations(range(3), 2))
+]
 
 
 @pytest.mark.standard
@@ -54,14 +56,14 @@ def test_primary_moves_to_the_node_that_can_feed_all_volume_replicas(
     assert not wiki.clients.get_branches()
 
 
-@pytest.mark.parametrize(("one", "other"), ROLES)
+@pytest.mark.parametrize(("first", "other"), ROLES)
 def test_every_gateway_finds_a_new_service_wherever_the_master_is(
-    one: int, other: int, election: ElectionKind
+    first: int, other: int, election: ElectionKind
 ) -> None:
     group = start_sim_group(3, election=election)
-    group.block_one_way([group[one]], [group[other]])
+    group.block_one_way([group[first]], [group[other]])
     group.run(10.0)
-    group.deploy("web", 1, group[one])
+    group.deploy("web", 1, group[first])
     group.deploy("api", 3, group[other])
     MissingLinksCheck(group).run(60.0, 5.0)
 
@@ -72,9 +74,9 @@ def test_service_runs_at_the_far_end_of_a_line(election: ElectionKind, seed: int
     group = start_sim_group(5, seed, election)
     for host in group.hosts[:-1]:
         host.contribute(acts.ContributionOverrides(environments=()).apply_to(host.contribution))
-    for one, other in combinations(range(5), 2):
-        if other - one > 1:
-            group.partition([group[one]], [group[other]])
+    for first, other in combinations(range(5), 2):
+        if other - first > 1:
+            group.partition([group[first]], [group[other]])
     group.run(15.0)
     services = [group.deploy(f"web{number}", 1, group[4]) for number in range(3)]
     MissingLinksCheck(group).run(120.0, 15.0)
@@ -113,16 +115,17 @@ def test_explanation_names_the_node_that_the_master_cannot_reach() -> None:
 def test_one_primary_remains_when_a_partition_ends_in_a_line() -> None:
     """No node reaches both ends of the line, so no voter can tell one primary about the other."""
     wiki = SimulatedWiki("available", nodes=5)
-    group, first, second = wiki.group, *wiki.clients.rank_hosts()[:2]
+    group = wiki.group
+    first, second = wiki.clients.rank_hosts()[:2]
     line = [first, *(host for host in group.hosts if host not in (first, second)), second]
     group.partition(line[:-1], [second])
     group.run_until(lambda: len(wiki.clients.get_open_hosts()) == 2, 90.0, "both sides have a primary")
     group.run(5.0)
     group.heal()
-    for one, other in combinations(range(5), 2):
-        if other - one > 1:
-            group.block_one_way([line[one]], [line[other]])
-            group.block_one_way([line[other]], [line[one]])
+    for near, far in combinations(range(5), 2):
+        if far - near > 1:
+            group.block_one_way([line[near]], [line[far]])
+            group.block_one_way([line[far]], [line[near]])
 
     def list_serving() -> list[str]:
         return [host.name for host in line if host.is_serving(wiki.clients.service)]

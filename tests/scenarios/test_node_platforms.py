@@ -45,7 +45,7 @@ def deploy_then_add(
 
 
 def list_running(group: SimGroup, service: Service) -> set[bytes]:
-    return {one.node for one in group[0].core.user.locations(service.id)}
+    return {location.node for location in group[0].core.user.locations(service.id)}
 
 
 @pytest.mark.standard
@@ -69,7 +69,9 @@ def test_placement_follows_the_platforms(
     assert list_unsupported_nodes(group[0].core.context, service) == ([] if runs else [(host.node, PI)])
     if not runs:
         (line,) = (
-            one for one in group.call(group[0], ExplainService(service.id)).lines if one.node == host.node
+            explanation
+            for explanation in group.call(group[0], ExplainService(service.id)).lines
+            if explanation.node == host.node
         )
         assert line.reason.startswith("the service's files are built for") and line.reason.endswith(PI.name)
 

@@ -43,11 +43,11 @@ def put(group: SimGroup, at: SimHost, path: str, object_id: ObjectId = FILM) -> 
 
 def holders(group: SimGroup, object_id: ObjectId = FILM) -> list[SimHost]:
     """Return the running nodes that store the complete object."""
-    return [one for one in group.hosts if one.is_up and object_id in one.objects.sizes]
+    return [host for host in group.hosts if host.is_up and object_id in host.objects.sizes]
 
 
 def of_nodes(group: SimGroup, nodes: Sequence[NodeId]) -> list[SimHost]:
-    return [one for one in group.hosts if one.node in nodes]
+    return [host for host in group.hosts if host.node in nodes]
 
 
 @pytest.mark.standard
@@ -59,7 +59,7 @@ def test_acknowledged_object_survives_loss_of_two_holders(new_scenario):
     dying = of_nodes(group, placed.holders)[:2]
     group.crash(*dying)
     # With fewer than two copies left, repair starts without the usual delay.
-    survivors = [one for one in holders(group) if one.node in placed.holders]
+    survivors = [host for host in holders(group) if host.node in placed.holders]
     assert len(survivors) == 1
     group.run_until(lambda: len(holders(group)) >= 3, 60.0, "three copies again")
     scenario.settle(60.0)
@@ -71,13 +71,13 @@ def test_holders_that_die_during_put_are_replaced(new_scenario):
     group[0].put_object(FILM, FILM_BYTES)
     asked = group[0].submit(PlaceObject(FILM, FILM_BYTES))
     group.run_until(
-        lambda: sum(bool(one.objects.missing_bytes) for one in group.hosts) >= 2, 10.0, "two fetch"
+        lambda: sum(bool(host.objects.missing_bytes) for host in group.hosts) >= 2, 10.0, "two fetch"
     )
-    dying = [one for one in group.hosts if one.objects.missing_bytes][:2]
+    dying = [host for host in group.hosts if host.objects.missing_bytes][:2]
     group.crash(*dying)
     group.run_until(lambda: asked.answered, 120.0, "the put is acknowledged")
     assert asked.result.copies == 3
-    assert not {one.node for one in dying} & set(asked.result.holders)
+    assert not {host.node for host in dying} & set(asked.result.holders)
     assert len(holders(group)) >= 3
 
 
@@ -88,7 +88,7 @@ def test_a_holder_that_restarts_in_the_middle_is_asked_again(new_scenario):
     group[0].put_object(FILM, FILM_BYTES)
     asked = group[0].submit(PlaceObject(FILM, FILM_BYTES))
     others = group.hosts[1:]
-    group.run_until(lambda: all(one.objects.missing_bytes for one in others), 10.0, "both fetch")
+    group.run_until(lambda: all(host.objects.missing_bytes for host in others), 10.0, "both fetch")
     others[0].kill()
     group.restart(others[0])
     group.run_until(lambda: asked.answered, 60.0, "the put is acknowledged")
@@ -100,7 +100,7 @@ def test_copy_is_recreated_only_after_a_long_absence(new_scenario):
     group = scenario.group
     at = of_nodes(group, group[0].core.context.repositories_for(FILM)[:1])[0]
     placed = put(group, at, "film")
-    laptop = next(one for one in of_nodes(group, placed.holders) if one is not at)
+    laptop = next(host for host in of_nodes(group, placed.holders) if host is not at)
     before = len(holders(group))
     assert before == 3
     laptop.suspend()
@@ -118,7 +118,7 @@ def test_copies_move_when_disk_contribution_shrinks(new_scenario):
     scenario = new_scenario(6, replicas=0, config=CoreConfig(copies=FAST_COPIES))
     group = scenario.group
     placed = put(group, group[0], "film")
-    owner = next(one for one in of_nodes(group, placed.holders) if one is not group[0])
+    owner = next(host for host in of_nodes(group, placed.holders) if host is not group[0])
     contribution = msgspec.structs.replace(owner.settings.contribution, disk_bytes=FILM_BYTES // 2)
     owner.submit(SetContribution(contribution))
     group.run_until(lambda: FILM not in owner.objects.sizes, 60.0, "nothing is left where nothing is given")
@@ -163,11 +163,11 @@ def test_previous_versions_files_are_retained_for_rollback(new_scenario):
     service = group.deploy("site", 1)
     first = group[0].core.catalog.service(service).specification
     versions = [ObjectId(digest(bytes([number]))) for number in range(3)]
-    for one in versions:
-        group[0].put_object(one, first.object_bytes)
-        group.call(group[0], ModifyService(service, replace(first, object=one)))
+    for version in versions:
+        group[0].put_object(version, first.object_bytes)
+        group.call(group[0], ModifyService(service, replace(first, object=version)))
     group.run(200.0)
-    assert [len(holders(group, one)) for one in versions] == [0, 3, 3]
+    assert [len(holders(group, version)) for version in versions] == [0, 3, 3]
 
 
 def test_early_copies_are_not_collected_during_slow_put(new_scenario):
@@ -180,7 +180,7 @@ def test_early_copies_are_not_collected_during_slow_put(new_scenario):
     group.run_until(lambda: asked.answered, 1000.0, "all copies are made")
     assert group.world.now_s > 2 * FAST_COPIES.unreferenced_kept_s
     assert asked.result.copies == 3
-    assert len([one for one in holders(group) if one.node in asked.result.holders]) == 3
+    assert len([host for host in holders(group) if host.node in asked.result.holders]) == 3
     assert isinstance(group.call(at, NameObject(named("film", FILM, 20 * FILM_BYTES))), ObjectNamed)
 
 
@@ -196,9 +196,11 @@ def test_concurrent_writes_of_a_name_keep_the_loser(new_scenario):
     put(group, right[0], "film", other)
     group.run(60.0)
     group.heal()
-    names = [one.core.names for one in group.hosts]
+    names = [host.core.names for host in group.hosts]
     group.run_until(
-        lambda: all(each.find("film") == names[0].find("film") for each in names), 60.0, "all see the same"
+        lambda: all(registry.find("film") == names[0].find("film") for registry in names),
+        60.0,
+        "all see the same",
     )
     entry = names[0].find("film")
     assert entry is not None

@@ -56,7 +56,7 @@ class SavingWiki(SimulatedWiki):
         """Return the data with which the program next starts on one of `hosts`."""
 
         def find() -> list[Notes]:
-            return [one.volumes.programs[self.service].notes for one in hosts if one.volumes.programs]
+            return [host.volumes.programs[self.service].notes for host in hosts if host.volumes.programs]
 
         self.group.run_until(lambda: bool(find()), within_s, "the program starts")
         return find()[0]
@@ -67,7 +67,7 @@ class SavingWiki(SimulatedWiki):
             controller = self.first.core.volumes.controllers[self.service]
             self.group.run_until(lambda: controller.primary_state is None, SENT_S, "it steps down")
         saved = {note for note in self.stored_notes(self.first) if note < 0}
-        assert any(saved.issubset(self.stored_notes(one)) for one in self.others)
+        assert any(saved.issubset(self.stored_notes(host)) for host in self.others)
 
     def count_warnings(self) -> int:
         return sum(notice.kind == "unsent_writes" for _, notice in self.first.notices)
@@ -130,11 +130,11 @@ def test_successor_dies_during_the_wait(writes: Consistency) -> None:
     saved = wiki.wait_until_saved()
     wiki.group.run(10.0)
     (successor,) = [
-        one for one in wiki.others if one.core.executor.program_phase(wiki.service).name != "NONE"
+        host for host in wiki.others if host.core.executor.program_phase(wiki.service).name != "NONE"
     ]
     successor.power_off()
     wiki.expect_handover()
-    assert saved in wiki.wait_for_program([one for one in wiki.others if one is not successor])
+    assert saved in wiki.wait_for_program([host for host in wiki.others if host is not successor])
 
 
 def test_draining_node_resumes_if_its_only_successor_dies_late_in_the_wait() -> None:
@@ -178,7 +178,7 @@ def test_stalled_transfer_does_not_keep_the_service_down() -> None:
     wiki = SavingWiki("consistent")
     wiki.change(wiki.first, draining=True)
     wiki.wait_until_saved()
-    wiki.apply(*(acts.LoseSegments(at_s=0, node=one.name) for one in wiki.others))
+    wiki.apply(*(acts.LoseSegments(at_s=0, node=host.name) for host in wiki.others))
     wiki.group.run(50.0)
     assert not wiki.count_warnings()
     wiki.group.run_until(lambda: bool(wiki.count_warnings()), 30.0, "the primary gives up")
@@ -191,7 +191,8 @@ def test_disallowed_node_keeps_and_reports_the_last_writes() -> None:
     wiki.change(owner, draining=True)
     wiki.wait_for_program(wiki.others)
     wiki.recover_without_loss()
-    wiki.first, (other,) = wiki.primary, [one for one in wiki.others if one is not wiki.primary]
+    (other,) = [host for host in wiki.others if host is not wiki.primary]
+    wiki.first = wiki.primary
     wiki.group.call(owner, SetAllowedNodes(wiki.service, AllowedNodes(nodes=(other.node.hex(),))))
     wiki.wait_for_program([owner, other])
     wiki.group.run_until(lambda: bool(wiki.count_warnings()), 10.0, "the writes are reported")

@@ -50,7 +50,7 @@ def quarantine_texts(node: SimHost) -> list[str]:
 
 def is_inactive(held: ServiceCatalog, service: ServiceId, *_: Any) -> bool:
     """Return whether the service is inactive, which identifies the poisoned one in this test."""
-    return any(not decode_activation(one.body).active for one in held._versions(KIND_WANTED, service))
+    return any(not decode_activation(record.body).active for record in held._versions(KIND_WANTED, service))
 
 
 @pytest.mark.standard
@@ -80,7 +80,7 @@ def test_unreadable_service_does_not_affect_others(new_scenario: Any, monkeypatc
     group.crash(*group.hosts)
     group.restart(*group.hosts)
     group.run_until(
-        lambda: all(one.core.catalog.service(poison) for one in group.get_up_hosts()), 30.0, "it is read"
+        lambda: all(host.core.catalog.service(poison) for host in group.get_up_hosts()), 30.0, "it is read"
     )
     scenario.settle(60.0)
 
@@ -91,7 +91,7 @@ def test_unreadable_event_and_message_are_quarantined(new_scenario: Any, monkeyp
     group = scenario.group
     inject_exception(monkeypatch, group_events, "decode_event", lambda record: b"13" in record.body)
     inject_exception(monkeypatch, mailbox, "has_key_for", lambda message, node: len(message.to) == 2)
-    everybody = tuple(group.get_owner(one).id for one in group.hosts)
+    everybody = tuple(group.get_owner(host).id for host in group.hosts)
     for data in (b"12", b"13", b"14"):
         group.call(group[0], PublishEvent("shop.orders", data))
     for to in (everybody[1:2], everybody[1:3], everybody[1:2]):
@@ -114,9 +114,9 @@ def test_unreadable_membership_record_is_quarantined(new_scenario: Any, monkeypa
     for name in ("cursed", "blessed"):
         group.call(group[0], RenameNode(node, name))
         group.run(2.0)
-        assert len({one.core.membership.node(node).name for one in group.get_up_hosts()}) == 1
+        assert len({host.core.membership.node(node).name for host in group.get_up_hosts()}) == 1
     assert group[1].core.membership.node(node).name == "blessed"
-    assert all(len(quarantine_texts(one)) == 1 for one in group.get_up_hosts())
+    assert all(len(quarantine_texts(host)) == 1 for host in group.get_up_hosts())
     newcomer = group.join()
     group.run_until(lambda: newcomer.core.membership.node(node).name == "blessed", 10.0, "it knows the name")
     scenario.settle(60.0)

@@ -72,20 +72,20 @@ def test_flood_is_dropped_consistently_and_others_keep_working() -> None:
     other = group.deploy("other", replicas=1, at=honest[1])
 
     def all_hold_the_same() -> bool:
-        books = [one.core.record_set for one in group.get_up_hosts()]
+        books = [host.core.record_set for host in group.get_up_hosts()]
         return len({book.fingerprint(book.topics) for book in books}) == 1
 
     group.run_until(all_hold_the_same, 60.0, "sessions end in equality")
-    for one in honest:
-        book = one.core.record_set
+    for host in honest:
+        book = host.core.record_set
         for topic in (TOPIC_OBJECTS, TOPIC_CATALOG):
             spam = [record for record in book.all_records(topic) if record.log.node == attacker.node]
             assert len(spam) == 8 and len({record.log for record in spam}) == 2
-        assert one.core.names.find("notes/mine") is not None
-        assert [notice.node for _, notice in one.notices if notice.kind == "quota_exceeded"] == [
+        assert host.core.names.find("notes/mine") is not None
+        assert [notice.node for _, notice in host.notices if notice.kind == "quota_exceeded"] == [
             attacker.node
         ]
-        assert all(notice.kind != "records_rejected" for _, notice in one.notices)
+        assert all(notice.kind != "records_rejected" for _, notice in host.notices)
     group.run_until(lambda: group.count_serving(other) == 1, 30.0, "services are deployed and run")
 
 
@@ -97,5 +97,5 @@ def test_write_over_quota_is_rejected_locally() -> None:
     assert isinstance(group.call(group[0], NameObject(named("n/0"), replace=True)), ObjectNamed)
     assert isinstance(group.call(group[1], NameObject(named("n/4"))), ObjectNamed)
     assert not any(
-        notice.kind == "quota_exceeded" for one in group.get_up_hosts() for _, notice in one.notices
+        notice.kind == "quota_exceeded" for host in group.get_up_hosts() for _, notice in host.notices
     )

@@ -18,17 +18,17 @@ WITHOUT_GROUP_AGENT = replace(
 @pytest.mark.parametrize("one_way", [False, True])
 def test_all_nodes_learn_of_a_missing_link_and_of_its_repair(one_way: bool) -> None:
     group = start_sim_group(3)
-    _, one, other = group.hosts
+    _, source, target = group.hosts
     group.run(3.0)
     if one_way:
-        group.block_one_way([one], [other])
+        group.block_one_way([source], [target])
     else:
-        group.partition([one], [other])
+        group.partition([source], [target])
 
     def all_report(*pairs: tuple[bytes, ...]) -> bool:
         return all(host.core.presence.missing_links() == pairs for host in group.hosts)
 
-    pair = tuple(sorted((one.node, other.node)))
+    pair = tuple(sorted((source.node, target.node)))
     group.run_until(lambda: all_report(pair), 10.0, "all nodes know the missing link")
     for _ in range(14):
         group.run(5.0)  # The transport closes the silent link after 30 s.
@@ -74,13 +74,13 @@ def test_nodes_without_a_group_agent_repair_after_losing_all_others(group_agents
 
 def test_all_nodes_learn_which_link_depends_on_a_forwarder() -> None:
     group = start_sim_group(3)
-    forwarder, one, other = group.hosts
+    forwarder, source, target = group.hosts
     group.run(3.0)
-    event = one.reachability.make_addresses_event()
-    one.post(replace(event, forwarded=((other.node, forwarder.node),)))
-    link = (*sorted((one.node, other.node)), forwarder.node)
+    event = source.reachability.make_addresses_event()
+    source.post(replace(event, forwarded=((target.node, forwarder.node),)))
+    link = (*sorted((source.node, target.node)), forwarder.node)
     group.run_until(lambda: all(host.core.presence.forwarded_links() == (link,) for host in group.hosts), 5.0)
-    group.crash(other)
+    group.crash(target)
     group.run_until(lambda: not forwarder.core.presence.forwarded_links(), 10.0)
 
 

@@ -67,7 +67,9 @@ def deploy(group, service, command):
 
 def list_versions(group, service):
     hosts = group.get_serving_hosts(service)
-    return [one.specification.version for host in hosts for one in host.environment.get_replicas(service)]
+    return [
+        replica.specification.version for host in hosts for replica in host.environment.get_replicas(service)
+    ]
 
 
 def list_runners(group):
@@ -91,7 +93,7 @@ def test_command_runs_once_although_the_deploying_node_and_the_master_fail(elect
     group.crash(group[0])
     group.run_until(lambda: bool(list_runners(group)), 20.0, "the command runs")
     (runner,) = list_runners(group)
-    group.crash(*(one for one in group.get_masters(service) if one is not runner))
+    group.crash(*(host for host in group.get_masters(service) if host is not runner))
     group.run(15.0)
     assert set(list_versions(group, service)) == {1}
 
@@ -119,14 +121,14 @@ def test_another_node_runs_the_command_with_the_secrets_if_the_first_one_fails()
 def test_failed_command_leaves_the_old_replicas_alone_and_lost_ones_are_replaced():
     group, service = start_shop()
     old = group[0].core.catalog.service(service)
-    launches = sum(one.environment.launches for one in group.hosts)
+    launches = sum(host.environment.launches for host in group.hosts)
     deploy(group, service, "false")
     group.crash(group[0])
     group.run(25.0)
-    assert [one.core.catalog.service(service).specification for one in group.hosts[1:]] == [
+    assert [host.core.catalog.service(service).specification for host in group.hosts[1:]] == [
         old.specification
     ] * 3
-    assert sum(one.environment.launches for one in group.hosts) == launches
+    assert sum(host.environment.launches for host in group.hosts) == launches
     group.crash(group.get_serving_hosts(service)[0])
     group.run_until(lambda: list_versions(group, service) == [1, 1], 30.0, "the old version is repaired")
 
@@ -153,7 +155,7 @@ def test_nodes_may_decline_for_reasons_that_the_master_cannot_see(willing):
         lambda: group[0].core.catalog.service(service).release.state in ("passed", "failed"), 20.0, "it ends"
     )
     phase = group[0].core.catalog.service(service).release
-    assert list_runners(group) == [group[3]] * willing
+    assert list_runners(group) == ([group[3]] if willing else [])
     assert phase.state == "passed" if willing else phase.reverted and "it has no cgroup" in phase.reason
 
 
@@ -184,7 +186,7 @@ def test_with_a_volume_a_pass_outranks_a_concurrent_cancellation():
     group.call(group[1], ReportReleasePhase(service, phase.id, "passed"))
     group.heal()
     group.run_until(lambda: len(set(group.get_catalog_fingerprints())) == 1, 90.0, "the catalogs agree")
-    assert {one.core.catalog.service(service).specification.version for one in group.hosts} == {2}
+    assert {host.core.catalog.service(service).specification.version for host in group.hosts} == {2}
 
 
 def test_change_that_a_failure_would_undo_is_refused_during_the_release():
@@ -223,7 +225,7 @@ def test_long_migrations_do_not_keep_other_services_from_starting():
             group.run(1.0)
 
     migrate(10)
-    assert [one.specification.version for one in environment.replicas.values()] == [2, 2]
+    assert [replica.specification.version for replica in environment.replicas.values()] == [2, 2]
     environment.behavior = quick
     blog = group.deploy("blog", 1)
     migrate(20)
@@ -339,7 +341,7 @@ def test_group_gets_one_event_for_a_failed_release(cause):
     group.run(25.0)
     events = group.call(group[0], ListEvents()).events
     reason = group[0].core.catalog.service(service).release.reason
-    assert [one.text for one in events if one.kind == "release_failed"] == [
+    assert [event.text for event in events if event.kind == "release_failed"] == [
         f"shop: version 2 was not released. {reason}"
     ]
 

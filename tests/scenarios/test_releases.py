@@ -50,7 +50,7 @@ def publish(group: SimGroup, host: SimHost, *releases: ReleaseBody) -> str:
 
 
 def list_versions(host: SimHost) -> list[str]:
-    return [one.body.version for one in host.core.releases.list_valid()]
+    return [release.body.version for release in host.core.releases.list_valid()]
 
 
 def sign(group: SimGroup, author: SimHost, release: ReleaseBody, number: int = 1) -> SignedRecord:
@@ -140,11 +140,11 @@ def test_the_release_of_an_added_node_ends_unless_its_origin_is_retired(retire: 
     added = group.join_own_host(laptop)
     group.run(3.0)
     assert not publish(group, laptop, make_release("1")) and not publish(group, added, make_release("2"))
-    bodies = [one.body for one in ada.core.releases.list_valid()]
-    assert [one.node for one in bodies] == [added.node, laptop.node]
+    bodies = [release.body for release in ada.core.releases.list_valid()]
+    assert [body.node for body in bodies] == [added.node, laptop.node]
     group.call(ada, RemoveNode(laptop.node, retire=retire))
     assert list_versions(ada) == (["2", "1"] if retire else [])
-    assert [ada.core.releases.is_in_force(one) for one in bodies] == [retire] * 2
+    assert [ada.core.releases.is_in_force(body) for body in bodies] == [retire] * 2
 
 
 def test_only_an_administrator_withdraws_a_release_and_that_is_final() -> None:

@@ -48,11 +48,11 @@ def change(group: SimGroup, host: SimHost, request: object) -> None:
 
 
 def list_nodes(host: SimHost) -> set[str]:
-    return {one.name for one in host.core.membership.nodes()}
+    return {node.name for node in host.core.membership.nodes()}
 
 
 def names(*hosts: SimHost) -> set[str]:
-    return {one.name for one in hosts}
+    return {host.name for host in hosts}
 
 
 def start_with_eve() -> tuple[SimGroup, SimHost, SimHost, SimHost]:
@@ -75,7 +75,9 @@ def add_node_for(group: SimGroup, inviter: SimHost, owner: SimHost) -> SimHost:
 def backdate(group: SimGroup, author: SimHost, body: MembershipBody, stamp_ms: int = 1) -> Record:
     """Sign a membership record under a sequence number that the author has already used."""
     first = next(
-        one for one in author.core.record_set.all_records(TOPIC_MEMBERSHIP) if one.log.node == author.node
+        record
+        for record in author.core.record_set.all_records(TOPIC_MEMBERSHIP)
+        if record.log.node == author.node
     )
     stamp = Stamp(stamp_ms)
     payload = RecordPayload(first.log, first.number, membership_key(body), stamp, (), encode_body(body))
@@ -110,7 +112,7 @@ def deliver(group: SimGroup, records: list[Record]) -> None:
     group.run(2.0)
     for host in group.hosts:
         if host.is_up and host.node != records[0].log.node:
-            host.core.record_set.receive([one.signed for one in records])
+            host.core.record_set.receive([record.signed for record in records])
     group.run(2.0)
 
 
@@ -139,7 +141,7 @@ def test_what_a_thief_added_is_removed_with_the_stolen_node(trick: str) -> None:
     laptop = group.join_own_host(ben)
     first = group.join_own_host(laptop)
     second = group.join_own_host(first)
-    keys = [derive_token_key(group.group, one.name) for one in (laptop, first)]
+    keys = [derive_token_key(group.group, host.name) for host in (laptop, first)]
     for host, key in zip((laptop, first), keys, strict=True):
         group.call(host, CreateAccessToken(key, "phone", (), 3600))
     group.run(2.0)
@@ -238,7 +240,9 @@ def test_a_service_is_listed_for_review_if_the_removed_node_made_a_deploy_key_fo
     assert not list(_list_settings(anna.core, scope))
     group.call(laptop, CreateDeployKey(service, SecretKey(b"k" * 32).public, "ci"))
     group.run(2.0)
-    assert [(one.kind, one.name) for one in _list_settings(anna.core, scope)] == [("service", "wiki")]
+    assert [(setting.kind, setting.name) for setting in _list_settings(anna.core, scope)] == [
+        ("service", "wiki")
+    ]
 
 
 def test_a_node_cannot_hide_its_origin_by_admitting_itself_again() -> None:
@@ -348,7 +352,7 @@ def test_a_removed_member_cannot_admit_itself_again_with_an_expired_invite(is_re
 
 def list_notices(host: SimHost, later_s: float = 0.0) -> list[tuple[str, str]]:
     now = Instant(0.0, host.core.membership.admitted_s(host.node) + later_s)
-    return [(one.code, one.node) for one in host.core.new_nodes.list_warnings(now)]
+    return [(warning.code, warning.node) for warning in host.core.new_nodes.list_warnings(now)]
 
 
 def retry_join(group: SimGroup, host: SimHost) -> None:
@@ -363,7 +367,9 @@ def test_a_node_for_another_member_joins_only_after_that_member_confirms_it() ->
     retry_join(group, planted)
     assert list_nodes(ben) == names(anna, ben, eve) and not group.has_joined(planted)
     assert not planted.core.admission.accepted_peers()
-    (status,) = [one for *_, one in anna.core.membership.join_tokens() if one.unconfirmed]
+    (status,) = [
+        token_status for *_, token_status in anna.core.membership.join_tokens() if token_status.unconfirmed
+    ]
     assert len(status.unconfirmed) <= 3, "repeated requests write no further records"
     for other in (eve, ben):
         assert group.call(other, ConfirmNode(planted.node)).code == "not_found"

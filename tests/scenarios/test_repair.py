@@ -121,9 +121,9 @@ def test_resumed_node_is_online_at_once(new_scenario, slept_s: float):
     laptop.suspend()
     group.run(slept_s)
     laptop.resume()
-    others = [one for one in group.hosts if one is not laptop]
+    others = [host for host in group.hosts if host is not laptop]
     group.run_until(
-        lambda: all(one.core.presence.is_present(laptop.node) for one in others), 3.0, "it is back"
+        lambda: all(host.core.presence.is_present(laptop.node) for host in others), 3.0, "it is back"
     )
 
 
@@ -159,7 +159,7 @@ def test_replicas_survive_agent_restarts(new_scenario):
     scenario = new_scenario(4)
     group = scenario.group
     web = scenario.services["web"]
-    before = {name for one in group.hosts for name in one.environment.replicas}
+    before = {name for host in group.hosts for name in host.environment.replicas}
     for node in group.get_serving_hosts(web):
         node.kill()
         group.run(0.5)
@@ -167,7 +167,7 @@ def test_replicas_survive_agent_restarts(new_scenario):
         assert group.count_serving(web) == 3
         group.run(3.0)
     scenario.settle(60.0)
-    after = {name for one in group.hosts for name in one.environment.replicas}
+    after = {name for host in group.hosts for name in host.environment.replicas}
     assert len(before & after) == 3, "they were adopted, not started anew"
 
 

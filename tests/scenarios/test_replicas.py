@@ -35,19 +35,19 @@ def versions(group, service):
     """Return the versions of the replicas that are serving."""
     return [
         run.specification.version
-        for one in group.hosts
-        for run in one.environment.get_replicas(service)
+        for host in group.hosts
+        for run in host.environment.get_replicas(service)
         if run.is_serving
     ]
 
 
 def nodes_with_event(group, kind):
-    return [one.name for one in group.hosts for _, notice in one.notices if notice.kind == kind]
+    return [host.name for host in group.hosts for _, notice in host.notices if notice.kind == kind]
 
 
 def idle_runner(group, service):
     """Return a node that runs a replica of the service but is not its master."""
-    return next(one for one in group.get_serving_hosts(service) if one not in group.get_masters(service))
+    return next(host for host in group.get_serving_hosts(service) if host not in group.get_masters(service))
 
 
 @pytest.mark.standard
@@ -68,7 +68,7 @@ def test_no_spares_when_many_are_late_together(new_scenario):
     scenario = new_scenario(6)
     group = scenario.group
     web = scenario.services["web"]
-    for node in [one for one in group.hosts if one not in group.get_masters(web)][:3]:
+    for node in [host for host in group.hosts if host not in group.get_masters(web)][:3]:
         node.stall(3.1)
     group.run(3.1)
     assert not nodes_with_event(group, "spare_started")
@@ -81,13 +81,13 @@ def test_all_services_of_one_silent_node_get_their_spares(new_scenario):
     scenario = new_scenario(4, replicas=0)
     group = scenario.group
     services = [group.deploy(f"s{number}", 3) for number in range(16)]
-    group.run_until(lambda: all(group.count_serving(one) == 3 for one in services), 20.0)
+    group.run_until(lambda: all(group.count_serving(service) == 3 for service in services), 20.0)
     group.run(10.0)
     victim = group[2]
     hit = [
-        one
-        for one in services
-        if victim in group.get_serving_hosts(one) and group.get_master(one) is not victim
+        service
+        for service in services
+        if victim in group.get_serving_hosts(service) and group.get_master(service) is not victim
     ]
     assert len(hit) > len({group.get_master(service).name for service in hit})
     group.crash(victim)
@@ -113,8 +113,8 @@ def test_ordinary_deploy_and_update_report_no_missing_replica(new_scenario, node
     group.run_until(lambda: versions(group, web) == [1], 30.0)
     modify(group, web, group[0], 2)
     group.run_until(lambda: versions(group, web) == [2], 30.0)
-    notices = [notice for one in group.hosts for _, notice in one.notices]
-    assert [one.text for one in notices if one.kind == "missing_replicas"] == []
+    notices = [notice for host in group.hosts for _, notice in host.notices]
+    assert [notice.text for notice in notices if notice.kind == "missing_replicas"] == []
 
 
 def test_missing_replicas_are_reported_and_explained_per_node(new_scenario):
@@ -194,7 +194,7 @@ def test_likely_next_executor_prefetches_files(new_scenario):
     web = group.deploy("web", replicas=3, at=group[3])
     group.run(20.0)
     site = group[0].core.catalog.service(web).specification.object
-    (idle,) = (one for one in group.hosts if one is not group[3] and not one.is_serving(web))
+    (idle,) = (host for host in group.hosts if host is not group[3] and not host.is_serving(web))
     assert site in idle.objects.sizes
 
 
@@ -204,22 +204,22 @@ def test_subscriber_receives_locations_and_updates(new_scenario):
     web = scenario.services["web"]
     master = group.get_master(web)
     recorder = EffectRecorder(group)
-    asker = next(one for one in group.hosts if one is not master)
-    others = [one for one in group.hosts if one is not asker]
+    asker = next(host for host in group.hosts if host is not master)
+    others = [host for host in group.hosts if host is not asker]
     for node in others:
         inject_message(node, asker.node, LocateQuery(web, True))
     group.run(0.1)
     answers = {
         name: response for name, to, response in recorder.record_outbound(LocateResponse) if to == asker.node
     }
-    running = sorted(one.node for one in group.get_serving_hosts(web))
+    running = sorted(host.node for host in group.get_serving_hosts(web))
     secondaries = master.core.dispatcher._masterships.mine[web].secondaries
     for node in others:
         response = answers[node.name]
         assert response.master == master.node and response.authoritative is (node is master)
         if node is master or node.node in secondaries:
             assert sorted(place.node for place in response.locations) == running
-    victim = next(one for one in group.get_serving_hosts(web) if one not in (master, asker))
+    victim = next(host for host in group.get_serving_hosts(web) if host not in (master, asker))
     recorder.effects.clear()
     victim.environment.crash(web)
     group.run(1.5)

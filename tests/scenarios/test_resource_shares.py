@@ -112,13 +112,13 @@ def test_invitees_share_a_quota_and_are_found_through_removed_members() -> None:
     membership = anna.core.membership
     assert set(membership.nodes_sharing_quota(third.node)) == {twin.node, third.node}
     assert membership.nodes_sharing_quota(otto.node) == (otto.node,)
-    ids = [group.get_owner(one).id for one in (anna, otto, twin, third)]
+    ids = [group.get_owner(host).id for host in (anna, otto, twin, third)]
 
     def list_invited(member: MemberId, remover: SimHost) -> list[MemberId]:
         scope = trace_removal(
             membership.roster, RemovalScope((member,), ()), remover.node, (), with_invited=True
         )
-        return [one for one in scope.members[1:] if membership.member(one)]
+        return [member for member in scope.members[1:] if membership.member(member)]
 
     assert list_invited(ids[0], twin) == [ids[1]]
     group.call(anna, RemoveMember(ids[2]))

@@ -55,7 +55,7 @@ def all_have(group, service, replicas=2, **values):
 
 def can_read(group, service):
     """Return the running nodes that can decrypt the service's secrets."""
-    return [one for one in group.get_up_hosts() if one.core.keyring.decrypt_all(service)]
+    return [host for host in group.get_up_hosts() if host.core.keyring.decrypt_all(service)]
 
 
 def why(group, service, at=None):
@@ -68,7 +68,7 @@ def test_service_waits_for_secrets_and_fails_over_without_owner():
     group, service = shop(ElectionKind.HASHING)
     owner = group[0]
     group.run(5.0)
-    assert group.count_serving(service) == 0 and all(not one.environment.replicas for one in group.hosts)
+    assert group.count_serving(service) == 0 and all(not host.environment.replicas for host in group.hosts)
     assert "PASSWORD is not set: run `colla secret set " in why(group, service)
 
     assert isinstance(set_secrets(group, service, PASSWORD="one"), ServiceWritten)
@@ -82,7 +82,7 @@ def test_service_waits_for_secrets_and_fails_over_without_owner():
     )
 
     # After a total power failure with the owner still offline, the keys that executors stored are enough.
-    others = [one for one in group.hosts if one not in (owner, died)]
+    others = [host for host in group.hosts if host not in (owner, died)]
     group.crash(*others)
     group.run(5.0)
     group.restart(*others)
@@ -112,7 +112,7 @@ def test_node_that_was_not_chosen_cannot_get_keys():
     holders = can_read(group, service)
     # The master may direct key holders to any node that it chooses, including itself.
     trusted = [*holders, group.get_master(service)]
-    curious = next(one for one in group.hosts if one not in trusted)
+    curious = next(host for host in group.hosts if host not in trusted)
     wanted = tuple(secret.id for secret in owner.core.catalog.service(service).secrets)
 
     def pester():
@@ -132,7 +132,7 @@ def test_node_that_was_not_chosen_cannot_get_keys():
     group.run(5.0)
     assert not curious.core.keyring.decrypt_all(service), "a member's that was removed"
 
-    other = next(one for one in group.hosts if one not in (owner, curious))
+    other = next(host for host in group.hosts if host not in (owner, curious))
     refused = set_secrets(group, service, at=other, PASSWORD="mine")
     assert isinstance(refused, RequestRefusal) and refused.code == "not_owner"
 
@@ -143,7 +143,7 @@ def test_partition_without_key_holder_waits_and_explains():
     set_secrets(group, service, PASSWORD="one")
     group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 20.0, "it runs")
     (runs,) = group.get_serving_hosts(service)
-    others = [one for one in group.hosts if one not in (owner, runs)]
+    others = [host for host in group.hosts if host not in (owner, runs)]
     group.partition([owner, runs], others)
     group.run(40.0)
     assert group.get_serving_hosts(service) == [runs], "without its secret none starts"
@@ -169,9 +169,9 @@ def test_each_shared_key_is_audited_once():
     )
     group.run(2.0)
     events = group.call(runners[1], ListEvents()).events
-    given = [one for one in events if one.kind == "secret_keys_shared" and one.author == owner.node]
-    assert sorted(one.about_node for one in given) == sorted(3 * [one.node for one in runners])
-    assert all(one.service == service and "PASSWORD" in one.text for one in given)
+    given = [event for event in events if event.kind == "secret_keys_shared" and event.author == owner.node]
+    assert sorted(event.about_node for event in given) == sorted(3 * [host.node for host in runners])
+    assert all(event.service == service and "PASSWORD" in event.text for event in given)
 
 
 def test_no_key_is_shared_while_full_disk_prevents_auditing():

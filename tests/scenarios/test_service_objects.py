@@ -58,8 +58,8 @@ class ServiceObjectScenario:
             lambda: (
                 len(
                     {
-                        one.core.record_set.fingerprint(one.core.record_set.topics)
-                        for one in self.group.get_up_hosts()
+                        host.core.record_set.fingerprint(host.core.record_set.topics)
+                        for host in self.group.get_up_hosts()
                     }
                 )
                 == 1
@@ -94,7 +94,7 @@ class ServiceObjectScenario:
         about = RecordKey(KIND_KEY, self.service + entry.current.binding.service_key.key_id)
         records = self.owner.core.record_set.versions(TOPIC_PROGRAMS, about)
         return {
-            self.group.get_host(one.node) for record in records for one in decode_key_grant(record.body).keys
+            self.group.get_host(key.node) for record in records for key in decode_key_grant(record.body).keys
         }
 
     def forge(self, attacker: SimHost, name: str, number: int) -> None:
@@ -102,9 +102,9 @@ class ServiceObjectScenario:
         is empty.
         """
         logs = [
-            one.log
-            for one in attacker.core.record_set.all_records(TOPIC_PROGRAMS)
-            if one.log.node == attacker.node
+            record.log
+            for record in attacker.core.record_set.all_records(TOPIC_PROGRAMS)
+            if record.log.node == attacker.node
         ]
         log = logs[0] if logs else LogName(attacker.node, LogId(bytes(16)), TOPIC_PROGRAMS)
         named = ObjectNameBody(
@@ -133,7 +133,10 @@ def test_only_allowed_nodes_get_keys_and_can_write() -> None:
     scenario = ServiceObjectScenario()
     scenario.allow_node(scenario.runner)
     scenario.settle()
-    assert [scenario.write(one, "a") for one in (scenario.runner, scenario.other)] == ["kept", "not_allowed"]
+    assert [scenario.write(host, "a") for host in (scenario.runner, scenario.other)] == [
+        "kept",
+        "not_allowed",
+    ]
     scenario.forge(scenario.other, "a", 1)
     assert scenario.read(scenario.owner, "a") == "text"
     assert scenario.key_holders("a") == {scenario.owner, scenario.runner}
@@ -213,7 +216,7 @@ def test_service_quota_is_separate_and_freed_on_removal(quota: dict[str, int]) -
     group.restart(scenario.runner)
     group.run_until(
         lambda: all(
-            len(one.core.record_set.all_records(TOPIC_PROGRAMS)) == 1 for one in group.get_up_hosts()
+            len(host.core.record_set.all_records(TOPIC_PROGRAMS)) == 1 for host in group.get_up_hosts()
         ),
         60.0,
     )

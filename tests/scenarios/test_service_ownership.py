@@ -78,13 +78,13 @@ def forge_domains(host: SimHost, service: ServiceId, *domains: str) -> None:
 
 def list_holders(group: SimGroup) -> set[ServiceId | None]:
     found = (host.core.catalog.by_domain(DOMAIN) for host in group.get_up_hosts())
-    return {one and one.id for one in found}
+    return {service and service.id for service in found}
 
 
 def get_agreed(group: SimGroup, service: ServiceId) -> Service:
     group.run(1.0)
     first, *others = (host.core.catalog.service(service) for host in group.get_up_hosts())
-    assert first is not None and all(one == first for one in others)
+    assert first is not None and all(other == first for other in others)
     return first
 
 
@@ -133,11 +133,11 @@ def test_side_with_the_administrator_wins_a_partition(group: SimGroup) -> None:
 def test_unwitnessed_claims_get_nothing_until_one_is_withdrawn(group: SimGroup) -> None:
     group.crash(group[0], group[3])
     group.partition([group[1]], [group[2]])
-    one, two = (create(group, group[at], f"s{at}", DOMAIN).service for at in (1, 2))
+    removed, remaining = (create(group, group[at], f"s{at}", DOMAIN).service for at in (1, 2))
     group.heal()
     group.run_until(lambda: list_holders(group) == {None}, 60.0, "both see the dispute")
-    group.call(group[1], RemoveService(one))
-    group.run_until(lambda: list_holders(group) == {two}, 10.0, "the remaining claim holds")
+    group.call(group[1], RemoveService(removed))
+    group.run_until(lambda: list_holders(group) == {remaining}, 10.0, "the remaining claim holds")
 
 
 def test_members_whom_the_attacker_invited_are_no_witnesses(group: SimGroup) -> None:
@@ -194,7 +194,7 @@ def test_creators_records_do_not_count_after_a_transfer(group: SimGroup, attack:
         forge_domains(creator, shop, DOMAIN)
     else:
         body = encode_body(bodies[attack]) if attack in bodies else b""
-        forge(creator, attack, shop + b"KEY" * (attack == "secret"), body)
+        forge(creator, attack, shop + b"KEY" if attack == "secret" else shop, body)
     group.run(20.0)
     assert len(set(group.get_catalog_fingerprints())) == 1, "the attack arrived"
     assert get_agreed(group, shop) == before and not before.delegates
@@ -213,7 +213,7 @@ def test_changes_that_could_have_no_effect_are_refused(group: SimGroup) -> None:
     ]
     group.call(group[0], RemoveMember(get_member(group, group[1])))
     results.append(group.call(group[0], SetActive(shop, True)))
-    assert [getattr(one, "code", one) for one in results] == ["not_owner", "guest", "not_allowed"]
+    assert [getattr(result, "code", result) for result in results] == ["not_owner", "guest", "not_allowed"]
 
 
 def test_change_that_a_forged_record_outranks_is_not_reported_as_done(group: SimGroup) -> None:

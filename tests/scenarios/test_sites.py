@@ -132,7 +132,7 @@ def test_copies_move_one_at_a_time_and_are_announced() -> None:
     def has_spread() -> bool:
         voters = get_configuration(wiki.clients).voter_set.voters
         assert (
-            sum(bool(wiki.group.get_host(one).volumes.get_state(wiki.service).notes) for one in voters) == 3
+            sum(bool(wiki.group.get_host(node).volumes.get_state(wiki.service).notes) for node in voters) == 3
         )
         return wiki.voters == "abc"
 
@@ -158,7 +158,7 @@ def test_no_copy_moves_to_a_node_that_is_not_allowed_or_has_no_room() -> None:
     wiki = SiteGroup("aaa", size_bytes=1 << 20)
     small = wiki.join("b", disk_bytes=1000)
     shared = wiki.join("c", disk_bytes=4 << 20, share_percent=10)
-    allowed = AllowedNodes(nodes=tuple(one.node.hex() for one in wiki.group.hosts))
+    allowed = AllowedNodes(nodes=tuple(host.node.hex() for host in wiki.group.hosts))
     wiki.group.call(wiki.group[0], SetAllowedNodes(wiki.service, allowed))
     wiki.join("d")
     wiki.group.run(15.0)
@@ -196,7 +196,7 @@ async def test_silent_site_keeps_its_voter_for_a_while_and_the_report_then_warns
     assert (report.outcome, finding.code) == ("survives", "site_needed")
     assert finding.text.startswith("wiki would stop if the site a failed: its volume would have no quorum")
     assert finding.text.endswith("A forced failover may lose its latest writes.")
-    assert {site: one.outcome for site, one in report.site_forecasts.items()} == {
+    assert {site: forecast.outcome for site, forecast in report.site_forecasts.items()} == {
         "a": "stops",
         "b": "survives",
     }
@@ -219,7 +219,7 @@ def test_flapping_site_causes_no_copying_back_and_forth(layout: str, replicas: i
     wiki.group.run(60.0)
     copies = set(wiki.targets)
     for _ in range(5):
-        wiki.group.partition(wiki.at("c"), [one for one in wiki.group.hosts if one not in wiki.at("c")])
+        wiki.group.partition(wiki.at("c"), [host for host in wiki.group.hosts if host not in wiki.at("c")])
         wiki.group.run(25.0)
         wiki.group.heal()
         wiki.group.run(90.0)
@@ -311,7 +311,10 @@ def test_forecasts_hold_when_each_site_of_a_generated_group_is_killed(seed: int)
 
 @pytest.mark.parametrize(
     "number",
-    [pytest.param(one, marks=pytest.mark.extended if one < 4 else pytest.mark.nightly) for one in range(60)],
+    [
+        pytest.param(seed, marks=pytest.mark.extended if seed < 4 else pytest.mark.nightly)
+        for seed in range(60)
+    ],
 )
 def test_random_site_failures_lose_no_write_and_end_spread(number: int) -> None:
     result = run_seed(SeedCase(FIRST_SITE_SEED + number * SEEDS_PER_GROUP))

@@ -57,7 +57,7 @@ def _masterships(core: Core) -> States:
 
 def _offers(core: Core) -> States:
     mine = core.dispatcher._masterships.mine
-    return {(service, node): "pending" for service, one in mine.items() for node in one.offers}
+    return {(service, node): "pending" for service, mastership in mine.items() for node in mastership.offers}
 
 
 def _presence(core: Core) -> States:
@@ -68,14 +68,15 @@ def _presence(core: Core) -> States:
 def _sessions(core: Core) -> States:
     sessions = core.sessions._sessions
     return {
-        peer: "opening" if one.initiated and not one.round else "pulling" for peer, one in sessions.items()
+        peer: "opening" if session.initiated and not session.round else "pulling"
+        for peer, session in sessions.items()
     }
 
 
 def _keeping(core: Core) -> States:
     keeping = core.repository.receiver
     held = dict.fromkeys(keeping._local_objects.object_ids(), "held")
-    fetching = dict.fromkeys((one.object for one in keeping._fetching.values()), "fetching")
+    fetching = dict.fromkeys((fetch.object for fetch in keeping._fetching.values()), "fetching")
     return held | dict.fromkeys(keeping._queue, "waiting") | fetching
 
 
@@ -109,8 +110,8 @@ MOMENTARY = ("one order (an offer, a stop order, a supervision) for one service"
 def reachable(machine: StateMachine) -> dict[str, dict[str, None]]:
     """Return the states reachable from each state, without passing through the start and end pseudo-state."""
     after: dict[str, dict[str, None]] = {}
-    for one in machine.transitions:
-        after.setdefault(one.before, {})[one.after] = None
+    for transition in machine.transitions:
+        after.setdefault(transition.before, {})[transition.after] = None
     for _ in machine.states:
         for targets in after.values():
             for state in [state for state in targets if state != NO_STATE]:
@@ -144,13 +145,13 @@ class TransitionChecker(HostObserver):
             if before == after:
                 continue
             for key in dict.fromkeys((*before, *after)):
-                one = before.get(key, NO_STATE)
-                other = after.get(key, NO_STATE)
-                self.seen[name][other] = None
-                if one != other:
+                old_state = before.get(key, NO_STATE)
+                new_state = after.get(key, NO_STATE)
+                self.seen[name][new_state] = None
+                if old_state != new_state:
                     self.changes += 1
-                    assert other in REACHABLE[name].get(one, {}), (
-                        f"{name}: {one} -> {other} by {event!r} is no path of the table"
+                    assert new_state in REACHABLE[name].get(old_state, {}), (
+                        f"{name}: {old_state} -> {new_state} by {event!r} is no path of the table"
                     )
             self._states[host.name, name] = after
 

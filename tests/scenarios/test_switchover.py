@@ -52,7 +52,9 @@ class MovingWiki(SimulatedWiki):
 
     def __init__(self, writes: Consistency, election: ElectionKind, nodes: int = 3) -> None:
         super().__init__(writes, nodes, config=QUICK_RETURNS, election=election)
-        self.source, self.target = [one for one in self.clients.rank_hosts() if one is not self.group[0]][:2]
+        self.source, self.target = [host for host in self.clients.rank_hosts() if host is not self.group[0]][
+            :2
+        ]
         assert self.move(self.source).state == "done"
         self.group.run(12.0)
 
@@ -71,7 +73,7 @@ class MovingWiki(SimulatedWiki):
         self.expect_write_within(40.0)
         self.group.run(15.0)
         (host,) = self.confirming_nodes(15.0)
-        assert [one for one in self.group.get_up_hosts() if one.core.executor.replicas()] == [host]
+        assert [host for host in self.group.get_up_hosts() if host.core.executor.replicas()] == [host]
         assert set(self.clients.confirmed_notes) <= set(self.primary_notes)
         return host
 
@@ -143,7 +145,9 @@ def test_interrupted_move_leaves_the_service_up_and_free(
     host = wiki.expect_to_stay()
     wiki.recover_without_loss()
     assert wiki.expect_to_stay() is host
-    assert wiki.move(next(one for one in wiki.group.hosts if one is not host)).state == "done"
+    assert (
+        wiki.move(next(candidate for candidate in wiki.group.hosts if candidate is not host)).state == "done"
+    )
 
 
 def test_move_outlasts_its_master(election: ElectionKind) -> None:
@@ -151,7 +155,7 @@ def test_move_outlasts_its_master(election: ElectionKind) -> None:
     service = group.deploy("wiki", 1, volume=VolumeSpec(replicas=5))
     group.run(15.0)
     master = group.get_master(service)
-    source, target = [one for one in group.hosts[1:] if one is not master][:2]
+    source, target = [host for host in group.hosts[1:] if host is not master][:2]
     assert move(group, service, source).state == "done"
     requester = group.join_own_host(group[0]) if master is group[0] else group[0]
     group.run(5.0)
@@ -180,7 +184,7 @@ def test_stateless_replica_starts_before_the_old_one_stops(election: ElectionKin
     web = group.deploy("web", replicas)
     group.run(5.0)
     before = group.get_serving_hosts(web)
-    broken, target = [one for one in group.hosts if one not in before][:2]
+    broken, target = [host for host in group.hosts if host not in before][:2]
     broken.environment.behavior = EXITS_AT_ONCE
 
     def check_serving() -> None:
@@ -192,7 +196,7 @@ def test_stateless_replica_starts_before_the_old_one_stops(election: ElectionKin
     assert move(group, web, target, check_serving).state == "done"
     group.run(5.0)
     assert target in group.get_serving_hosts(web) and group.count_serving(web) == replicas
-    assert sum(one.environment.launches for one in group.hosts) == replicas + 2
+    assert sum(host.environment.launches for host in group.hosts) == replicas + 2
 
 
 def test_only_those_who_may_change_a_service_move_it() -> None:
@@ -201,7 +205,7 @@ def test_only_those_who_may_change_a_service_move_it() -> None:
     group.run(15.0)
     (source,) = group.get_serving_hosts(service)
     master = group.get_master(service)
-    stranger = next(one for one in group.hosts[1:] if one is not master)
+    stranger = next(host for host in group.hosts[1:] if host is not master)
     for request in (MoveService(service, stranger.node, 1), SetPreferredNode(service, stranger.node)):
         refusal = group.call(stranger, request)
         assert isinstance(refusal, RequestRefusal) and refusal.code == "not_owner"

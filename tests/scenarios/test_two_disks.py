@@ -41,7 +41,7 @@ def destroy_primary(wiki: SimulatedWiki, timeout_s: float = FAILOVER_S) -> None:
 
 
 def list_voters(wiki: SimulatedWiki) -> set[SimHost]:
-    voters = [one.node for one in wiki.status(wiki.primary).replicas if one.role == "voter"]
+    voters = [replica.node for replica in wiki.status(wiki.primary).replicas if replica.role == "voter"]
     return {host for host in wiki.group.hosts if host.node in voters}
 
 

@@ -142,7 +142,9 @@ def test_partition_without_writes_leaves_no_branch() -> None:
 
 
 @pytest.mark.parametrize(
-    "order", [pytest.param(one, marks=[NIGHTLY] * (one[0] != 2)) for one in permutations(range(3))], ids=str
+    "order",
+    [pytest.param(order, marks=[] if order[0] == 2 else [NIGHTLY]) for order in permutations(range(3))],
+    ids=str,
 )
 def test_cold_start_waits_for_quorum(order: tuple[int, ...]) -> None:
     wiki = SimulatedWiki("consistent")
@@ -328,7 +330,7 @@ def test_a_new_primary_moves_right_after_its_predecessor_lost_its_disk(
     wiki = SimulatedWiki(writes, min_replicas=1)
     wiki.primary.wipe()
     wiki.expect_write_within(SUCCESSOR_S)
-    (remaining,) = (one for one in wiki.group.get_up_hosts() if one is not wiki.primary)
+    (remaining,) = (host for host in wiki.group.get_up_hosts() if host is not wiki.primary)
     wiki.apply(PLANNED_MOVES[move])
     wiki.group.run(VOTED_OUT_S)
     assert wiki.confirming_nodes(2.0) == [remaining]
@@ -376,7 +378,7 @@ def test_the_target_of_a_drain_dies_and_the_third_node_takes_over() -> None:
     wiki.apply(PLANNED_MOVES["drain"], acts.TriggeredFault(at_s=0, step="hold", fault="power-off"))
     wiki.group.run(VOTED_OUT_S)
     assert primary.is_up and len(wiki.group.get_up_hosts()) == 2
-    assert wiki.confirming_nodes(2.0) == [one for one in wiki.group.get_up_hosts() if one is not primary]
+    assert wiki.confirming_nodes(2.0) == [host for host in wiki.group.get_up_hosts() if host is not primary]
     wiki.recover_without_loss()
 
 
@@ -416,7 +418,7 @@ def test_primary_dies_during_reconfiguration(after_s: float) -> None:
         acts.TriggeredFault(at_s=0, step="vote", fault="power-off", after_s=after_s),
     )
     wiki.group.run_until(lambda: not writer.is_up, VOTED_OUT_S)
-    wiki.group.restart(*(one for one in wiki.group.hosts if one is not writer))
+    wiki.group.restart(*(host for host in wiki.group.hosts if host is not writer))
     wiki.group.run(SUCCESSOR_S)
     wiki.recover_without_loss()
 
@@ -426,7 +428,7 @@ def test_node_suspends_during_primary_election(moment: acts.FailoverStep) -> Non
     wiki = SimulatedWiki("consistent")
     ambush = acts.TriggeredFault(at_s=0, step=moment, fault="suspend")
     wiki.apply(acts.PowerOff(at_s=0, node="writer", lasts_s=7.0), ambush)
-    wiki.group.run_until(lambda: any(one.asleep for one in wiki.group.hosts), 7.0)
+    wiki.group.run_until(lambda: any(host.asleep for host in wiki.group.hosts), 7.0)
     wiki.expect_write_within(30.0)
     wiki.recover_without_loss()
 

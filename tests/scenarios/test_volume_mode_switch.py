@@ -120,11 +120,11 @@ def test_isolated_former_volume_replica_blocks_the_switch() -> None:
 
 
 STEPS = {
-    "joint": lambda one: one.consistent,
-    "final": lambda one: one.consistent and one.previous is None,
-    "elected": lambda one: one.consistent and one.revision == 0,
-    "acknowledged": lambda one: one.switch == "acknowledged",
-    "done": lambda one: one.switch == "done",
+    "joint": lambda configuration: configuration.consistent,
+    "final": lambda configuration: configuration.consistent and configuration.previous is None,
+    "elected": lambda configuration: configuration.consistent and configuration.revision == 0,
+    "acknowledged": lambda configuration: configuration.switch == "acknowledged",
+    "done": lambda configuration: configuration.switch == "done",
 }
 
 

@@ -82,9 +82,9 @@ class StatefulService:
 
     def describe_disks(self) -> set[SimHost]:
         return {
-            one
-            for one in self.group.get_up_hosts()
-            if one.volumes.get_state(self.service).position != NO_POSITION
+            host
+            for host in self.group.get_up_hosts()
+            if host.volumes.get_state(self.service).position != NO_POSITION
         }
 
 
@@ -93,7 +93,7 @@ def test_initial_consistency_mode_depends_on_the_number_of_nodes() -> None:
     group = group_of(2)
     wiki = StatefulService(group)
     assert wiki.status().consistency == "available"
-    assert [one.code for one in wiki.status().findings] == ["guarantee_pending"]
+    assert [finding.code for finding in wiki.status().findings] == ["guarantee_pending"]
     group.join()
     group.run(4.0)
     other = group.deploy("other", volume=VolumeSpec())
@@ -306,7 +306,7 @@ def test_volume_moves_off_node_with_too_little_disk() -> None:
 def test_voter_without_room_keeps_its_data_until_two_others_have_them() -> None:
     wiki = StatefulService(group_of(3, surplus_retention_s=3.0))
     primary = wiki.primary()
-    cramped, offline = (one for one in wiki.group.hosts if one is not primary)
+    cramped, offline = (host for host in wiki.group.hosts if host is not primary)
     offline.power_off()
     wiki.primary()
     cramped.contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=1000))
@@ -360,7 +360,7 @@ def test_witness_replaces_one_of_two_required_voters() -> None:
 def test_large_volume_replica_is_replaced_only_after_a_delay() -> None:
     wiki = StatefulService(group_of(4, quick_copy_bytes=100, replace_after_s=20.0))
     voters = wiki.nodes_with_role("voter")
-    min(voters - {wiki.primary()}, key=lambda one: one.name).power_off()
+    min(voters - {wiki.primary()}, key=lambda host: host.name).power_off()
     wiki.group.run(15.0)
     assert (wiki.nodes_with_role("voter"), len(wiki.describe_disks())) == (voters, 2)
     wiki.group.run(8.0)
@@ -384,7 +384,7 @@ def test_inactive_services_volume_is_repaired_and_deleted_on_removal() -> None:
     group.remove_service(wiki.service, group[0])
     group.run(3.0)
     assert not wiki.describe_disks()
-    assert not any(one.core.volumes.controllers for one in group.hosts)
+    assert not any(host.core.volumes.controllers for host in group.hosts)
 
 
 def test_no_replica_starts_during_a_restore() -> None:
