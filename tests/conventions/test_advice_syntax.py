@@ -36,15 +36,17 @@ def test_suggested_commands_parse() -> None:
     suggestions = list_suggestions()
     assert len(suggestions) > 150
     assert set(suggestions) >= MENTIONS, "remove the mentions that no longer exist"
-    problems = {one: find_problem(one) for one in suggestions if one not in MENTIONS}
-    assert not {one: problem for one, problem in problems.items() if problem}
+    problems = {
+        suggestion: find_problem(suggestion) for suggestion in suggestions if suggestion not in MENTIONS
+    }
+    assert not {suggestion: problem for suggestion, problem in problems.items() if problem}
 
 
 def test_wrong_commands_are_detected() -> None:
     text = "Run `colla why`, `colla nothing`, “colla ls --nothing” or this: colla node contribute --disk"
     lines = [
         *find_commands(text),
-        *(f"deploy . {one}" for one in find_deploy_flags("Deploy it with --keep .")),
+        *(f"deploy . {flags}" for flags in find_deploy_flags("Deploy it with --keep .")),
     ]
     assert len(lines) == 5
     assert all(find_problem(Suggestion("", line)) for line in lines)

@@ -63,7 +63,7 @@ def is_class_pattern(pattern: ast.pattern) -> bool:
         case ast.MatchClass():
             return True
         case ast.MatchOr(patterns=patterns):
-            return any(is_class_pattern(each) for each in patterns)
+            return any(is_class_pattern(alternative) for alternative in patterns)
         case ast.MatchAs(pattern=inner):
             return inner is not None and is_class_pattern(inner)
         case _:
@@ -132,9 +132,11 @@ def find_packed_code(tree: ast.Module) -> Iterator[tuple[int, str]]:
 def count_lines(node: ast.AST, total: int) -> int:
     """Return `total` minus the number of lines that the docstrings in `node` occupy."""
     docstrings = (
-        one for one in ast.walk(node) if isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant)
+        child
+        for child in ast.walk(node)
+        if isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant)
     )
-    return total - sum((one.end_lineno or 0) - one.lineno + 1 for one in docstrings)
+    return total - sum((docstring.end_lineno or 0) - docstring.lineno + 1 for docstring in docstrings)
 
 
 @pytest.mark.extended
@@ -301,13 +303,13 @@ def test_the_lock_names_every_dependency_with_hashes_and_no_registry(root: Path)
     assert all(hashes for _, hashes in entries)
     project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))
     asked = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
-    asked += [each for group in project["dependency-groups"].values() for each in group]
-    names = {re.split(r"[<>=~!\[; ]", each)[0].lower() for each in asked}
+    asked += [requirement for group in project["dependency-groups"].values() for requirement in group]
+    names = {re.split(r"[<>=~!\[; ]", requirement)[0].lower() for requirement in asked}
     assert not names - {name for name, _ in entries}, "run `make lock`"
 
 
 def test_every_dependency_has_a_reviewed_license(root: Path) -> None:
     note = (root / "docs" / "decisions" / "0002-dependencies-and-licenses.md").read_text("utf-8")
     project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))
-    names = {re.split(r"[<>=~!\[; ]", each)[0] for each in project["project"]["dependencies"]}
+    names = {re.split(r"[<>=~!\[; ]", requirement)[0] for requirement in project["project"]["dependencies"]}
     assert names == set(re.findall(r"^\| `([a-z0-9-]+)` \|", note, re.MULTILINE))

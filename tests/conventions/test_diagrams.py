@@ -31,7 +31,9 @@ def tool(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 def test_transition_table_is_parsed(tool: ModuleType) -> None:
     (machine,) = tool.parse_state_machines("part/thing", TABLE)
     assert machine.what == "one thing" and machine.states == ("early", "late")
-    assert [(one.before, one.after, one.remark) for one in machine.transitions] == [
+    assert [
+        (transition.before, transition.after, transition.remark) for transition in machine.transitions
+    ] == [
         ("-", "early", "by chance"),
         ("-", "late", "by chance"),
         ("early", "late", ""),

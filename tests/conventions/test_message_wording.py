@@ -44,7 +44,7 @@ def is_message(node: ast.AST) -> bool:
 def is_wording(node: ast.AST, pattern: re.Pattern[str]) -> bool:
     """Return whether the expression has text with the pattern, or names a constant that is a sentence."""
     if isinstance(node, ast.Tuple | ast.JoinedStr):
-        return any(is_wording(one, pattern) for one in ast.iter_child_nodes(node))
+        return any(is_wording(child, pattern) for child in ast.iter_child_nodes(node))
     if isinstance(node, ast.Constant):
         return isinstance(node.value, str) and bool(pattern.search(node.value))
     return bool(SENTENCE_CONSTANT.fullmatch(getattr(node, "id", "") or getattr(node, "attr", "")))
@@ -62,7 +62,7 @@ def find_uses_of_wording(source: str) -> Iterator[int]:
             operands = [node.func.value, *node.args] if node.func.attr in SEARCH_METHODS else []
             if node.func.attr == "replace":
                 operands = operands[:2]  # The new text is not searched for.
-        if any(map(is_message, operands)) and any(is_wording(one, pattern) for one in operands):
+        if any(map(is_message, operands)) and any(is_wording(operand, pattern) for operand in operands):
             yield operands[0].lineno
 
 

@@ -53,7 +53,11 @@ def evaluate(node: ast.expr, names: dict[str, Any], assigned: dict[str, ast.expr
         return eval(text, names)
     match node:
         case ast.Name() if text in assigned:
-            return evaluate(assigned[text], names, {key: one for key, one in assigned.items() if key != text})
+            return evaluate(
+                assigned[text],
+                names,
+                {key: expression for key, expression in assigned.items() if key != text},
+            )
         case ast.BinOp(op=ast.Add()):
             return evaluate(node.left, names, assigned) + evaluate(node.right, names, assigned)
         case ast.JoinedStr():
@@ -61,14 +65,14 @@ def evaluate(node: ast.expr, names: dict[str, Any], assigned: dict[str, ast.expr
         case ast.FormattedValue(value=inner) | ast.Call(func=ast.Attribute(value=inner, attr="encode")):
             return evaluate(inner, names, assigned)
         case ast.Call(func=ast.Name(id=function)) if function in names:
-            return names[function](*(evaluate(one, names, assigned) for one in node.args))
+            return names[function](*(evaluate(argument, names, assigned) for argument in node.args))
         case _:
             return UNKNOWN
 
 
 def list_modes(name: str, sources: list[Any], home: Any) -> list[str]:
     """Return how the compiled pattern `name` is used, or the most expensive use if that is unknown."""
-    texts = [one.text for one in sources if one is home or not name.startswith("_")]
+    texts = [source.text for source in sources if source is home or not name.startswith("_")]
     used = [method for text in texts for method in re.findall(rf"\b{name}\.(\w+)", text)] if name else []
     used += PASSED_ON.get(name, ())
     return sorted({MODES[method] for method in used if method in MODES}) or ["findall"]
@@ -86,7 +90,7 @@ def list_patterns(source: Any, sources: list[Any]) -> Iterator[tuple[int, str, i
         if not isinstance(call, ast.Call):
             continue
         owner, _, function = ast.unparse(call.func).rpartition(".")
-        keywords = {one.arg: one.value for one in call.keywords}
+        keywords = {keyword.arg: keyword.value for keyword in call.keywords}
         if function == "Meta" and "pattern" in keywords:
             argument = keywords["pattern"]
             modes = ["search"]
@@ -104,7 +108,9 @@ def list_patterns(source: Any, sources: list[Any]) -> Iterator[tuple[int, str, i
         names = dict(vars(importlib.import_module(module)))
         values = {name: value for value, name in assigned.items() if value is not None}
         listed = PATTERN_SOURCES.get((module, ast.unparse(argument)))
-        bits = sum(eval(ast.unparse(one), names) for one in [*flags, *filter(None, [keywords.get("flags")])])
+        bits = sum(
+            eval(ast.unparse(flag), names) for flag in [*flags, *filter(None, [keywords.get("flags")])]
+        )
         patterns = eval(listed, names) if listed else [evaluate(argument, names, values)]
         assert UNKNOWN not in patterns, f"Add the pattern at {source.path}:{call.lineno} to PATTERN_SOURCES."
         for pattern in patterns:

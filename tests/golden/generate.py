@@ -97,7 +97,9 @@ def write_small_files(target: Path) -> None:
         protocol.BlockHashes(b"data/file", b"h" * protocol.HASH_BYTES),
         protocol.InventoryEnd(),
     )
-    (target / "change-frames.txt").write_text("".join(protocol.encode(one).hex() + "\n" for one in frames))
+    (target / "change-frames.txt").write_text(
+        "".join(protocol.encode(frame).hex() + "\n" for frame in frames)
+    )
 
 
 WEB_CONTAINER = ContainerSpec(
@@ -197,7 +199,9 @@ async def fill_group(node: RealNode, guest: RealNode, base: Path, target: Path) 
         await client.publish("golden", {"number": 7})
         await client.export_volume("notes", target / "export.tar")
         snapshot = next(
-            one.name for one in (await client.get_volume("notes")).snapshots if one.trigger == "update"
+            snapshot.name
+            for snapshot in (await client.get_volume("notes")).snapshots
+            if snapshot.trigger == "update"
         )
     await guest.stop()
     await node.stop()

@@ -68,7 +68,7 @@ class GoldenDirectory:
         """Return the text file and the database rows of the volume, or of one of its snapshots."""
 
         async def is_volume_open() -> bool:
-            return any(one.has_data for one in (await client.get_volume("notes")).replicas)
+            return any(replica.has_data for replica in (await client.get_volume("notes")).replicas)
 
         await eventually(is_volume_open, "the node opens its volume replica")
         target = self.base / f"export-{snapshot}"
@@ -116,13 +116,15 @@ async def test_a_node_reads_a_golden_data_directory(golden: GoldenDirectory, age
         contribution = node.core.contribution
         assert (contribution.min_isolation, contribution.egress) == ("bubblewrap", True)
         assert (contribution.share_percent, contribution.labels) == (70, (("site", "attic"),))
-        members = {(one.name, one.role, one.nodes) for one in await client.list_members()}
+        members = {(member.name, member.role, member.nodes) for member in await client.list_members()}
         assert members == {("anna", "administrator", ("attic",)), ("ben", "administrator", ("tablet",))}
         assert await client.get_secret_values("pod") == {"API_KEY": "golden secret"}
         if age_s < TEN_YEARS_S:  # Tokens, messages and snapshots expire.
-            assert [(one.name, one.services) for one in await client.list_tokens()] == [("phone", ("site",))]
-            assert ("guest", 3) in [(one.role, one.uses) for one in await client.list_invites()]
-            assert [one.text for one in (await client.list_messages()).messages] == ["golden message"]
+            assert [(token.name, token.services) for token in await client.list_tokens()] == [
+                ("phone", ("site",))
+            ]
+            assert ("guest", 3) in [(invite.role, invite.uses) for invite in await client.list_invites()]
+            assert [message.text for message in (await client.list_messages()).messages] == ["golden message"]
             snapshot = await golden.read_notes(client, golden.expected["snapshot"])
             assert snapshot == ("in the snapshot", ["in the snapshot"])
         assert await golden.read_notes(client) == ("in the volume", ["in the snapshot", "in the volume"])
@@ -146,7 +148,9 @@ async def test_a_node_leaves_a_newer_volume_replica_alone(golden: GoldenDirector
         await client.activate("notes")
 
         async def reports_the_reason() -> bool:
-            return any("newer colla" in one.error for one in (await client.get_volume("notes")).replicas)
+            return any(
+                "newer colla" in replica.error for replica in (await client.get_volume("notes")).replicas
+            )
 
         await eventually(reports_the_reason, "the node reports why it cannot open the volume")
     assert path.read_bytes() == before

@@ -45,7 +45,7 @@ def test_no_time_is_claimed_twice_in_any_order_of_reports(rng) -> None:
             claims[run.scheduled_s] += 1
             runs.append(run)
         assert record_run(ledger, "job", run) == ledger
-        assert sum(one.state == "running" for one in history.runs) <= 1
+        assert sum(run.state == "running" for run in history.runs) <= 1
     assert set(claims.values()) == {1} and all(map(history.is_spent, claims))
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(ledger), type=JobLedger) == ledger
 
@@ -79,4 +79,4 @@ def test_daylight_saving_time(schedule: str, start: str, expected: list[str]) ->
     assert list(islice(iterate_times(job, parse(start)), len(wanted))) == wanted
     # A node finds the same times whenever it looks, also during the change.
     for after_s in range(int(parse(start)), int(wanted[-1]), 1740):
-        assert next(iterate_times(job, after_s)) == min(one for one in wanted if one > after_s)
+        assert next(iterate_times(job, after_s)) == min(time_s for time_s in wanted if time_s > after_s)

@@ -41,9 +41,9 @@ def test_dependency_cycle_does_not_admit_two_nodes_with_one_token() -> None:
 def test_simulations_cover_enough_conflicts() -> None:
     """The simulations are only useful if they contain enough changes, void records and removals."""
     found = [run_membership_case(MembershipCase(seed, use_reference=False)) for seed in range(2000, 2012)]
-    assert sum(one.acts for one in found) > 50
-    assert sum(one.void for one in found) > 40
-    assert sum(one.ended for one in found) > 15
+    assert sum(result.acts for result in found) > 50
+    assert sum(result.void for result in found) > 40
+    assert sum(result.ended for result in found) > 15
 
 
 @cache
@@ -53,7 +53,7 @@ def history(world: int) -> tuple[MembershipFact, ...]:
     played.run()
     played.synchronize_all()
     records = played.nodes[0].core.record_set.all_records("membership")
-    return sort_facts(fact for one in records if (fact := parse_fact(played.group, one)) is not None)
+    return sort_facts(fact for record in records if (fact := parse_fact(played.group, record)) is not None)
 
 
 @given(st.integers(0, WORLDS - 1), st.floats(0.3, 1.0), st.integers(0, 2**32))

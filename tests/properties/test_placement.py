@@ -80,18 +80,18 @@ def specifications(draw: st.DrawFn) -> SignedSpecification:
     )
 
 
-def naively_fit(one: PlacementCandidate, wanted: SignedSpecification) -> bool:
+def naively_fit(candidate: PlacementCandidate, wanted: SignedSpecification) -> bool:
     """Return whether a candidate is eligible, with one line per constraint."""
-    contribution = one.contribution
-    capacity = one.capacity
+    contribution = candidate.contribution
+    capacity = candidate.capacity
     limits = wanted.limits
     assert capacity is not None
     rules = [
         not contribution.paused,
         not contribution.draining,
         wanted.environment in contribution.environments,
-        wanted.environment in one.environments,
-        one.member == wanted.owner or not contribution.own_only,
+        wanted.environment in candidate.environments,
+        candidate.member == wanted.owner or not contribution.own_only,
         contribution.allowed_members == () or wanted.owner.hex() in contribution.allowed_members,
         not {wanted.owner.hex(), NAMES[wanted.owner]} & set(contribution.denied_members),
         contribution.allowed_labels == () or set(contribution.allowed_labels) & set(wanted.labels.items()),
@@ -100,7 +100,7 @@ def naively_fit(one: PlacementCandidate, wanted: SignedSpecification) -> bool:
         capacity.replicas + 1 <= capacity.replicas_max,
         contribution.cpus > 0,
         capacity.memory_reserved_bytes + limits.memory_bytes <= capacity.memory_bytes,
-        one.has_object or wanted.object_bytes <= capacity.disk_free_bytes,
+        candidate.has_object or wanted.object_bytes <= capacity.disk_free_bytes,
     ]
     return all(rules)
 
@@ -117,9 +117,9 @@ def test_eligibility_matches_reference_model_and_has_a_reason(
 ) -> None:
     verdicts = {verdict.node: verdict for verdict in judged(group, wanted, [])}
     assert len(verdicts) == len(group)
-    for one in group:
-        assert verdicts[one.node].fit == naively_fit(one, wanted), verdicts[one.node]
-        assert verdicts[one.node].reason
+    for candidate in group:
+        assert verdicts[candidate.node].fit == naively_fit(candidate, wanted), verdicts[candidate.node]
+        assert verdicts[candidate.node].reason
 
 
 @given(groups(), specifications(), st.integers(0, 3), st.integers(0, 99))
@@ -130,19 +130,19 @@ def test_choice_has_best_spread_and_a_top_three_score(
     others = group[keeping:]
     verdicts = judged(others, wanted, placed)
     chosen = choose_executor(verdicts, Random(seed), 3)
-    fit = [one for one in others if naively_fit(one, wanted)]
+    fit = [candidate for candidate in others if naively_fit(candidate, wanted)]
     if not fit:
         assert chosen is None
         return
     assert chosen is not None
-    by_node = {one.node: one for one in fit}
+    by_node = {candidate.node: candidate for candidate in fit}
 
-    def spread(one: PlacementCandidate) -> tuple[int, int]:
-        site = one.contribution.label("site")
-        members = sum(other.member == one.member for other in placed)
+    def spread(candidate: PlacementCandidate) -> tuple[int, int]:
+        site = candidate.contribution.label("site")
+        members = sum(other.member == candidate.member for other in placed)
         return sum(bool(site) and other.contribution.site == site for other in placed), members
 
-    best = min(spread(one) for one in fit)
+    best = min(spread(candidate) for candidate in fit)
     assert spread(by_node[chosen.node]) == best
     scores = sorted((v.score for v in verdicts if v.fit and v.spread == best), reverse=True)
     assert chosen.score >= scores[min(2, len(scores) - 1)]
@@ -160,12 +160,14 @@ def test_the_order_of_the_candidates_does_not_matter(
 def test_score_is_monotonic(group: list[PlacementCandidate], wanted: SignedSpecification) -> None:
     from msgspec.structs import replace
 
-    for one in group:
-        assert one.capacity is not None
-        holding = replace(one, has_object=True)
-        long = replace(one, present_s=1e6)
-        idle = replace(one, capacity=replace(one.capacity, cpus_reserved=0.0, memory_reserved_bytes=0))
-        (before,) = judged([one], wanted, [])
+    for candidate in group:
+        assert candidate.capacity is not None
+        holding = replace(candidate, has_object=True)
+        long = replace(candidate, present_s=1e6)
+        idle = replace(
+            candidate, capacity=replace(candidate.capacity, cpus_reserved=0.0, memory_reserved_bytes=0)
+        )
+        (before,) = judged([candidate], wanted, [])
         for better in (holding, long, idle):
             (after,) = judged([better], wanted, [])
             assert (after.fit, after.score) >= (before.fit, before.score)

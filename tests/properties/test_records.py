@@ -84,12 +84,12 @@ def test_equal_sets_have_equal_views_and_hashes(
         for record in data.draw(st.permutations(records)):
             book.receive([record.signed])
         books.append(book)
-    one, other = books
-    assert one.content_hash(lab.TOPIC) == other.content_hash(lab.TOPIC)
+    first, second = books
+    assert first.content_hash(lab.TOPIC) == second.content_hash(lab.TOPIC)
     for name in "ab":
         about = lab.key(name)
-        assert one.concurrent(lab.TOPIC, about) == other.concurrent(lab.TOPIC, about)
-        assert one.winner(lab.TOPIC, about) == other.winner(lab.TOPIC, about)
+        assert first.concurrent(lab.TOPIC, about) == second.concurrent(lab.TOPIC, about)
+        assert first.winner(lab.TOPIC, about) == second.winner(lab.TOPIC, about)
 
 
 @both
@@ -134,38 +134,38 @@ OPERATION = st.one_of(
 
 
 def apply_operation(group: Any, lab: ModuleType, operation: tuple[str, int, Any, bool], serial: int) -> None:
-    what, one, two, slowly = operation
+    what, target, argument, slowly = operation
     boxes = group.boxes
     if what == "write":
-        boxes[one].write(two, b"%d" % serial, request=serial)
+        boxes[target].write(argument, b"%d" % serial, request=serial)
     elif what == "gone":
-        boxes[one].write(two, b"", lab.TOMBSTONE, request=serial)
-    elif what == "open" and one != two:
-        boxes[one].open_session(boxes[two])
-    elif what == "meet" and one != two:
-        boxes[one].open_session(boxes[two])
+        boxes[target].write(argument, b"", lab.TOMBSTONE, request=serial)
+    elif what == "open" and target != argument:
+        boxes[target].open_session(boxes[argument])
+    elif what == "meet" and target != argument:
+        boxes[target].open_session(boxes[argument])
         group.run()
     elif what == "perform":
-        for _ in range(min(two, len(boxes[one].queue))):
-            boxes[one].perform()
+        for _ in range(min(argument, len(boxes[target].queue))):
+            boxes[target].perform()
         return
     elif what == "deliver":
-        for _ in range(two):
+        for _ in range(argument):
             if group.wire:
-                group.deliver(one % len(group.wire))
+                group.deliver(target % len(group.wire))
                 if not slowly:
                     group.perform_all()
     elif what == "lose":
-        for _ in range(two):
+        for _ in range(argument):
             if group.wire:
-                group.wire.pop(one % len(group.wire))
+                group.wire.pop(target % len(group.wire))
         return
     elif what == "repeat" and group.wire:
-        group.wire.append(group.wire[one % len(group.wire)])
+        group.wire.append(group.wire[target % len(group.wire)])
     elif what == "wait":
-        let_time_pass(group, one)
+        let_time_pass(group, seconds=target)
     elif what == "crash":
-        group.restart(boxes[one])
+        group.restart(boxes[target])
     if not slowly:
         group.perform_all()
 

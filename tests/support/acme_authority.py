@@ -113,7 +113,7 @@ class ScriptedAuthority:
             name, name, request.public_key(), x509.random_serial_number(), *validity
         )
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
-        for extension in (issuer, *(one.value for one in request.extensions)):
+        for extension in (issuer, *(requested.value for requested in request.extensions)):
             builder = builder.add_extension(extension, critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 

@@ -84,7 +84,9 @@ def _list_strings(path: Path) -> Iterator[str]:
             skipped.add(node.value)
         elif isinstance(node, ast.JoinedStr):
             skipped.update(node.values)
-            yield "".join(str(one.value) if isinstance(one, ast.Constant) else VALUE for one in node.values)
+            yield "".join(
+                str(part.value) if isinstance(part, ast.Constant) else VALUE for part in node.values
+            )
         elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in skipped:
             yield re.sub(r"\{\w*\}", VALUE, node.value)
 
@@ -96,7 +98,7 @@ def find_commands(text: str) -> list[str]:
 
 def find_deploy_flags(text: str) -> list[str]:
     """Return each flag, with its value, that a message tells the user to add to their `colla deploy`."""
-    return [re.sub(r"(?<=\w)\.$", "", one) for one in DEPLOY_FLAGS.findall(text)]
+    return [re.sub(r"(?<=\w)\.$", "", flags) for flags in DEPLOY_FLAGS.findall(text)]
 
 
 @functools.cache
@@ -105,6 +107,6 @@ def list_suggestions() -> tuple[Suggestion, ...]:
     found = []
     for path in sorted([*SOURCE.rglob("*.py"), *SOURCE.glob("node/dashboard/static/*.js")]):
         for text in _list_strings(path):
-            lines = [*find_commands(text), *(f"deploy PATH {one}" for one in find_deploy_flags(text))]
+            lines = [*find_commands(text), *(f"deploy PATH {flags}" for flags in find_deploy_flags(text))]
             found += [Suggestion(str(path.relative_to(SOURCE)), line) for line in lines]
     return tuple(dict.fromkeys(found))

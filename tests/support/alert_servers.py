@@ -80,7 +80,8 @@ async def serve_alerts(tls: ssl.SSLContext | None = None) -> AsyncIterator[Alert
     try:
         await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls).start()
         async with await loop.create_server(make_smtp, "127.0.0.1", 0) as smtp:
-            servers.http_port, servers.smtp_port = runner.addresses[0][1], smtp.sockets[0].getsockname()[1]
+            servers.http_port = runner.addresses[0][1]
+            servers.smtp_port = smtp.sockets[0].getsockname()[1]
             yield servers
     finally:
         await runner.cleanup()

@@ -57,9 +57,9 @@ class CountingMatcher:
                 state = PARSER.State()
                 state.flags = flags
                 self._leaves[id(item)] = COMPILER.compile(PARSER.SubPattern(state, [item]), flags)
-            for one in value if kind == "IN" else [item]:
-                if str(one[0]) in ("LITERAL", "RANGE"):
-                    self.alphabet[chr(one[1] if isinstance(one[1], int) else one[1][0])] = None
+            for member in value if kind == "IN" else [item]:
+                if str(member[0]) in ("LITERAL", "RANGE"):
+                    self.alphabet[chr(member[1] if isinstance(member[1], int) else member[1][0])] = None
             for child in _children(item):
                 self._compile_leaves(child, (flags | value[1]) & ~value[2] if kind == "SUBPATTERN" else flags)
 
@@ -151,7 +151,7 @@ class CountingMatcher:
         return (then(at) or again()) if str(item[0]) == "MIN_REPEAT" else (again() or then(at))
 
     def list_characters(self, item: Any) -> list[str]:
-        return [one for one in self.alphabet if self._leaves[id(item)].match(one)]
+        return [character for character in self.alphabet if self._leaves[id(item)].match(character)]
 
     def make_sample(self, items: Any) -> str:
         """Return a short text that the items would match."""
@@ -174,14 +174,14 @@ class CountingMatcher:
         if len(items) != 1 or str(items[0][0]) in REPEATS:
             return [
                 self.make_sample(items),
-                *(one for child in _children(items[0]) for one in self.list_pumps(child)),
+                *(pump for child in _children(items[0]) for pump in self.list_pumps(child)),
             ]
         if str(items[0][0]) not in SINGLE:
-            return [one for child in _children(items[0]) for one in self.list_pumps(child)]
+            return [pump for child in _children(items[0]) for pump in self.list_pumps(child)]
         # One character stands for all those that no part of the pattern tells apart. Anchors see line feeds.
         classes = {
-            (one == "\n", *(leaf.match(one) is None for leaf in self._leaves.values())): one
-            for one in reversed(self.list_characters(items[0]))
+            (character == "\n", *(leaf.match(character) is None for leaf in self._leaves.values())): character
+            for character in reversed(self.list_characters(items[0]))
         }
         return list(classes.values())
 
@@ -210,8 +210,10 @@ def _children(item: Any) -> list[Any]:
     if kind in (*REPEATS, "SUBPATTERN", "ASSERT", "ASSERT_NOT"):
         return [value[-1]]
     if kind == "GROUPREF_EXISTS":
-        return [one for one in value[1:] if one]
-    return list(value[1]) if kind == "BRANCH" else [value] if kind == "ATOMIC_GROUP" else []
+        return [branch for branch in value[1:] if branch]
+    if kind == "BRANCH":
+        return list(value[1])
+    return [value] if kind == "ATOMIC_GROUP" else []
 
 
 def _scale_bounds(item: Any) -> tuple[int, int]:
@@ -234,7 +236,7 @@ def find_attack(pattern: str, flags: int, mode: str) -> tuple[str, str] | None:
 def _try_attacks(matcher: CountingMatcher, mode: str) -> tuple[str, str] | None:
     attacks = {}
     for matcher.choice, suffix in enumerate(SUFFIXES):
-        attacks |= {(*one, suffix): None for one in matcher.list_attacks(matcher.tree, "", [0])}
+        attacks |= {(*attack, suffix): None for attack in matcher.list_attacks(matcher.tree, "", [0])}
     for prefix, pump, suffix in attacks:
         steps: list[int] = []
         try:

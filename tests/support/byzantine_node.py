@@ -184,7 +184,9 @@ class ByzantineNode:
             assert stored is not None
             rival = older
             nonce = catalog_records.decode_spec(stored.body).nonce
-        spellings = tuple(self._rng.choice((one, one.upper(), f"{one}.")) for one in wanted.domains)
+        spellings = tuple(
+            self._rng.choice((domain, domain.upper(), f"{domain}.")) for domain in wanted.domains
+        )
         body = catalog_records.SpecificationBody(
             nonce, Stamp(0), replace(wanted, owner=member, domains=spellings)
         )
@@ -201,7 +203,9 @@ class ByzantineNode:
         wanted = self._service.specification
         member = self._core.context.require_member()
         names = map(name_claims.hash_name, (wanted.name, *wanted.domains))
-        body = name_claims.NameBindingsBody(tuple(name_claims.NameBinding(one, rival, 1, 0) for one in names))
+        body = name_claims.NameBindingsBody(
+            tuple(name_claims.NameBinding(name, rival, 1, 0) for name in names)
+        )
         erased = self._rng.choice((encode_body(name_claims.NameBindingsBody(())), b"\xc1"))
         return [
             (RecordKey(kind, subject), content)

@@ -90,7 +90,8 @@ class CapturedProgram:
         self._runs = True
         with socket.socket(socket.AF_UNIX) as orders:
             orders.connect(str(self.place.endpoint))
-            self._line, self._orders = orders.makefile("rw"), orders.fileno()
+            self._line = orders.makefile("rw")
+            self._orders = orders.fileno()
         self.node.connect(str(self.place.capture_socket))
         self.do("")
 
@@ -121,7 +122,7 @@ class CapturedProgram:
 
     def sidecar(self) -> psutil.Process:
         below = list_process_tree(self.replica._processes.shim)
-        return next(each for each in below if "capture.sidecar" in " ".join(each.cmdline()))
+        return next(process for process in below if "capture.sidecar" in " ".join(process.cmdline()))
 
     def stop(self, grace_s: float = 60.0) -> None:
         """Stop the program gracefully and receive its last batch of changes."""

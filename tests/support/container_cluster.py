@@ -259,7 +259,7 @@ async def container_cluster(
                 await node.start_docker()
                 await node.up()
             for node in nodes:
-                await eventually(lambda one=node: sees_nodes(one, len(nodes)), f"{node.name} sees all")
+                await eventually(lambda node=node: sees_nodes(node, len(nodes)), f"{node.name} sees all")
             yield ContainerCluster(nodes, variables)
         except BaseException:
             for node in nodes:

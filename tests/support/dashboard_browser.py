@@ -105,9 +105,9 @@ class DashboardBrowser:
             await self.set_screen(theme, width, height)
             await self.tab.evaluate(PAINTED)
             shots.append(Image.open(io.BytesIO(await self.tab.screenshot(animations="disabled"))))
-        sheet = Image.new("RGBA", (sum(one.width + GAP for one in shots) - GAP, shots[-1].height))
-        for number, one in enumerate(shots):
-            sheet.paste(one, (number * (shots[0].width + GAP), 0))
+        sheet = Image.new("RGBA", (sum(shot.width + GAP for shot in shots) - GAP, shots[-1].height))
+        for number, shot in enumerate(shots):
+            sheet.paste(shot, (number * (shots[0].width + GAP), 0))
         sheet.thumbnail((1600, 1600))
         path.parent.mkdir(parents=True, exist_ok=True)
         await asyncio.to_thread(sheet.save, path, quality=60)

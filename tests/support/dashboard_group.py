@@ -134,7 +134,7 @@ async def dashboard_group(base: Path) -> AsyncIterator[DashboardGroup]:
             browser.tab.set_default_timeout(0)
             club = DashboardGroup(nodes, browser.tab)
             for node, name in zip(nodes.values(), SITES, strict=True):
-                await eventually(lambda one=node: sees_nodes(one, len(nodes)))
+                await eventually(lambda node=node: sees_nodes(node, len(nodes)))
                 not_own = replace(everything(), denied_members=(MEMBERS[node.name],))
                 await node.ask(lambda client, gives=not_own: client.contribute(gives))
                 await deploy(node, make_site(base, name), name, 2)

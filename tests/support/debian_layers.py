@@ -78,11 +78,13 @@ def _make(name: str, directory: Path) -> Path:
     def needed(packages: str) -> set[str]:
         plan = run(*apt, "--simulate", "--no-install-recommends", "install", *packages.split())
         return {
-            one for one in re.findall(r"^Inst (\S+)", plan, re.MULTILINE) if not EXCLUDED_PACKAGES.match(one)
+            package
+            for package in re.findall(r"^Inst (\S+)", plan, re.MULTILINE)
+            if not EXCLUDED_PACKAGES.match(package)
         }
 
     wanted = needed(PACKAGES[name]) - (set() if name == "base" else needed(BASE))
-    wanted = {one for one in wanted if name == "mariadb" or "mariadb" not in one}
+    wanted = {package for package in wanted if name == "mariadb" or "mariadb" not in package}
     run(*apt, "-oAPT::Sandbox::User=root", "download", *sorted(wanted))
     for package in directory.glob("*.deb"):
         run("dpkg-deb", "--extract", package.name, "root")

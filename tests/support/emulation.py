@@ -46,7 +46,7 @@ def build_bundles(directory: Path, platforms: Sequence[str]) -> Path:
     """Build the bundles of this checkout for some platforms, and return the directory that holds them."""
     if built := os.environ.get(BUILT_BUNDLES_VARIABLE):
         return Path(built)
-    options = [f"--directory={directory}", *(f"--platform={one}" for one in platforms)]
+    options = [f"--directory={directory}", *(f"--platform={platform}" for platform in platforms)]
     subprocess.run([sys.executable, ROOT / "tools" / "bundle.py", *options], check=True)
     return directory
 

@@ -40,8 +40,12 @@ def vendor_packages(directory: Path, *names: str) -> None:
         if name in seen:
             continue
         seen[name] = distribution = importlib.metadata.distribution(name)
-        needed = [Requirement(one) for one in distribution.requires or ()]
-        wanted += [one.name for one in needed if one.marker is None or one.marker.evaluate({"extra": ""})]
+        needed = [Requirement(requirement) for requirement in distribution.requires or ()]
+        wanted += [
+            requirement.name
+            for requirement in needed
+            if requirement.marker is None or requirement.marker.evaluate({"extra": ""})
+        ]
     for distribution in seen.values():
         for file in distribution.files or ():
             if ".." in file.parts or "__pycache__" in file.parts or "tests" in file.parts:

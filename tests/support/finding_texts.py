@@ -9,4 +9,4 @@ from colla.model.findings import Finding
 
 def join_findings(findings: Iterable[Finding], code: str = "") -> str:
     """Return the texts, hints and commands of all findings, or of those with this `code`."""
-    return " ".join(str(one) for one in findings if code in ("", one.code))
+    return " ".join(str(finding) for finding in findings if code in ("", finding.code))

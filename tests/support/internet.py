@@ -140,7 +140,12 @@ class SmallInternet:
         if not user:
             _set_public_address(entering, self.addresses[name])
         mount = f'mount --bind {self.directory}/resolv.conf /etc/resolv.conf && exec "$@"'
-        proxies = [word for one in os.environ if one.lower().endswith("_proxy") for word in ("-u", one)]
+        proxies = [
+            word
+            for variable in os.environ
+            if variable.lower().endswith("_proxy")
+            for word in ("-u", variable)
+        ]
         variables = (f"PATH={SEARCH_PATH}", f"SSL_CERT_FILE={self.roots}", "COLLA_PORT_MAPPING=on")
         self.prefixes[name] = [
             *entering,
@@ -330,7 +335,7 @@ class SmallInternet:
         await self.add_node(servers[0], contribution)
         await asyncio.gather(*(self.add_node(name, contribution) for name in (*servers[1:], *homes)))
         for node in self.nodes.values():
-            await eventually(lambda one=node: sees_nodes(one, len(self.nodes)), f"{node.name} sees all")
+            await eventually(lambda node=node: sees_nodes(node, len(self.nodes)), f"{node.name} sees all")
         return self.nodes
 
     async def add_node(self, host: str, contribution: Contribution = GATEWAY) -> RealNode:

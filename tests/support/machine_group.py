@@ -60,14 +60,16 @@ class MachineGroup(WikiCluster):
         for node in self.nodes:
             count = len(self.nodes) + online
             await eventually(
-                lambda one=node, count=count: sees_nodes(one, count), f"{node.name} sees {count}"
+                lambda node=node, count=count: sees_nodes(node, count), f"{node.name} sees {count}"
             )
 
     async def move_primary_to_machine(self, name: str = "wiki") -> None:
         """Make the machine's node the primary of a volume, with all other nodes as voters."""
 
         def is_replicated(report: VolumeStatusResponse) -> bool:
-            voters = [one.node for one in report.replicas if one.role == "voter" and one.has_data]
+            voters = [
+                replica.node for replica in report.replicas if replica.role == "voter" and replica.has_data
+            ]
             return report.primary == HOST_NAME and all(node.name in voters for node in self.nodes)
 
         for node in self.nodes:

@@ -115,7 +115,7 @@ async def destroy_primary_during_uploads(
         uploads.cancel()
         await asyncio.gather(uploads, return_exceptions=True)
     if with_standbys:
-        await asyncio.gather(*(one.up() for one in others))
+        await asyncio.gather(*(node.up() for node in others))
     await cluster.write_until_confirmed(others[0])
     lost = await cluster.find_lost_notes(others[1]) + await find_damaged_uploads(
         cluster, others[1], confirmed

@@ -66,8 +66,8 @@ def moves_to_the_end_of_a_truncated_session(patch: MonkeyPatch) -> None:
     def whole(held: Any, wanted: Any, *arguments: Any) -> Any:
         given = segments(held, wanted, *arguments)
         ends = tuple(
-            msgspec.structs.replace(one, through=want.through)
-            for one, want in zip(given.segments, wanted, strict=False)
+            msgspec.structs.replace(segment, through=want.through)
+            for segment, want in zip(given.segments, wanted, strict=False)
         )
         return msgspec.structs.replace(given, segments=ends)
 
@@ -96,7 +96,7 @@ def forgets_to_store(patch: MonkeyPatch) -> None:
     persist = Outbox.persist
 
     def forgetful(outbox: Outbox, *writes: Any, **named: Any) -> int:
-        return persist(outbox, *(one for one in writes if not isinstance(one, StoreRecord)), **named)
+        return persist(outbox, *(write for write in writes if not isinstance(write, StoreRecord)), **named)
 
     patch.setattr(Outbox, "persist", forgetful)
 
@@ -111,8 +111,10 @@ def ignores_refusals(patch: MonkeyPatch) -> None:
 
     def lenient(candidates: Any, *rest: Any) -> Any:
         willing = [
-            msgspec.structs.replace(one, contribution=msgspec.structs.replace(one.contribution, paused=False))
-            for one in candidates
+            msgspec.structs.replace(
+                candidate, contribution=msgspec.structs.replace(candidate.contribution, paused=False)
+            )
+            for candidate in candidates
         ]
         return judge(willing, *rest)
 

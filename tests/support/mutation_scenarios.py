@@ -58,7 +58,7 @@ class MutationScenario:
         run_until_consistent(self.group, within_s, self.checks, stays_s)
 
     def others(self, *without: SimHost) -> list[SimHost]:
-        return [one for one in self.group.hosts if one not in without]
+        return [host for host in self.group.hosts if host not in without]
 
     def withdraw_agent(self, agent: AgentKind, *nodes: SimHost) -> None:
         """Remove `agent` from the contributions of these nodes."""
@@ -292,15 +292,15 @@ def old_disk_leaves_orphaned_replica(seed: int) -> None:
     before = {node.name: node.disk.snapshot() for node in group.hosts}
     web = group.deploy("web", replicas=1, at=group[0])
     scenario.settle(FORMING_S)
-    one = group.get_serving_hosts(web)[0]
-    one.kill()
-    one.disk.restore(before[one.name])
-    one.disk_losses += 1
+    serving_host = group.get_serving_hosts(web)[0]
+    serving_host.kill()
+    serving_host.disk.restore(before[serving_host.name])
+    serving_host.disk_losses += 1
     author = next(node for node in group.hosts if node.is_up)
     group.run(6.0)
     group.remove_service(web, at=author)
     group.run(5.0)
-    one.start()
+    serving_host.start()
     scenario.settle(75.0)
 
 
@@ -316,8 +316,8 @@ def replicas_crash(seed: int) -> None:
     group = scenario.group
     took_s = 0.0
     for _ in range(10):
-        one = group.get_serving_hosts(scenario.web)[0]
-        one.environment.crash(scenario.web)
+        serving_host = group.get_serving_hosts(scenario.web)[0]
+        serving_host.environment.crash(scenario.web)
         took_s += run_until_consistent(group, 60.0, scenario.checks, 1.0)
     if took_s / 10 > 0.9:
         group.fail(f"(d) it took {took_s / 10:.1f} s until every location was live, in the mean")

@@ -239,5 +239,5 @@ MUTATIONS = (
         master_stalls,
         (0, 1),
     ),
-    *(Mutation(*one) for one in VOLUME_MUTATIONS),
+    *(Mutation(*fields) for fields in VOLUME_MUTATIONS),
 )

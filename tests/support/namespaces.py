@@ -120,9 +120,9 @@ class Network:
         for name in names:
             self._ip("link", "set", self._cables[name], "master", "bridge1")
 
-    def drop_between(self, one: str, other: str, *, dropped: bool = True) -> None:
+    def drop_between(self, first: str, other: str, *, dropped: bool = True) -> None:
         """Silently lose all packets between two nodes or sites on the bridges, or stop doing so."""
-        for source, target in ((one, other), (other, one)):
+        for source, target in ((first, other), (other, first)):
             entry = (self.addresses[target], "dev", "wan0" if source in self.sites else "home0")
             words = ("replace", *entry, "lladdr", "02:00:00:00:00:01") if dropped else ("del", *entry)
             _run([*self.prefixes[source], "ip", "neigh", *words])

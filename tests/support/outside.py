@@ -126,5 +126,5 @@ class HomeNetwork(SmallInternet):
                 self.add_lan_host(name)
             await self.add_node(name, contribution)
         for node in self.nodes.values():
-            await eventually(lambda one=node: sees_nodes(one, len(self.nodes)), f"{node.name} sees all")
+            await eventually(lambda node=node: sees_nodes(node, len(self.nodes)), f"{node.name} sees all")
         return self.nodes

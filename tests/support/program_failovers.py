@@ -152,8 +152,8 @@ async def wait_until_all_survive(cluster: WikiCluster, services: Sequence[str]) 
 
     async def locate() -> dict[str, str]:
         reports = await cluster.nodes[0].ask(lambda client: client.get_fault_tolerance())
-        if sorted(one.service for one in reports if one.outcome == "survives") != sorted(services):
-            raise CollaError("not_yet", str([(one.service, one.summary) for one in reports]))
+        if sorted(report.service for report in reports if report.outcome == "survives") != sorted(services):
+            raise CollaError("not_yet", str([(report.service, report.summary) for report in reports]))
         return {name: min(await get_replica_locations(cluster.nodes[0], name)) for name in services}
 
     await cluster.wait_until_connected()

@@ -71,10 +71,10 @@ def set_attributes(trees: Iterable[ast.Module]) -> frozenset[str]:
         for node in ast.walk(tree):
             match node:
                 case ast.ClassDef(body=body):
-                    for each in body:
-                        if isinstance(each, ast.AnnAssign) and isinstance(each.target, ast.Name):
-                            name = each.target.id
-                            found[name] = found.get(name, True) and is_set_type(each.annotation)
+                    for statement in body:
+                        if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
+                            name = statement.target.id
+                            found[name] = found.get(name, True) and is_set_type(statement.annotation)
                 case ast.AnnAssign(
                     target=ast.Attribute(value=ast.Name(id="self"), attr=name), annotation=kind
                 ):
@@ -121,7 +121,7 @@ class SetUsageFinder:
         self.names: dict[str, None] = {}
         if not isinstance(scope, ast.Module):
             arguments = [*scope.args.posonlyargs, *scope.args.args, *scope.args.kwonlyargs]
-            self.names |= {each.arg: None for each in arguments if is_set_type(each.annotation)}
+            self.names |= {argument.arg: None for argument in arguments if is_set_type(argument.annotation)}
         self.indifferent: list[ast.expr] = []
         """Expressions whose consumer ignores the order of their elements."""
         for node in own_nodes(scope):
@@ -158,9 +158,9 @@ class SetUsageFinder:
             case ast.For(iter=source):
                 sources = [source]
             case ast.ListComp(generators=generators) | ast.DictComp(generators=generators):
-                sources = [each.iter for each in generators]
+                sources = [generator.iter for generator in generators]
             case ast.GeneratorExp(generators=generators) if node not in self.indifferent:
-                sources = [each.iter for each in generators]
+                sources = [generator.iter for generator in generators]
             case ast.Starred(value=source) | ast.YieldFrom(value=source):
                 sources = [source]
             case ast.Call(func=ast.Name(id=name), args=arguments) if name in ORDER_SENSITIVE:

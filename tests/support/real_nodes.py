@@ -186,7 +186,7 @@ async def make_group(
         node.prepare_to_join(answer.join_token, everything(environments), member=f"member-of-{node.name}")
         await node.up()
     for node in nodes:
-        await eventually(lambda one=node: sees_nodes(one, count), f"{node.name} sees all")
+        await eventually(lambda node=node: sees_nodes(node, count), f"{node.name} sees all")
     return nodes
 
 

@@ -88,7 +88,7 @@ def forge(
     """Return a validly signed record with arbitrary content."""
     by = secret(author)
     log_id = LogId(log or log_of(author))
-    entries = tuple(SeenEntry(LogId(one), upto) for one, upto in sorted((seen or {}).items()))
+    entries = tuple(SeenEntry(LogId(log), upto) for log, upto in sorted((seen or {}).items()))
     payload = RecordPayload(
         LogName(NodeId(by.public), log_id, topic), number, about, stamp or Stamp(number), entries, body
     )
@@ -192,12 +192,12 @@ class Box:
     def tell(self, what: PeerMessage | Timer, *about: object) -> None:
         """Dispatch a message or timer to its handler, as the core does."""
         (hear,) = self.heard[type(what)]
-        for one in hear(*about, self.lab.now) or ():
-            if isinstance(one, MulticastReceived):
-                self.spread_to_me.append(one.message)
-                self.tell(one.message, one.origin, one.message)
-            elif isinstance(one, SessionEnded):
-                self.ended.append(one)
+        for event in hear(*about, self.lab.now) or ():
+            if isinstance(event, MulticastReceived):
+                self.spread_to_me.append(event.message)
+                self.tell(event.message, event.origin, event.message)
+            elif isinstance(event, SessionEnded):
+                self.ended.append(event)
         self.take_up()
 
     def take_up(self) -> None:
@@ -273,7 +273,7 @@ class Lab:
         self.ever = {}
         for box in self.boxes:
             self.mark_applied(
-                [StoreRecord(topic, slot, one) for (topic, slot), one in box.durable.records.items()]
+                [StoreRecord(topic, slot, record) for (topic, slot), record in box.durable.records.items()]
             )
 
     def box(self, node: NodeId) -> Box:
@@ -308,7 +308,7 @@ class Lab:
         """Advance the clock, firing timers in order."""
         until = self.now.boot_s + seconds
         while True:
-            due = sorted((one for one in self.timers if one[0] <= until), key=lambda one: one[0])
+            due = sorted((timer for timer in self.timers if timer[0] <= until), key=lambda timer: timer[0])
             if not due:
                 break
             self.timers.remove(due[0])
@@ -323,23 +323,23 @@ class Lab:
         """Crash a node between two effects, and restart it from its own disk or from `durable`."""
         fresh = Box(self, box.number, durable or box.durable, box.start_number + 1)
         self.boxes[box.number] = fresh
-        self.wire = [one for one in self.wire if box not in one[:2]]
+        self.wire = [packet for packet in self.wire if box not in packet[:2]]
         if opened:
             fresh.book.allow_writes()
         return fresh
 
-    def meet(self, one: Box, other: Box) -> None:
+    def meet(self, box: Box, other: Box) -> None:
         """Run one anti-entropy session without faults."""
-        one.open_session(other)
+        box.open_session(other)
         self.run()
 
     def meet_all(self) -> None:
         """Run anti-entropy between all ordered pairs of nodes, twice."""
         for _ in range(2):
-            for one in self.boxes:
+            for box in self.boxes:
                 for other in self.boxes:
-                    if one is not other:
-                        self.meet(one, other)
+                    if box is not other:
+                        self.meet(box, other)
 
     def fingerprints(self) -> list[bytes]:
         return [box.book.fingerprint((TOPIC,)) for box in self.boxes]
@@ -371,8 +371,8 @@ def twin(records: Sequence[Record], retention: StreamRetention | None = None) ->
 
     every = {record.digest: record for record in records}
     return {
-        one: record
-        for one, record in every.items()
+        digest: record
+        for digest, record in every.items()
         if not any(replaces(later, record) for later in every.values())
     }
 

@@ -204,9 +204,9 @@ def _build_manifest(parts: list[bytes | Path], settings: dict[str, Any], archite
 def image_index() -> bytes:
     """Return the index of the image `multiarch`, which is busybox under the labels of both architectures."""
     entries = [
-        _describe_blob(manifest("busybox", one), "manifest.v1+json")
-        | {"platform": {"os": "linux", "architecture": one}}
-        for one in oci.ARCHITECTURES.values()
+        _describe_blob(manifest("busybox", architecture), "manifest.v1+json")
+        | {"platform": {"os": "linux", "architecture": architecture}}
+        for architecture in oci.ARCHITECTURES.values()
     ]
     content = json.dumps({"schemaVersion": 2, "mediaType": f"{MEDIA}index.v1+json", "manifests": entries})
     _describe_blob(content.encode(), "index.v1+json")

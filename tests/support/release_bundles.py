@@ -83,7 +83,7 @@ def derive_bundle(
     sources = {".version": version}
     edited = {name for name, _, _ in edits}
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        package = next(one.name for one in tar if one.name.endswith("/site-packages/colla"))
+        package = next(member.name for member in tar if member.name.endswith("/site-packages/colla"))
         for member in tar:
             if (name := member.name.removeprefix(f"{package}/")) in edited:
                 sources[name] = tar.extractfile(member).read().decode()

@@ -64,7 +64,7 @@ class FakeRouter:
     def answer(self, packet: bytes, sender: str) -> bytes:
         if packet.startswith(b"M-SEARCH") and "UPnP" in self.words:
             return f"HTTP/1.1 200 OK\r\nLOCATION: {self.location}\r\n\r\n".encode()
-        refusal = 2 * ("shy" in self.words)
+        refusal = 2 if "shy" in self.words else 0
         if packet[0] == 2 and ("PCP6" if ":" in sender else "PCP") in self.words:
             seconds, protocol, inner, port = struct.unpack_from("!4xI28xB3xHH", packet)
             port = self._map("UDP" if protocol == 17 else "TCP", port, (sender, inner), seconds)
@@ -98,7 +98,7 @@ class FakeRouter:
         return 200, ""
 
     def _map(self, protocol: str, port: int, to: tuple[str, int], seconds: int) -> int:
-        had = next((key for key, one in self.ports.items() if one == to and key[0] == protocol), None)
+        had = next((key for key, target in self.ports.items() if target == to and key[0] == protocol), None)
         if had and not seconds:
             self.forward("-D", *had, *self.ports.pop(had))
         if had or not seconds or "shy" in self.words:

@@ -58,7 +58,7 @@ class EffectRecorder(HostObserver):
     def record_outbound(self, *kinds: type[M]) -> list[tuple[str, NodeId, M]]:
         """Return the sent messages of these types, as (sender name, receiver, message)."""
         return [
-            (name, one.to, one.message)
-            for name, one in self.get_host(SendToPeer)
-            if isinstance(one.message, kinds)
+            (name, effect.to, effect.message)
+            for name, effect in self.get_host(SendToPeer)
+            if isinstance(effect.message, kinds)
         ]

@@ -39,8 +39,12 @@ HARMLESS_EVENTS = ("backup",)
 """These events excuse no failed request."""
 PLANNED_EVENTS = ("drain", "update")
 """These events restart a program, but leave the site healthy. The driver drains only one site at a time."""
-MEMORY_GROWTH_MAX, MEMORY_SLACK_BYTES, DESCRIPTOR_SLACK = 1.05, 8 << 20, 32
-"""A node that becomes the primary of both volumes takes about 6 MB and 25 descriptors more."""
+MEMORY_GROWTH_MAX = 1.05
+"""The factor by which memory use may grow during a run, before the slack is added."""
+MEMORY_SLACK_BYTES = 8 << 20
+"""A node that becomes the primary of both volumes takes about 6 MB more."""
+DESCRIPTOR_SLACK = 32
+"""A node that becomes the primary of both volumes takes about 25 descriptors more."""
 DISK_BYTES_PER_WRITE = 1024
 """A note has a few bytes. A store that kept old versions would grow by at least 4,096 bytes for each."""
 DISK_SLACK_BYTES = 48 << 20
@@ -136,18 +140,21 @@ class SoakChecker:
 
     def __init__(self, history: Sequence[SoakRecord]) -> None:
         self.requests, self.events, self.samples = (
-            [one for one in history if isinstance(one, kind)] for kind in (SoakRequest, SoakEvent, SoakSample)
+            [entry for entry in history if isinstance(entry, kind)]
+            for kind in (SoakRequest, SoakEvent, SoakSample)
         )
-        self.end_s = max(one.sent_s for one in self.requests)
-        counts = sorted(Counter(one.kind for one in self.events).items())
+        self.end_s = max(request.sent_s for request in self.requests)
+        counts = sorted(Counter(event.kind for event in self.events).items())
         self.summary = ["Events: " + ", ".join(f"{kind} {count}" for kind, count in counts)]
         self.violations = [
-            SoakViolation("event_failed", f"{one.kind} at {one.site} from {one.began_s:.0f} s: {one.error}")
-            for one in self.events
-            if one.error
+            SoakViolation(
+                "event_failed", f"{event.kind} at {event.site} from {event.began_s:.0f} s: {event.error}"
+            )
+            for event in self.events
+            if event.error
         ]
-        for requests in group_by(self.requests, lambda one: one.service).values():
-            if any(one.kind == "write" for one in requests):
+        for requests in group_by(self.requests, lambda request: request.service).values():
+            if any(request.kind == "write" for request in requests):
                 self.violations += self._check_data(requests)
         self.violations += [*self._check_availability(), *self._check_processes(), *self._check_disks()]
 
@@ -155,29 +162,33 @@ class SoakChecker:
         service = requests[0].service
         sent = 0
         acknowledged = 0
-        reads = [one for one in requests if one.kind != "write" and not one.error]
-        last = max((one for one in reads if one.kind != "backup"), key=lambda one: one.sent_s, default=None)
-        acknowledged_s = [one.ended_s for one in requests if one.kind == "write" and not one.error]
+        reads = [request for request in requests if request.kind != "write" and not request.error]
+        last = max(
+            (read for read in reads if read.kind != "backup"), key=lambda read: read.sent_s, default=None
+        )
+        acknowledged_s = [
+            request.ended_s for request in requests if request.kind == "write" and not request.error
+        ]
         self.summary.append(f"{service}: {len(acknowledged_s)} acknowledged writes, {len(reads)} reads")
         if last is None or not acknowledged_s or last.sent_s < max(acknowledged_s):
             yield SoakViolation("unverified", f"No read of {service} followed its last acknowledged write.")
         kept = int(last.shown, 16) if last else 0
         reported = defaultdict(int)
-        steps = [(one.sent_s, False, one) for one in requests]
-        steps += [(one.ended_s, True, one) for one in requests]
-        for _, has_ended, one in sorted(steps, key=lambda step: step[:2]):
-            if one.kind == "write":
-                sent |= 1 << one.note
-                acknowledged |= (has_ended and not one.error) << one.note
+        steps = [(request.sent_s, False, request) for request in requests]
+        steps += [(request.ended_s, True, request) for request in requests]
+        for _, has_ended, request in sorted(steps, key=lambda step: step[:2]):
+            if request.kind == "write":
+                sent |= 1 << request.note
+                acknowledged |= (has_ended and not request.error) << request.note
                 continue
-            if one.error:
+            if request.error:
                 continue
-            shown = int(one.shown, 16)
-            where = f"{service}: the {one.kind} at {one.site}, {one.sent_s:.1f} s,"
+            shown = int(request.shown, 16)
+            where = f"{service}: the {request.kind} at {request.site}, {request.sent_s:.1f} s,"
             if has_ended:
                 wrong = {"phantom": shown & ~sent}
-                acknowledged |= shown if one.kind == "strict read" else 0
-                if (extra := one.lines - shown.bit_count()) > reported["duplicate"]:
+                acknowledged |= shown if request.kind == "strict read" else 0
+                if (extra := request.lines - shown.bit_count()) > reported["duplicate"]:
                     reported["duplicate"] = extra
                     yield SoakViolation("duplicate", f"{where} has {extra} repeated or damaged lines.")
             else:
@@ -191,9 +202,9 @@ class SoakChecker:
     def _find_due_seconds(self) -> dict[str, set[int]]:
         """Return, for each site, the whole seconds at which service was due there."""
         healthy = {site: set(range(int(HEALTHY_S), int(self.end_s))) for site in SITES}
-        for one in self.events:
-            if one.kind not in HARMLESS_EVENTS + PLANNED_EVENTS:
-                healthy[one.site] -= set(range(int(one.began_s), int(one.ended_s + HEALTHY_S) + 1))
+        for event in self.events:
+            if event.kind not in HARMLESS_EVENTS + PLANNED_EVENTS:
+                healthy[event.site] -= set(range(int(event.began_s), int(event.ended_s + HEALTHY_S) + 1))
         counts = Counter(itertools.chain(*healthy.values()))
         return {site: {second for second in healthy[site] if counts[second] >= 2} for site in SITES}
 
@@ -201,27 +212,32 @@ class SoakChecker:
         due = self._find_due_seconds()
         due_s = len(set().union(*due.values()))
         longest_s = 0.0
-        changes = [one for one in self.events if one.kind not in HARMLESS_EVENTS]
-        causes = [(at_s, at_s) for one in changes for at_s in (one.began_s, one.ended_s)]
-        causes += [(one.began_s, one.ended_s) for one in changes if one.kind == "upgrade"]
-        answered = (one for one in self.requests if one.kind != "backup")
-        for key, requests in group_by(answered, lambda one: (one.service, one.site, one.kind)).items():
+        changes = [event for event in self.events if event.kind not in HARMLESS_EVENTS]
+        causes = [(at_s, at_s) for event in changes for at_s in (event.began_s, event.ended_s)]
+        causes += [(event.began_s, event.ended_s) for event in changes if event.kind == "upgrade"]
+        answered = (request for request in self.requests if request.kind != "backup")
+        for key, requests in group_by(
+            answered, lambda request: (request.service, request.site, request.kind)
+        ).items():
             client = "{}: at {}, the client that sends each {}".format(*key)
             seconds = due[key[1]]
-            answers_s = [0.0, *sorted(one.ended_s for one in requests if not one.error)]
+            answers_s = [0.0, *sorted(request.ended_s for request in requests if not request.error)]
             # A writer stops before the readers do.
-            for from_s, until_s in itertools.pairwise([*answers_s, max(one.ended_s for one in requests)]):
+            for from_s, until_s in itertools.pairwise(
+                [*answers_s, max(request.ended_s for request in requests)]
+            ):
                 waited_s = max(seconds.intersection(range(int(from_s), int(until_s) + 1)), default=0) - from_s
                 longest_s = max(longest_s, waited_s)
                 if waited_s > FAILOVER_S:
                     text = f"{client} had no answer from {from_s:.0f} to {until_s:.0f} s"
                     yield SoakViolation("outage", f"{text} ({self._describe_load(until_s)}).")
             if failed := [
-                one
-                for one in requests
-                if one.error and {int(one.sent_s), int(one.ended_s)} <= seconds
+                request
+                for request in requests
+                if request.error and {int(request.sent_s), int(request.ended_s)} <= seconds
                 if not any(
-                    began <= one.ended_s and one.sent_s <= ended + FAILOVER_S for began, ended in causes
+                    began <= request.ended_s and request.sent_s <= ended + FAILOVER_S
+                    for began, ended in causes
                 )
             ]:
                 first = f"first at {failed[0].sent_s:.1f} s ({self._describe_load(failed[0].ended_s)})"
@@ -229,13 +245,14 @@ class SoakChecker:
                 yield SoakViolation("failed_request", text)
         self.summary.append(
             f"Service was due for {due_s} of {self.end_s:.0f} s. The longest wait for an answer then was "
-            f"{longest_s:.1f} s. The highest load average was {max(one.load for one in self.samples):.1f}."
+            f"{longest_s:.1f} s. "
+            f"The highest load average was {max(sample.load for sample in self.samples):.1f}."
         )
         if due_s < DUE_SHARE_MIN * self.end_s:
             yield SoakViolation("unverified", f"Service was due for only {due_s} s. Run the soak for longer.")
 
     def _describe_load(self, at_s: float) -> str:
-        return f"load average {min(self.samples, key=lambda one: abs(one.at_s - at_s)).load:.1f}"
+        return f"load average {min(self.samples, key=lambda sample: abs(sample.at_s - at_s)).load:.1f}"
 
     def _check_processes(self) -> Iterator[SoakViolation]:
         series = defaultdict(list)
@@ -259,16 +276,18 @@ class SoakChecker:
 
     def _check_disks(self) -> Iterator[SoakViolation]:
         # A node stores the release, which is no leak.
-        upgraded_s = max((one.ended_s for one in self.events if one.kind == "upgrade"), default=0.0)
+        upgraded_s = max((event.ended_s for event in self.events if event.kind == "upgrade"), default=0.0)
         for site in SITES:
-            samples = [one for one in self.samples if one.site == site and one.at_s > upgraded_s]
+            samples = [sample for sample in self.samples if sample.site == site and sample.at_s > upgraded_s]
             if len(samples) < 4:
                 yield SoakViolation("unverified", f"The disk of {site} was not measured after the upgrade.")
                 continue
-            rows = [(one.at_s, one.disk_bytes) for one in samples]
+            rows = [(sample.at_s, sample.disk_bytes) for sample in samples]
             (from_s, early), (_, late) = summarize_quarters(rows, statistics.median)
             writes = sum(
-                one.kind == "write" and not one.error for one in self.requests if one.sent_s > from_s
+                request.kind == "write" and not request.error
+                for request in self.requests
+                if request.sent_s > from_s
             )
             text = f"{site}: {early / 1e6:.0f} to {late / 1e6:.0f} MB on disk, during {writes} writes"
             self.summary.append(text)

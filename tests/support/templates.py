@@ -81,7 +81,7 @@ def files() -> dict[str, Table]:
 
 
 def words(declared: Any) -> list[str]:
-    return shlex.split(declared) if isinstance(declared, str) else [scalar(one) for one in declared or ()]
+    return shlex.split(declared) if isinstance(declared, str) else [scalar(word) for word in declared or ()]
 
 
 def scalar(value: Any) -> str:
@@ -91,7 +91,10 @@ def scalar(value: Any) -> str:
 def variables(service: Table) -> dict[str, str | None]:
     declared = service.get("environment") or {}
     if isinstance(declared, list):
-        return {one.split("=")[0].strip(): one.split("=", 1)[1] if "=" in one else None for one in declared}
+        return {
+            assignment.split("=")[0].strip(): assignment.split("=", 1)[1] if "=" in assignment else None
+            for assignment in declared
+        }
     return {str(name): None if value is None else scalar(value) for name, value in declared.items()}
 
 
@@ -105,7 +108,7 @@ def check_of(service: Table) -> list[str]:
 def stub_image(templates: dict[str, Table]) -> dict[str, bytes]:
     """Return an image with the stub installed at every path that any template executes."""
     paths = {"/bin/sh", "/bin/bash", "/usr/bin/env"}
-    for service in (one for services in templates.values() for one in services.values()):
+    for service in (definition for services in templates.values() for definition in services.values()):
         start = (
             (words(service["entrypoint"]) or words(service.get("command"))) if "entrypoint" in service else []
         )
@@ -145,29 +148,29 @@ class ComposeModel:
         self.shared = dict[str, str]()
         lines = [
             (name, declared)
-            for one in services.values()
-            for name, declared in variables(one).items()
+            for service in services.values()
+            for name, declared in variables(service).items()
             if declared
         ]
         defaults = [
-            one
+            default
             for _, declared in lines
-            for one in re.findall(r"\$\{(\w+):?-((?:\$\{\w+\}|[^}])*)\}", declared)
+            for default in re.findall(r"\$\{(\w+):?-((?:\$\{\w+\}|[^}])*)\}", declared)
         ]
         for name, declared in defaults + lines:
             if not re.search(rf"\$\{{?{name}\b", declared):
                 self.shared.setdefault(name, declared)
         self.services = {
-            name: self.interpolate(one | {"environment": self.environment(one)})
-            for name, one in services.items()
+            name: self.interpolate(service | {"environment": self.environment(service)})
+            for name, service in services.items()
         }
-        needs = [one.get("depends_on") for one in services.values()]
+        needs = [service.get("depends_on") for service in services.values()]
         self.jobs = {
             name
-            for one in needs
-            if isinstance(one, dict)
-            for name in one
-            if "completed" in one[name]["condition"]
+            for dependencies in needs
+            if isinstance(dependencies, dict)
+            for name in dependencies
+            if "completed" in dependencies[name]["condition"]
         }
 
     def environment(self, service: Table) -> dict[str, str]:
@@ -181,16 +184,18 @@ class ComposeModel:
 
     def interpolate(self, value: Any) -> Any:
         if isinstance(value, dict):
-            return {key: one if key == "content" else self.interpolate(one) for key, one in value.items()}
+            return {
+                key: child if key == "content" else self.interpolate(child) for key, child in value.items()
+            }
         if isinstance(value, list):
-            return [self.interpolate(one) for one in value]
+            return [self.interpolate(child) for child in value]
         if not isinstance(value, str):
             return value
         for _ in range(8):
-            value = INNERMOST.sub(self.one, value.replace("$$", "\0"))
+            value = INNERMOST.sub(self.resolve_variable, value.replace("$$", "\0"))
         return re.sub("https?://§", "§", value).replace("wss://§", "ws://§").replace("\0", "$")
 
-    def one(self, use: re.Match[str]) -> str:
+    def resolve_variable(self, use: re.Match[str]) -> str:
         name = use[1] or use[4]
         if re.match("SERVICE_(FQDN|URL)_", name):
             return "§"
@@ -219,7 +224,7 @@ class ComposeModel:
                 other,
                 about.get("container_name"),
                 about.get("hostname"),
-                *(a for one in options for a in one.get("aliases", ())),
+                *(a for network in options for a in network.get("aliases", ())),
             ]
             for host in filter(None, hosts):
                 for port in re.findall(rf"(?<![\w.-]){re.escape(host)}(?::(\d{{2,5}}))?(?![\w.-])", text):
@@ -228,15 +233,15 @@ class ComposeModel:
 
     def http_ports(self, name: str) -> set[str]:
         return {
-            one[1] or ""
+            match[1] or ""
             for key in self.services[name]["environment"]
-            if (one := re.fullmatch(r"SERVICE_(?:FQDN|URL)_\w+?(?:_(\d+))?", key))
+            if (match := re.fullmatch(r"SERVICE_(?:FQDN|URL)_\w+?(?:_(\d+))?", key))
         }
 
     def ports(self, name: str) -> set[tuple[int, bool]]:
         return {
-            (int(re.findall(r"\d+", str(one))[-1]), "udp" in str(one))
-            for one in self.services[name].get("ports", ())
+            (int(re.findall(r"\d+", str(port))[-1]), "udp" in str(port))
+            for port in self.services[name].get("ports", ())
         }
 
     def stub_arguments(self, name: str, hint: int) -> str:
@@ -256,21 +261,25 @@ class ComposeModel:
             *map(str, service.get("expose", ())),
         }
         ports |= {str(number) for number, udp in self.ports(name) if not udp}
-        listens = [f"listen={one}" for one in sorted(ports) if one.isdigit()]
-        return " ".join(
-            [name, *listens, *(f"dial={one}" for one in self.dials(name)), "end" * (name in self.jobs)]
-        )
+        listens = [f"listen={port}" for port in sorted(ports) if port.isdigit()]
+        dials = [f"dial={address}" for address in self.dials(name)]
+        ending = "end" if name in self.jobs else ""
+        return " ".join([name, *listens, *dials, ending])
 
     def mounts(self, name: str) -> dict[str, Table]:
         found = {}
         for lender in self.services[name].get("volumes_from", ()):
             found |= self.mounts(lender)
-        for one in self.services[name].get("volumes") or ():
-            if isinstance(one, str):
-                source, target, *options = one.split(":") if ":" in one else ("", one)
-                one = {"source": source, "target": target, "read_only": "ro" in ",".join(options).split(",")}
-            if not one["source"].startswith("/dev/"):
-                found[posixpath.normpath("/" + one["target"].lstrip("/"))] = one
+        for mount in self.services[name].get("volumes") or ():
+            if isinstance(mount, str):
+                source, target, *options = mount.split(":") if ":" in mount else ("", mount)
+                mount = {
+                    "source": source,
+                    "target": target,
+                    "read_only": "ro" in ",".join(options).split(","),
+                }
+            if not mount["source"].startswith("/dev/"):
+                found[posixpath.normpath("/" + mount["target"].lstrip("/"))] = mount
         return found
 
 
@@ -291,8 +300,8 @@ def compare_container(
     host = about["HostConfig"]
     process = json.loads(Path(about["OCIConfigPath"]).read_bytes())
     own = re.compile(r"STUB|COLLA_.*|PATH|HOME|HOSTNAME|TERM|container")
-    env = dict(one.split("=", 1) for one in config["Env"])
-    for key in {*service["environment"], *(one for one in env if not own.fullmatch(one))}:
+    env = dict(assignment.split("=", 1) for assignment in config["Env"])
+    for key in {*service["environment"], *(variable for variable in env if not own.fullmatch(variable))}:
         yield f"environment.{key}", service["environment"].get(key), env.get(key)
     command = words(service.get("command"))
     line = (
@@ -313,10 +322,10 @@ def compare_container(
         "no-new-privileges" in host["SecurityOpt"],
     )
     if size := service.get("shm_size"):
-        options = next(one["options"] for one in process["mounts"] if one["destination"] == "/dev/shm")
+        options = next(mount["options"] for mount in process["mounts"] if mount["destination"] == "/dev/shm")
         size_bytes = int(size[:-1]) << {"m": 20, "g": 30}[size[-1]]
-        yield "shm_size", [f"size={size_bytes}"], [one for one in options if one.startswith("size=")]
-    added = {f"CAP_{one}" for one in service.get("cap_add", ())}
+        yield "shm_size", [f"size={size_bytes}"], [option for option in options if option.startswith("size=")]
+    added = {f"CAP_{capability}" for capability in service.get("cap_add", ())}
     has = set(about["BoundingCaps"] or ())
     yield "cap_add", added, has if "cap_drop" in service else has & added
     for line in service.get("sysctls", ()):
@@ -328,17 +337,17 @@ def compare_container(
         yield (
             "ulimits",
             [wanted],
-            [one["hard"] for one in process["process"]["rlimits"] if kind.upper() in one["type"]],
+            [rlimit["hard"] for rlimit in process["process"]["rlimits"] if kind.upper() in rlimit["type"]],
         )
     mounts = {
-        one["Destination"]: one
-        for one in about["Mounts"]
-        if not re.match("/etc/(host|resolv)", one["Destination"])
+        mount["Destination"]: mount
+        for mount in about["Mounts"]
+        if not re.match("/etc/(host|resolv)", mount["Destination"])
     }
     yield (
         "volumes",
-        {at: not one.get("read_only") for at, one in model.mounts(name).items()},
-        {at: one["RW"] for at, one in mounts.items()},
+        {at: not mount.get("read_only") for at, mount in model.mounts(name).items()},
+        {at: mount["RW"] for at, mount in mounts.items()},
     )
     yield from compare_runner_settings(model, name, about, declared)
 
@@ -348,8 +357,8 @@ def compare_runner_settings(
 ) -> Iterator[tuple[str, Any, Any]]:
     """Compare ports, restart policy and health check times, which the pod runner handles, not the engine."""
     service = model.services[name]
-    (program,) = (one for one in declared.containers if one.name == name)
-    published = {(one.number, one.protocol == "udp") for one in declared.ports if one.container == name}
+    (program,) = (container for container in declared.containers if container.name == name)
+    published = {(port.number, port.protocol == "udp") for port in declared.ports if port.container == name}
     yield "ports", set(), model.ports(name) - published
     yield (
         "restart",
@@ -386,13 +395,13 @@ def compare_across_containers(
     """Compare shared volumes, file contents and start order across containers."""
     places: dict[str, str] = {}
     contents = {
-        one["source"]: one["content"]
+        mount["source"]: mount["content"]
         for name in engines
-        for one in model.mounts(name).values()
-        if "content" in one
+        for mount in model.mounts(name).values()
+        if "content" in mount
     }
     for name, about in engines.items():
-        there = {one["Destination"]: one["Source"] for one in about["Mounts"]}
+        there = {mount["Destination"]: mount["Source"] for mount in about["Mounts"]}
         for target, mount in model.mounts(name).items():
             source = mount["source"] or name + target
             place = there.get(target, os.devnull)
@@ -430,7 +439,9 @@ async def differences(
     timeout_s: float | None = None,
 ) -> list[str]:
     """Install the app with stub images, and return each way in which it differs from `services`."""
-    with unpack_app(app, DeployOptions(env={one.name: ANSWER for one in app.variables if one.required})) as (
+    with unpack_app(
+        app, DeployOptions(env={variable.name: ANSWER for variable in app.variables if variable.required})
+    ) as (
         path,
         known,
     ):
@@ -444,8 +455,8 @@ async def differences(
     with mock.patch.object(engine, "pull_image", pull), stage_project(project, print) as plan:
         declared = plan.specification
         ordered = [
-            replace(one, env=one.env | {"STUB": model.stub_arguments(one.name, app.port)})
-            for one in declared.containers
+            replace(container, env=container.env | {"STUB": model.stub_arguments(container.name, app.port)})
+            for container in declared.containers
         ]
         # Change capture is tested elsewhere, and would need a node.
         running = replace(declared, containers=tuple(ordered), volume=None)
@@ -453,9 +464,18 @@ async def differences(
             bench.spec_of({}), specification=running, artifact=str(plan.path), secrets=project.secrets
         )
         place = bench.runtime.replica_paths(spec.replica_id)
-        wanted = {name: (one["image"], one.get("platform", "")) for name, one in model.services.items()}
+        wanted = {
+            name: (service["image"], service.get("platform", "")) for name, service in model.services.items()
+        }
         found = [
-            ("images", wanted, {one.name: pulled[plan.path / one.image_dir] for one in declared.containers})
+            (
+                "images",
+                wanted,
+                {
+                    container.name: pulled[plan.path / container.image_dir]
+                    for container in declared.containers
+                },
+            )
         ]
         try:
             async with asyncio.timeout(timeout_s):

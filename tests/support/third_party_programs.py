@@ -79,7 +79,7 @@ class ThirdPartyProgram:
 
 
 def _describe_missing(*programs: str) -> str:
-    return next((f"{one} is not installed" for one in programs if not shutil.which(one)), "")
+    return next((f"{program} is not installed" for program in programs if not shutil.which(program)), "")
 
 
 MARIADB = r"""

@@ -122,7 +122,7 @@ def old_primary_wakes_after_successor_is_wiped(seed: int) -> None:
     wiki.group.network.add_rule(MessageLossRule((LeaseRenew, Prepare), targets=(old.name,)))
     wiki.apply(acts.Suspend(at_s=0, node="writer", lasts_s=7.0))
     wiki.group.run_until(lambda: wiki.clients.primary is not old, 6.5)
-    next(one for one in wiki.group.hosts if one not in (old, wiki.primary)).power_off()
+    next(host for host in wiki.group.hosts if host not in (old, wiki.primary)).power_off()
     run_faults_then_recover(wiki, 8.0, acts.Wipe(at_s=0, node="writer", lasts_s=0.5))
 
 
@@ -230,7 +230,7 @@ VOLUME_MUTATIONS = (
         patch_attribute(
             quorum,
             "required_voter_sets",
-            lambda configuration: [configuration.voter_set] * configuration.consistent,
+            lambda configuration: [configuration.voter_set] if configuration.consistent else [],
         ),
         primary_is_partitioned_during_reconfiguration,
     ),

@@ -56,7 +56,9 @@ def apply_changes(tree: Tree, batch: Iterable[FileChange]) -> Tree:
             continue
         if isinstance(change, PathDeletion) or (entry and entry.kind != change.kind):
             tree = {
-                path: one for path, one in tree.items() if not (path + b"/").startswith(change.path + b"/")
+                path: entry
+                for path, entry in tree.items()
+                if not (path + b"/").startswith(change.path + b"/")
             }
         if isinstance(change, FileEntry):
             tree[change.path] = (change, data[: change.size].ljust(change.size, b"\0"))
@@ -143,9 +145,9 @@ class VolumeHost:
         return (
             await eventually(
                 lambda: [
-                    one
-                    for one in self.events_of(VolumeOperationSucceeded | VolumeOperationFailed)
-                    if one.id == number
+                    event
+                    for event in self.events_of(VolumeOperationSucceeded | VolumeOperationFailed)
+                    if event.id == number
                 ]
             )
         )[0]
@@ -283,7 +285,7 @@ async def real_capture(
         if view.control is not None:
             kept["tracking"] = view.control.fileno(), str(view.root)
         # Background files depend on whether the writer, which is the test, has them open.
-        workload = NoopFreezer(*[os.getpid()] * bool(background))
+        workload = NoopFreezer(os.getpid()) if background else NoopFreezer()
         supervisor = CaptureSupervisor(kept, listener.fileno(), workload)
         host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()), trial)
         try:

@@ -84,7 +84,7 @@ class SimulatedWiki:
 
     def permanent_branches(self) -> list[VolumeBranch]:
         """Return the branches that do not expire and so wait for an operator."""
-        disks = [one.volumes.get_state(self.service) for one in self.group.hosts]
+        disks = [host.volumes.get_state(self.service) for host in self.group.hosts]
         return [branch for kept in disks for branch, _ in kept.branches if not branch.until_ms]
 
     def _write_for(self, seconds: float, interval_s: float = 0.4) -> list[tuple[float, float, SimHost]]:

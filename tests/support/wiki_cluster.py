@@ -73,11 +73,11 @@ class WikiCluster:
 
     @property
     def running_nodes(self) -> list[RealNode]:
-        return [one for one in self.nodes if one.process is not None and one.process.poll() is None]
+        return [node for node in self.nodes if node.process is not None and node.process.poll() is None]
 
     def running_except(self, *others: RealNode) -> list[RealNode]:
         """Return the running nodes other than these."""
-        return [one for one in self.running_nodes if one not in others]
+        return [node for node in self.running_nodes if node not in others]
 
     def connect(self, name: str) -> list[str]:
         """Connect a new node to the network, and return the prefix of its commands."""
@@ -124,7 +124,7 @@ class WikiCluster:
         """Wait until the running nodes see each other and no other node."""
         for node in self.running_nodes:
             await eventually(
-                lambda one=node: sees_nodes(one, len(self.running_nodes)), f"{node.name} sees all"
+                lambda node=node: sees_nodes(node, len(self.running_nodes)), f"{node.name} sees all"
             )
 
     async def deploy_wiki(
@@ -173,7 +173,7 @@ class WikiCluster:
         return self.named((await self.wait_for_volume(self.running_nodes[0], settled, name)).primary)
 
     def named(self, name: str) -> RealNode:
-        return next(one for one in self.nodes if one.name == name)
+        return next(node for node in self.nodes if node.name == name)
 
     async def ask(
         self, at: RealNode, method: str, path: str, name: str = "wiki", **more: Any
@@ -310,7 +310,7 @@ async def destroy_primary(cluster: WikiCluster, notes: int, *, with_standbys: bo
         await cluster.wait_for_more_notes(notes)
         at_s, undone = await fail_power(writer, *(others if with_standbys else ()), destroyed=writer)
     if with_standbys:
-        await asyncio.gather(*(one.up() for one in others))
+        await asyncio.gather(*(node.up() for node in others))
     downtime_s = cluster.confirmed[await cluster.write_until_confirmed(others[0])] - at_s
     lost_s = [at_s - cluster.confirmed.pop(note) for note in await cluster.find_lost_notes(others[1])]
     await writer.up()

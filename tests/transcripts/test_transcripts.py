@@ -141,7 +141,9 @@ class Transcript:
     def _pass_time(self, seconds: float) -> None:
         group = self._group
         until = group.now.boot_s + seconds
-        while due := sorted((one for one in group.timers if one[0] <= until), key=lambda one: one[0]):
+        while due := sorted(
+            (timer for timer in group.timers if timer[0] <= until), key=lambda timer: timer[0]
+        ):
             at_s, box, timer = due[0]
             group.timers.remove(due[0])
             group.now = group.now.later(at_s - group.now.boot_s)
@@ -161,7 +163,12 @@ class Transcript:
             for _, copies in box.concluded:
                 self._output.append(f"    {name} concludes: written, copies: {copies}")
             for ended in box.ended:
-                how = "equal" if ended.equal else "complete" if ended.complete else "incomplete"
+                if ended.equal:
+                    how = "equal"
+                elif ended.complete:
+                    how = "complete"
+                else:
+                    how = "incomplete"
                 self._output.append(
                     f"    {name} concludes: session with {self._node_name(ended.peer)} ended, {how}"
                 )
@@ -172,11 +179,16 @@ class Transcript:
         for box in self._group.boxes:
             fingerprint = self._names.of("f", box.book.fingerprint((self._lab.TOPIC,)))
             self._output.append(f"{self._node_name(box.id)}, {fingerprint}:")
-            frontiers = {one.log: one.number for one in box.book.summary((self._lab.TOPIC,))}
+            frontiers = {frontier.log: frontier.number for frontier in box.book.summary((self._lab.TOPIC,))}
             for record in sorted(box.book.all_records(self._lab.TOPIC), key=self._record):
                 chosen = box.book.winner(self._lab.TOPIC, record.key) == record
                 free = record in box.book.concurrent(self._lab.TOPIC, record.key)
-                rank = "wins" if chosen else "concurrent" if free else "dominated"
+                if chosen:
+                    rank = "wins"
+                elif free:
+                    rank = "concurrent"
+                else:
+                    rank = "dominated"
                 ahead = ", ahead" if record.number > frontiers[log_name(record.log)] else ""
                 self._output.append(f"    {self._record(record)}: {rank}{ahead}")
 
@@ -196,7 +208,7 @@ class Transcript:
         self._names.call("record ", record.digest, f"{log}/{record.number}")
         subject = record.key.subject.decode()
         about = f"{subject} = {record.body.decode()}" if record.body else f"{record.key.kind} {subject}"
-        seen = "".join(f" seen {self._seen(one.log)}/{one.number}" for one in record.seen)
+        seen = "".join(f" seen {self._seen(entry.log)}/{entry.number}" for entry in record.seen)
         return f"{log}/{record.number} {about}{seen}"
 
     def _seen(self, log: bytes) -> str:
@@ -261,7 +273,7 @@ class Transcript:
             case "entries", entries:
                 return f"[{', '.join(self._entries(entries))}]"
             case "digests", digests:
-                return f"[{', '.join(self._names.of('record ', one) for one in digests)}]"
+                return f"[{', '.join(self._names.of('record ', digest) for digest in digests)}]"
             case _, tuple():
                 return f"[{', '.join(self._item(item) for item in value)}]"
             case _, bool():

@@ -94,7 +94,7 @@ async def test_stalled_slots_of_the_largest_share_are_evicted_in_a_pool_with_roo
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "same"),
+    ("address", "other", "same"),
     [
         ("2001:db8::1", "2001:db8::2", True),
         ("2001:db8::1", "2001:db8:0:1::1", False),
@@ -102,9 +102,9 @@ async def test_stalled_slots_of_the_largest_share_are_evicted_in_a_pool_with_roo
         ("::ffff:192.0.2.1", "::ffff:192.0.2.2", False),
     ],
 )
-def test_ipv6_network_counts_as_one_client(one: str, other: str, same: bool) -> None:
+def test_ipv6_network_counts_as_one_client(address: str, other: str, same: bool) -> None:
     first, second = (
-        identify_client(SimpleNamespace(get_extra_info={"peername": (ip, 1)}.get)) for ip in (one, other)
+        identify_client(SimpleNamespace(get_extra_info={"peername": (ip, 1)}.get)) for ip in (address, other)
     )
     assert (first == second) == same
 

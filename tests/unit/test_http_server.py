@@ -21,7 +21,7 @@ from colla.node.links.relays import RelayServer
 SECRET = "sesame"
 GET = "GET /relay HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
 COOKIES = (
-    f"{GET}Cookie: colla-token-1={SECRET}; {'; '.join(f'{one}=' + 'x' * 3900 for one in 'abcde')}\r\n\r\n"
+    f"{GET}Cookie: colla-token-1={SECRET}; {'; '.join(f'{name}=' + 'x' * 3900 for name in 'abcde')}\r\n\r\n"
 )
 REQUESTS = {
     "cookies": COOKIES,

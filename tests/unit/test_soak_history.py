@@ -33,17 +33,17 @@ def create_history(is_down: Callable[[str, int], bool] = lambda *_: False) -> li
     for second in range(END_S):
         for index, site in enumerate(SITES):
             note = 3 * second + index
-            error = "503" * is_down(site, second)
+            error = "503" if is_down(site, second) else ""
             history.append(SoakRequest("wiki", site, "write", second, second + 0.1, error, note))
             history.append(SoakSample(site, second, 100 << 20, {"node": (60 << 20, 50)}))
             notes += [] if error else [note]
         read = create_read(second + 0.5, notes)
-        history += [replace(read, site=site, error="503" * is_down(site, second)) for site in SITES]
+        history += [replace(read, site=site, error="503" if is_down(site, second) else "") for site in SITES]
     return history
 
 
 def find_codes(history: list[SoakRecord]) -> set[str]:
-    return {one.code for one in SoakChecker(history).violations}
+    return {violation.code for violation in SoakChecker(history).violations}
 
 
 def test_correct_history_passes_after_it_was_saved(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ def test_service_is_due_once_two_sites_have_been_healthy_for_a_minute(
     events: list[tuple[str, str, int, int]], until_s: int, codes: set[str]
 ) -> None:
     history = create_history(lambda _, second: 100 <= second < until_s)
-    assert find_codes([*history, *(SoakEvent(*one) for one in events)]) == codes
+    assert find_codes([*history, *(SoakEvent(*fields) for fields in events)]) == codes
 
 
 def test_service_is_not_due_at_the_site_that_has_failed() -> None:
@@ -121,6 +121,7 @@ def test_run_in_which_service_was_hardly_ever_due_fails() -> None:
 )
 def test_resources_must_be_seen_to_stay_flat(change: Callable[[int], dict], codes: set[str]) -> None:
     history = [
-        replace(one, **change(one.at_s)) if type(one) is SoakSample else one for one in create_history()
+        replace(entry, **change(entry.at_s)) if type(entry) is SoakSample else entry
+        for entry in create_history()
     ]
     assert find_codes(history) == codes

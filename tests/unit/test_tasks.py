@@ -28,7 +28,9 @@ async def failures(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TaskFailure
 
 
 def summarize(log: TaskFailureLog) -> list[tuple[str, str, int]]:
-    return [(one.name.rpartition(".")[2], one.cause, one.times) for one in log.list_failures()]
+    return [
+        (failure.name.rpartition(".")[2], failure.cause, failure.times) for failure in log.list_failures()
+    ]
 
 
 async def fail(error: Exception) -> None:

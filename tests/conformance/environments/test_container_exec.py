@@ -124,13 +124,13 @@ async def test_concurrent_execs_are_limited(site) -> None:
     request = ReplicaExecRequest(command=("/bin/sh", "-c", "echo on; sleep 600"), timeout_s=600.0)
     running = [site.exec(request) for _ in range(4)]
     try:
-        for one in running:
-            await anext(one)
+        for stream in running:
+            await anext(stream)
         with pytest.raises(EnvironmentCallError, match="4 commands"):
             await run(site, "true")
     finally:
-        for one in running:
-            await one.aclose()
+        for stream in running:
+            await stream.aclose()
     assert (await run(site, "true"))[1] == 0
 
 
@@ -191,7 +191,7 @@ async def test_a_terminal_takes_input_and_sizes_and_ends_with_its_caller(site) -
         await run_line("echo $COLOUR $TERM $(busybox stty size)", "blue xterm-256color 11 55")
         await run_line("busybox stty size", "12 66", rows=12, columns=66)
         inputs.put_nowait(TerminalInput(text="exit 3\r"))
-        assert [one.exit_code async for one in outputs][-1] == 3
+        assert [output.exit_code async for output in outputs][-1] == 3
     async with aclosing(site.open_terminal(request, inputs := asyncio.Queue())) as outputs:
         await run_line(f"sleep {UNIQUE_SLEEP_S} & echo $((6 * 7))on", "42on")
         await eventually(sleeping)
@@ -204,8 +204,8 @@ async def test_a_command_without_a_terminal_gets_its_input_unchanged(site) -> No
     inputs.put_nowait(TerminalInput(text="x", eof=True))
     script = "test -t 0 || busybox wc -c; busybox sleep 1; echo late; exit 3"
     request = TerminalRequest(terminal="a", command=("/bin/sh", "-c", script), tty=False, timeout_s=60.0)
-    outputs = [one async for one in site.open_terminal(request, inputs)]
-    assert "".join(one.text for one in outputs) == "65537\nlate\n" and outputs[-1].exit_code == 3
+    outputs = [output async for output in site.open_terminal(request, inputs)]
+    assert "".join(output.text for output in outputs) == "65537\nlate\n" and outputs[-1].exit_code == 3
 
 
 def directories_with_secret(directory: Path) -> list[str]:

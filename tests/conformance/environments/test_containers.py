@@ -195,7 +195,11 @@ async def test_probe_container_runs_once_and_leaves_nothing(
     replicas = bench.runtime.list_replica_paths()
     await bench.driver.probe()
     assert len(bench.runtime.list_replica_paths()) == len(replicas)
-    assert not [one for one in engine.call("GET", "/containers/json?all=true") if "probe" in one["Names"][0]]
+    assert not [
+        container
+        for container in engine.call("GET", "/containers/json?all=true")
+        if "probe" in container["Names"][0]
+    ]
     monkeypatch.delattr(type(bench.driver), "launch")
     await bench.driver.probe()
 

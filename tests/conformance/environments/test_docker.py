@@ -67,7 +67,7 @@ async def run_python(host: ContainerNode, *words: object, prefix: list[str] | No
 
 def list_containers(host: ContainerNode) -> list[object]:
     assert host.docker is not None
-    return [one["Names"] for one in host.docker.engine.call("GET", "/containers/json?all=true")]
+    return [container["Names"] for container in host.docker.engine.call("GET", "/containers/json?all=true")]
 
 
 PROBE = "from colla.host.engine_probe import probe_engine; print(probe_engine())"

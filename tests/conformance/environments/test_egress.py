@@ -159,7 +159,7 @@ async def test_udp_fails_at_once(tmp_path, proxy):
             udp.sendto(b"outside", ("192.88.99.1", 123))
     """
     lines = await run_in_bubblewrap(tmp_path, program, proxy.access)
-    assert lines and lines[-1].startswith("PermissionError") and any("outside" in one for one in lines)
+    assert lines and lines[-1].startswith("PermissionError") and any("outside" in line for line in lines)
     assert "UDP" in diagnose_failure("It exited with code 1.", lines, Specification("app", "process")).text
 
 

@@ -88,8 +88,10 @@ async def test_a_terminal_takes_input_and_sizes_and_reports_the_exit_code(progra
         text += (await anext(outputs)).text
     typed = TerminalInput(text="Zoë\r", rows=12, columns=66)
     await programs.client.write_terminal(spec.replica_id, "a", typed)
-    rest = [one async for one in outputs]
-    assert "".join(one.text for one in rest).endswith("hello Zoë\r\n12 66\r\n") and rest[-1].exit_code == 3
+    rest = [output async for output in outputs]
+    assert (
+        "".join(output.text for output in rest).endswith("hello Zoë\r\n12 66\r\n") and rest[-1].exit_code == 3
+    )
 
 
 async def test_a_terminal_loses_nothing_of_a_long_paste_or_of_its_last_output(programs):
@@ -103,8 +105,8 @@ async def test_a_terminal_loses_nothing_of_a_long_paste_or_of_its_last_output(pr
         text += (await anext(outputs)).text
     for _ in range(10):
         await programs.client.write_terminal(spec.replica_id, "b", TerminalInput(text="x" * 16000))
-    rest = [one async for one in outputs]
-    lines = "".join(one.text for one in rest).replace("\0", "").split()
+    rest = [output async for output in outputs]
+    lines = "".join(output.text for output in rest).replace("\0", "").split()
     assert lines == ["160000", "a0", *map(str, range(1, 100001))] and rest[-1].exit_code == 0
 
 
@@ -117,8 +119,8 @@ async def test_a_command_without_a_terminal_gets_its_input_unchanged_and_loses_n
     assert (await anext(outputs)).text == ""
     await programs.client.write_terminal(spec.replica_id, "a", TerminalInput(data=bytes(range(256)) * 256))
     await programs.client.write_terminal(spec.replica_id, "a", TerminalInput(text="x", eof=True))
-    rest = [one async for one in outputs]
-    assert "".join(one.text for one in rest).split() == ["65537", *map(str, range(1, 40001))]
+    rest = [output async for output in outputs]
+    assert "".join(output.text for output in rest).split() == ["65537", *map(str, range(1, 40001))]
     assert rest[-1].exit_code == 3
 
 
@@ -129,7 +131,7 @@ async def test_a_jobs_time_limit_also_kills_what_has_left_its_process_group(prog
     job = programs.client.exec(
         spec.replica_id, ReplicaExecRequest(command=command, timeout_s=1.0, log_label="job.x")
     )
-    assert [one.exit_code async for one in job][-1] == -9
+    assert [output.exit_code async for output in job][-1] == -9
 
     async def is_gone() -> bool:
         return UNIQUE_SLEEP_S not in (await run(programs, spec, "/bin/sh", "-c", LIST_PROCESSES))[0]

@@ -170,6 +170,6 @@ async def test_an_installation_that_writes_more_than_its_wheels_declare_is_ended
         await packages.install(packages.find_bundle(tmp_path / "app"))
     assert raised.value.code == "packages_too_large"
     await eventually(
-        lambda: all(str(tmp_path) not in str(one.info) for one in psutil.process_iter(["cmdline"])),
+        lambda: all(str(tmp_path) not in str(process.info) for process in psutil.process_iter(["cmdline"])),
         "the sandbox has ended",
     )

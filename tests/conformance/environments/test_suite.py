@@ -97,12 +97,14 @@ async def shared(
 
 
 @pytest.mark.asyncio(loop_scope="module")
-@pytest.mark.parametrize("check", [each for each in CHECKS if not each.isolated], ids=lambda each: each.name)
+@pytest.mark.parametrize(
+    "check", [check for check in CHECKS if not check.isolated], ids=lambda check: check.name
+)
 async def test_conformance_check(shared: EnvironmentUnderTest, check: ConformanceCheck) -> None:
     assert_passed(await run_check(check, shared))
 
 
-@pytest.mark.parametrize("check", [each for each in CHECKS if each.isolated], ids=lambda each: each.name)
+@pytest.mark.parametrize("check", [check for check in CHECKS if check.isolated], ids=lambda check: check.name)
 async def test_conformance_check_in_its_own_environment(
     program: str, check: ConformanceCheck, tmp_path: Path
 ) -> None:

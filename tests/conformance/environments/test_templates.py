@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not templates.CATALOG.exists(), reason=templates
 
 def test_most_are_accepted_and_the_docs_name_the_rest() -> None:
     apps = read_catalog(str(templates.CATALOG)).apps
-    refused = [one.name for one in apps if one.unsupported]
+    refused = [app.name for app in apps if app.unsupported]
     assert len(refused) <= 0.15 * len(apps)
     page = (Path(__file__).parents[3] / "docs/how-to/install-apps.md").read_text("utf-8")
     assert [name for name in refused if f" {name}," not in page and f" {name} |" not in page] == []
@@ -43,7 +43,7 @@ async def test_containers_match_the_compose_file_and_differences_are_detected(tm
         bench = ContainerHarness(tmp_path)
         assert await templates.differences(bench, app, files["ghost"], image) == []
         found = await templates.differences(bench, app, other, image)
-    keys = {one.partition(":")[0].removeprefix("mysql.") for one in found}
+    keys = {difference.partition(":")[0].removeprefix("mysql.") for difference in found}
     assert keys == {
         "user",
         "command",

@@ -137,7 +137,7 @@ def program(driver, tmp_path):
 
 def find_server(program: CapturedProgram) -> psutil.Process:
     below = list_process_tree(program.replica._processes.outer)
-    return next(one for one in below if "tracking_mount" in " ".join(one.cmdline()))
+    return next(process for process in below if "tracking_mount" in " ".join(process.cmdline()))
 
 
 def check_copy(program: CapturedProgram) -> None:
@@ -148,7 +148,7 @@ def check_copy(program: CapturedProgram) -> None:
         for path, entry in program.node.entries.items()
         if path.startswith(b"data/")
     }
-    assert copy == {path: one for path, one in found.items() if not path.startswith("data/cache")}
+    assert copy == {path: entry for path, entry in found.items() if not path.startswith("data/cache")}
 
 
 def check_contents(program: CapturedProgram) -> None:
@@ -341,7 +341,7 @@ def test_sparse_file_counts_by_its_data(program):
     assert refusal == errno.EFBIG and "512 GiB" in program.node.status.error
     program.confirm("import ctypes as c; assert not c.CDLL(None).fallocate(file, 3, 0, c.c_int64(21 << 30))")
     program.confirm('os.ftruncate(file, 30 << 30); (data / "file").rename(data / "early")')
-    assert sum(len(one.data) for one in sent if isinstance(one, PageWrite)) < 100_000
+    assert sum(len(change.data) for change in sent if isinstance(change, PageWrite)) < 100_000
     blocks = program.confirm(f"""{REFUSED}
         answer = next(n for n in range(9999) if refused(os.pwrite, file, b"a", (1 << 30) + (n << 17)))
     """)

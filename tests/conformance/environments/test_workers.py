@@ -39,7 +39,7 @@ async def test_workers_are_restarted_and_get_time_to_stop(programs):
 
     await eventually(has_restarted)
     assert (await programs.status(spec)).phase == "ready"
-    assert [one async for one in programs.client.exec(spec.replica_id, JOB)][-1].exit_code == 2
+    assert [output async for output in programs.client.exec(spec.replica_id, JOB)][-1].exit_code == 2
     await programs.client.stop(spec.replica_id, 600.0)
     lines = await read_log(programs, spec)
     assert {"slow | bye", "job.x | a", "job.x | me"} <= set(lines)
@@ -53,7 +53,7 @@ async def test_a_worker_is_frozen_with_the_program(programs):
     await programs.start_until_ready(spec)
 
     async def list_times() -> list[float]:
-        return [float(one[8:]) for one in await read_log(programs, spec) if one.startswith("count | ")]
+        return [float(line[8:]) for line in await read_log(programs, spec) if line.startswith("count | ")]
 
     await eventually(list_times)
     async with aclosing(programs.client.freeze(spec.replica_id, 1.0)) as statuses:
@@ -61,7 +61,9 @@ async def test_a_worker_is_frozen_with_the_program(programs):
         frozen_s = time.time()
         assert not (await anext(statuses)).frozen
         thawed_s = time.time()
-    assert not [one for one in await list_times() if frozen_s < one < frozen_s + (thawed_s - frozen_s) / 4]
+    assert not [
+        time_s for time_s in await list_times() if frozen_s < time_s < frozen_s + (thawed_s - frozen_s) / 4
+    ]
 
 
 async def test_the_exit_of_an_apps_only_worker_ends_the_replica(programs):
@@ -102,7 +104,7 @@ async def test_an_images_workers_share_its_volumes_and_network(tmp_path):
                 for line in read()
             )
             assert "hello" in await run_in(replica, "", "until busybox grep hello /data/page; do :; done")
-            outputs = [one async for one in copy_to_log(replica.exec(JOB), JOB, replica.append_log)]
+            outputs = [output async for output in copy_to_log(replica.exec(JOB), JOB, replica.append_log)]
             assert outputs[-1].exit_code == 2 and "job.x | me" in read()
         finally:
             await bench.close()

@@ -353,8 +353,8 @@ async def test_bombs_are_bounded(bench: ContainerHarness) -> None:
     [
         "exec >/bomb",
         *(
-            pytest.param(one, marks=pytest.mark.nightly)
-            for one in ("exec >/volume/bomb", "exec >/bomb; rm /bomb")
+            pytest.param(command, marks=pytest.mark.nightly)
+            for command in ("exec >/volume/bomb", "exec >/bomb; rm /bomb")
         ),
     ],
 )
@@ -380,7 +380,7 @@ async def test_compromised_sidecar_reaches_only_the_volume(tmp_path: Path, liste
         "chroot / /bin/true", "mount -t tmpfs none /kept", f"kill -0 {os.getpid()}",
         f"nc -w 1 127.0.0.1 {listening}",
     ]  # fmt: skip
-    script = "; ".join(f"{one} 2>/dev/null && echo {one}" for one in attempts)
+    script = "; ".join(f"{attempt} 2>/dev/null && echo {attempt}" for attempt in attempts)
     words = [
         ROOT_HOST_ID,
         ID_COUNT,

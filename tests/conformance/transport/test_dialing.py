@@ -11,11 +11,11 @@ DEAD = "127.0.0.1:9"
 
 async def test_dial_reports_the_observed_address(pair) -> None:
     a, b = pair
-    for one, other in ((a, b), (b, a)):
+    for peer, other in ((a, b), (b, a)):
         # The peers exchange their addresses, so this may differ from the one that was dialed.
-        seen = one.heard.up[other.id]
+        seen = peer.heard.up[other.id]
         assert seen and all(address.endswith(f":{other.links.port}") for address in seen)
-        path = one.links.path(other.id)
+        path = peer.links.path(other.id)
         assert path is not None and path.direct and path.address.endswith(f":{other.links.port}")
 
 

@@ -11,8 +11,8 @@ async def test_frames_go_both_ways_in_order(pair) -> None:
     a, b = pair
     there = [b"%d" % number + b"x" * (number % 300) for number in range(3000)]
     back = [b"back %d" % number for number in range(3000)]
-    for one, other in zip(there, back, strict=True):
-        a.links.send(b.id, one, datagram=False)
+    for frame, other in zip(there, back, strict=True):
+        a.links.send(b.id, frame, datagram=False)
         b.links.send(a.id, other, datagram=False)
     assert await b.heard.frames_from(a.id, 3000) == there
     assert await a.heard.frames_from(b.id, 3000) == back

@@ -93,7 +93,7 @@ class FakeNode:
         if isinstance(response, ApiError):
             return _json(response, 400)
         if path == "node/events" or path.endswith(("/follow", "/logs")):
-            lines = b"".join(msgspec.json.encode(each) + b"\n" for each in response)
+            lines = b"".join(msgspec.json.encode(value) + b"\n" for value in response)
             return web.Response(body=lines, content_type="application/x-ndjson")
         return _json(response)
 

@@ -280,7 +280,7 @@ def test_signs_edit_lists_and_raise_limits() -> None:
     assert apply_contribution_options(options, base, BIG) == msgspec.structs.replace(
         base,
         environments=("process", "container"),
-        agents=tuple(one for one in ALL_AGENTS if one != AgentKind.GROUP),
+        agents=tuple(agent for agent in ALL_AGENTS if agent != AgentKind.GROUP),
         memory_bytes=5 << 30,
         disk_bytes=11 * 10**9,
     )

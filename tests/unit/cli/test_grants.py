@@ -179,7 +179,7 @@ def test_compose_file_reads_nothing_outside_its_project(
     )
     with pytest.raises(GrantRequiredError) as raised:
         read_compose(file)
-    names = tuple(one.name for one in raised.value.requests)
+    names = tuple(request.name for request in raised.value.requests)
     assert names == (f"read:{tmp_path / path}",)
     assert read_compose(file, ComposeInputs(DeployOptions(grants=names)))
 
@@ -243,7 +243,7 @@ def test_requirements_take_nothing_from_this_computer(
     plan = plan_deploy(write(tmp_path / "it", files), DeployOptions(command="run"))
     with pytest.raises(GrantRequiredError) as raised, stage_plan(plan):
         pass
-    assert [one.name for one in raised.value.requests] == [fill_in(request_name)]
+    assert [request.name for request in raised.value.requests] == [fill_in(request_name)]
     assert not (tmp_path / "ran").exists()
 
 

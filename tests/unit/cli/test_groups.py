@@ -19,7 +19,7 @@ def test_groups_are_listed_whether_their_nodes_run_or_not(colla: RunColla, node:
     assert [row[:2] for row in rows] == [["choir", "stopped"], ["club", "running"]]
     assert rows[1][2] == "nas" and rows[1][4].startswith("http://NAME.localhost:")
     found = json.loads(colla("group", "ls", "--json").stdout)
-    assert [(each["name"], each["running"]) for each in found] == [("choir", False), ("club", True)]
+    assert [(group["name"], group["running"]) for group in found] == [("choir", False), ("club", True)]
 
 
 def test_several_groups_require_the_group_option(colla: RunColla, node: Any, home: Path) -> None:

@@ -37,7 +37,9 @@ sys.exit(run_command(context, ask))
 
 def test_every_described_change_is_a_route() -> None:
     requests = [f"{route.method} {route.path}" for route in ROUTES]
-    assert [one for one in CHANGES if not any(re.fullmatch(one, request) for request in requests)] == []
+    assert [
+        pattern for pattern in CHANGES if not any(re.fullmatch(pattern, request) for request in requests)
+    ] == []
 
 
 @pytest.mark.parametrize(

@@ -18,9 +18,11 @@ from colla.cli.command_table import COMMANDS
 
 def command_paths(app: typer.Typer) -> list[str]:
     nested = [
-        f"{one.name} {path}" for one in app.registered_groups for path in command_paths(one.typer_instance)
+        f"{group.name} {path}"
+        for group in app.registered_groups
+        for path in command_paths(group.typer_instance)
     ]
-    return [str(one.name) for one in app.registered_commands] + nested
+    return [str(command.name) for command in app.registered_commands] + nested
 
 
 def test_each_command_is_loaded_without_the_others() -> None:

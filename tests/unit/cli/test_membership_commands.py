@@ -73,7 +73,9 @@ def test_a_change_sends_one_request_and_prints_the_result(
 def test_a_removal_lists_its_effects_and_needs_confirmation(
     colla: RunColla, node: Any, noun: str, name: str
 ) -> None:
-    listed, late, role = (RemovalItem("node", one, f"the {one}") for one in ("tablet", "latecomer", "role"))
+    listed, late, role = (
+        RemovalItem("node", name, f"the {name}") for name in ("tablet", "latecomer", "role")
+    )
     node.respond(f"GET {noun}s/{name}/removal", RemovalPlan((listed,), (role,)))
     node.respond(f"DELETE {noun}s/{name}", RemovalResponse(2, (), RemovalPlan((listed, late), (role,))))
     result = colla(noun, "rm", name)

@@ -103,7 +103,7 @@ def test_unread_messages_are_shown_once_and_marked(colla: RunColla, node: Any) -
 def test_keep_unread_does_not_mark_messages(colla: RunColla, node: Any) -> None:
     node.respond("GET messages", page(message(1), message(2, read=True)))
     shown = json.loads(colla("message", "ls", "--keep-unread", "--json").stdout)
-    assert [each["cursor"] for each in shown] == [1, 2]
+    assert [message["cursor"] for message in shown] == [1, 2]
     assert node.bodies("POST messages/read") == []
 
 

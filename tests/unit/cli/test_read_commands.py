@@ -38,7 +38,7 @@ def test_node_ls_in_all_output_modes(colla: RunColla, node: Any) -> None:
     assert lines[1].split("\t")[-3] == "direct 12 ms" and lines[2].split("\t")[2] == "offline"
     shown = colla("node", "ls", terminal=True).stdout
     assert "NODE" in shown and "\x1b[" in shown
-    assert [each["name"] for each in json.loads(colla("node", "ls", "--json").stdout)] == [
+    assert [listed["name"] for listed in json.loads(colla("node", "ls", "--json").stdout)] == [
         "nas",
         "vps",
         "old",
@@ -273,7 +273,10 @@ def test_the_first_help_fits_a_screen_and_names_only_real_commands(colla: RunCol
     text = subprocess.check_output([sys.executable, "-m", "colla", "--help"], text=True)
     assert len(text.splitlines()) < 24 and max(map(len, text.splitlines())) <= 80
     named = {words.strip() for words in re.findall(r"(?m)^  colla ([a-z]+(?: [a-z]+)?)", text)} - {"help"}
-    assert len(named) > 10 and [one for one in named if colla(*one.split(), "--help").exit_code] == []
+    assert (
+        len(named) > 10
+        and [command for command in named if colla(*command.split(), "--help").exit_code] == []
+    )
 
 
 @pytest.mark.parametrize("command", ["logs", "why"])
@@ -295,8 +298,8 @@ def test_logs_of_one_process(colla: RunColla, node: Any, samples: Any) -> None:
     specification = Specification("blog", "process", workers={"mail": ("send",), "idle": ("true",)})
     node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
     texts = ("GET | 200", "mail | sent", "job.tick | done", "run | 5")
-    node.respond("GET services/blog/logs", [samples.line("vps", one) for one in texts])
-    assert [one.split("\t")[2] for one in colla("logs", "blog", "-c", "web").stdout.splitlines()] == [
+    node.respond("GET services/blog/logs", [samples.line("vps", text) for text in texts])
+    assert [line.split("\t")[2] for line in colla("logs", "blog", "-c", "web").stdout.splitlines()] == [
         texts[0]
     ]
     assert "None of the last 200 lines is from idle" in colla("logs", "blog", "-c", "idle").stderr

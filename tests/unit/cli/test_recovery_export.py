@@ -39,7 +39,7 @@ def test_token_is_recorded_only_after_its_file_is_written(
     monkeypatch.setattr("os.fsync", lambda _: requests_at_sync.append(len(node.bodies("POST invites"))))
     assert colla("group", "recovery", "export", tmp_path / "file").exit_code == 0
     assert set(requests_at_sync) == {1}
-    assert [one.get("saved_token", "") for one in node.bodies("POST invites")] == ["", "colla3qq"]
+    assert [body.get("saved_token", "") for body in node.bodies("POST invites")] == ["", "colla3qq"]
 
 
 def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) -> None:

@@ -36,9 +36,10 @@ def test_a_time_selects_the_last_snapshot_before_it() -> None:
         SnapshotInfo(f"cut-{hour}", at(f"01 {hour}:00:30"), "hourly", 1, 0, 0) for hour in (15, 14)
     )
     report = VolumeStatusResponse("wiki", "consistent", (), "", 0, 0, snapshots=snapshots)
-    assert {resolve_state(report, one)[0] for one in ("2027-02-01 14:00", "2027-02-01 14:59", "cut-14")} == {
-        "cut-14"
-    }
+    assert {
+        resolve_state(report, time_text)[0]
+        for time_text in ("2027-02-01 14:00", "2027-02-01 14:59", "cut-14")
+    } == {"cut-14"}
     for wrong, why in (
         ("2027-02-01 13:59", "oldest snapshot"),
         ("14", "neither a snapshot"),

@@ -161,7 +161,9 @@ def test_failed_deploy_says_whether_the_old_version_is_back(
     prepared.respond("POST services", ServiceChangeResponse("11" * 16, "blog", 2, release=7))
     # The local node still lists the stopped replica, so only the master knows whether the service is back.
     versions = (1, 1, 2, restored)
-    prepared.respond("GET services/blog", *(samples.service("blog", "aa", version=one) for one in versions))
+    prepared.respond(
+        "GET services/blog", *(samples.service("blog", "aa", version=version) for version in versions)
+    )
     result = colla("deploy", site, "--name", "blog", "--timeout", "30" if returns else "0.4")
     outcome = "is serving on aa." if returns else "is not serving after 0 s."
     assert result.exit_code == 1 and f"Version {restored} {outcome}" in " ".join(result.stderr.split())
@@ -302,7 +304,9 @@ def test_drain_waits_until_the_node_is_empty(colla: RunColla, node: Any, samples
     node.respond("GET node", full)
     result = colla("node", "drain", "--timeout", "0")
     assert result.exit_code == 5 and "2 replicas did not move" in result.stderr
-    alone = tuple(msgspec.structs.replace(each, status="offline") for each in samples.nodes if not each.me)
+    alone = tuple(
+        msgspec.structs.replace(listed, status="offline") for listed in samples.nodes if not listed.me
+    )
     node.respond("GET nodes", alone)
     result = colla("node", "drain")
     assert result.exit_code == 1 and "2 replicas cannot move" in result.stderr
@@ -317,7 +321,7 @@ def with_volume(samples: Any, state: Any) -> LocalNodeInfo:
 
 
 def test_drain_waits_for_the_last_writes_and_the_successor(colla: RunColla, node: Any, samples: Any) -> None:
-    sending, stored, unsent = (with_volume(samples, one) for one in ("sending", "stored", "unsent"))
+    sending, stored, unsent = (with_volume(samples, state) for state in ("sending", "stored", "unsent"))
     elsewhere = (ReplicaLocationInfo("ab", "cd", "attic"),)
     moved = msgspec.structs.replace(samples.service("wiki"), active=True, locations=elsewhere)
     node.respond("POST contribute", ContributeResponse(NO_CONTRIBUTION, 0))
@@ -411,13 +415,15 @@ def test_a_token_opens_the_dashboard_only_on_request(colla: RunColla, node: Any)
     links = (AccessLink("internet", link, {}),)
     viewer = AccessTokenInfo("ab" * 32, "phone", "ana", (), 2e9, "valid", dashboard=True)
     operator = msgspec.structs.replace(viewer, operator_domain="own.example")
-    answers = (TokenCreateResponse(one, "sesame", link, {}, links) for one in (viewer, operator))
+    answers = (TokenCreateResponse(token, "sesame", link, {}, links) for token in (viewer, operator))
     node.respond("POST tokens", *answers).respond("GET tokens", (viewer, operator))
     assert "read-only" in colla("token", "create", "phone", "--dashboard").output
     shown = colla("token", "create", "phone", "--operate", "own.example").output
     assert "can act as you" in shown and link in shown and "such as a calendar" not in shown
     colla("token", "create", "phone", "--personal", "--no-lan-gateway")
-    sent = [(one["personal"], one["dashboard"], one["operator_domain"]) for one in node.bodies("POST tokens")]
+    sent = [
+        (body["personal"], body["dashboard"], body["operator_domain"]) for body in node.bodies("POST tokens")
+    ]
     assert sent == [(True, True, ""), (True, True, "own.example"), (True, False, "")]
     listed = colla("token", "ls").stdout
     assert "the read-only dashboard" in listed and "the dashboard with changes at own.example" in listed

@@ -72,15 +72,24 @@ def fail(text: str) -> CollaError:
     ("text", "kind"),
     [
         *(
-            (one, "image")
-            for one in ("nginx:1", "ghcr.io/a/b", "localhost:5000/a", "a@sha256:00", "docker://a")
+            (source, "image")
+            for source in ("nginx:1", "ghcr.io/a/b", "localhost:5000/a", "a@sha256:00", "docker://a")
         ),
-        *((one, "git") for one in ("https://a.org/b", "git@a.org:b/c.git#v1", "ssh://git@a.org:22/b")),
-        *((one, "path") for one in ("nginx", "blog/dist", "./a:b", "/a.b/c", "C:\\site", "c:/site", "-x:y")),
+        *((source, "git") for source in ("https://a.org/b", "git@a.org:b/c.git#v1", "ssh://git@a.org:22/b")),
+        *(
+            (source, "path")
+            for source in ("nginx", "blog/dist", "./a:b", "/a.b/c", "C:\\site", "c:/site", "-x:y")
+        ),
     ],
 )
 def test_kind_of_source(text: str, kind: str) -> None:
-    assert ("image" if parse_image_name(text) else "git" if parse_git_address(text) else "path") == kind
+    if parse_image_name(text):
+        detected = "image"
+    elif parse_git_address(text):
+        detected = "git"
+    else:
+        detected = "path"
+    assert detected == kind
 
 
 def test_image_names_its_service_and_an_existing_path_wins(
@@ -109,7 +118,7 @@ def test_branch_tag_commit_and_directory(repository: Path) -> None:
     assert {suffix: read_page(url + suffix) for suffix in pages} == {k: ("shop", v) for k, v in pages.items()}
     assert read_page(f"{url}#:docs") == ("docs", "manual")
     errors = [fail(url + suffix) for suffix in ("#nope", "#abcdef12", "#main:nope", "-missing")]
-    assert [one.code for one in errors] == ["not_found", "not_found", "not_found", "fetch_failed"]
+    assert [error.code for error in errors] == ["not_found", "not_found", "not_found", "fetch_failed"]
 
 
 @pytest.mark.parametrize(
@@ -148,7 +157,9 @@ def test_hostile_repository_runs_nothing_and_reads_nothing(repository: Path, tmp
     (tmp_path / "gitconfig").write_text(settings)
     with open_source(url) as source:
         assert ["theme" in source.warnings[0], "big.bin" in source.warnings[1]] == [True, True]
-    assert [fail(f"{url}#:{one}").code for one in ("out", "../..", "wiki")] == ["link_refused"] * 3
+    assert [fail(f"{url}#:{directory}").code for directory in ("out", "../..", "wiki")] == [
+        "link_refused"
+    ] * 3
     assert not (tmp_path / "owned").exists()
     error = fail(f"{url}#:hooks")
     assert error.code == "not_recognized" and error.message.startswith(f"{url}/hooks has no")
@@ -187,7 +198,7 @@ def test_password_is_sent_but_neither_stored_nor_printed(repository: Path, tmp_p
             printed = []
             with open_source(f"http://ada:hunter%2F2@{host}/.git", printed.append) as source:
                 assert (source.path / "index.html").read_text() == "one"
-                stored = [one.read_bytes() for one in source.path.parents[1].rglob("*") if one.is_file()]
+                stored = [path.read_bytes() for path in source.path.parents[1].rglob("*") if path.is_file()]
             error = fail(f"http://ada:hunter3@{host}/.git")
         finally:
             server.shutdown()
@@ -255,7 +266,7 @@ def contexts(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
         (directory / PINNED_REFERENCE_FILE).write_text(PINNED)
 
     def build(context: Path, directory: Path, *more: object) -> None:
-        found.append(sorted(one.relative_to(context).as_posix() for one in context.rglob("*")))
+        found.append(sorted(path.relative_to(context).as_posix() for path in context.rglob("*")))
         pull("", directory)
 
     monkeypatch.setattr(engine, "pull_image", pull)
@@ -277,7 +288,7 @@ def test_remote_build_context_runs_nothing_and_gets_no_submodule(
     with stage_project(read_pod(tmp_path, f"build: '{url}'", f"read:{url}"), print) as plan:
         assert not (tmp_path / "owned").exists()
         assert {"Dockerfile", "theme/index.html", ".git"}.intersection(*contexts) == {"Dockerfile"}
-        assert any("submodules" in one for one in plan.warnings)
+        assert any("submodules" in warning for warning in plan.warnings)
     for keys in (f"'{url}#:../..'", f"{{context: '{url}#:docs', dockerfile: ../../../x}}"):
         with pytest.raises(CollaError, match=r"outside (the directory|that repository)"):
             stage_project(read_pod(tmp_path, f"build: {keys}", f"read:{url}"), print).__enter__()

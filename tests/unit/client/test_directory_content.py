@@ -28,7 +28,9 @@ def write(directory: Path, files: dict[str, str]) -> Path:
 
 
 def list_tree(directory: Path) -> list[str]:
-    return sorted(f"{path.relative_to(directory)}{'/' * path.is_dir()}" for path in directory.rglob("*"))
+    return sorted(
+        f"{path.relative_to(directory)}{'/' if path.is_dir() else ''}" for path in directory.rglob("*")
+    )
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
@@ -126,7 +128,7 @@ def test_a_step_that_colla_does_not_take_is_reported(
 ) -> None:
     write(tmp_path, {"Procfile": "web: run"} | files)
     with stage_plan(plan_deploy(tmp_path, DeployOptions(name="it"))) as ready:
-        assert [words in one for one in ready.warnings] == ([True] if words else [])
+        assert [words in warning for warning in ready.warnings] == ([True] if words else [])
 
 
 def test_platform_settings_beside_a_dockerfile_are_reported(tmp_path: Path) -> None:
@@ -175,7 +177,7 @@ def test_a_walk_passes_through_no_link(tmp_path: Path) -> None:
     write(tmp_path, {"secret/key": "", "it/a/b": "", "it/.git/config": "", "it/z": ""})
     (tmp_path / "it/out").symlink_to("../secret")
     os.mkfifo(tmp_path / "it/pipe")
-    assert [(one.path, one.kind) for one in walk(tmp_path / "it")] == [
+    assert [(entry.path, entry.kind) for entry in walk(tmp_path / "it")] == [
         ("a", "directory"), ("out", "link"), ("pipe", "special"), ("z", "file"), ("a/b", "file"),
     ]  # fmt: skip
 
@@ -185,11 +187,11 @@ def test_a_rule_that_denies_the_whole_site_is_a_warning_whose_advice_works(tmp_p
     files = {".htaccess": "Require all denied", "www/.htaccess": "Require all granted", f"www/{page}": "x"}
     write(tmp_path, files | {page: "x"})
     with stage_plan(plan_deploy(tmp_path, DeployOptions(name="it"))) as ready:
-        (warning,) = (one for one in ready.warnings if "403" in one)
+        (warning,) = (text for text in ready.warnings if "403" in text)
     advice = shlex.split(warning.split("`")[1])
     options = DeployOptions(name="it", command=advice[-1] if advice[0] == "--command" else None)
     with stage_plan(plan_deploy(tmp_path if options.command else Path(advice[2]), options)) as ready:
-        assert not any("403" in one or "Not served" in one for one in (*ready.warnings, *ready.notes))
+        assert not any("403" in text or "Not served" in text for text in (*ready.warnings, *ready.notes))
 
 
 def test_a_rule_above_the_document_root_does_not_deny_a_php_app(tmp_path: Path) -> None:

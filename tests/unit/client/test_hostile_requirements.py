@@ -69,7 +69,7 @@ def test_own_package_sources_need_a_grant_for_each_credential(
     monkeypatch.setenv("https_proxy", "http://me:secret@proxy")
     monkeypatch.setenv("http_proxy", "http://proxy")
     (source := tmp_path / name).write_bytes(content)
-    names = {one.name for one in request_sources(tmp_path, source, ())}
+    names = {request.name for request in request_sources(tmp_path, source, ())}
     assert ({"env:UV_INDEX_CORP_PASSWORD", "env:https_proxy"} <= names) if is_asked else not names
     assert "env:http_proxy" not in names
 

@@ -62,8 +62,8 @@ def run_on(system: tuple[str, int, str], line: str, directory: Path) -> subproce
 
 def list_invites(installers: list[InstallerInfo], directory: Path) -> tuple[str, str]:
     (directory / "script").write_text(script := build_download_script(installers))
-    for one in installers:
-        (directory / one.sha256).write_bytes(Path(one.file).read_bytes())
+    for installer in installers:
+        (directory / installer.sha256).write_bytes(Path(installer.file).read_bytes())
     line = build_install_command("colla3a", ["a.example:7"], "script", script)
     return line, f"sh {write_invite_file(directory, 'club', 'colla3a', installers)}"
 
@@ -95,7 +95,7 @@ def test_invite_without_the_platform_downloads_nothing(
 @pytest.mark.parametrize("forged", ["script", "bundle"])
 def test_a_forged_download_is_not_run(tmp_path: Path, installers: list[InstallerInfo], forged: str) -> None:
     line, _ = list_invites(installers, tmp_path)
-    for name in ["script"] if forged == "script" else [one.sha256 for one in installers]:
+    for name in ["script"] if forged == "script" else [installer.sha256 for installer in installers]:
         (tmp_path / name).write_bytes(b"touch forged\n" + (tmp_path / name).read_bytes())
     done = run_on(SUPPORTED["linux-aarch64"], line, tmp_path)
     assert done.returncode == 1 and "download failed" in done.stderr and not (tmp_path / "forged").exists()

@@ -63,12 +63,15 @@ def test_catalog_with_pathological_values_is_read_within_the_limit(
         "cpus": {"cpus": "0" * 200_000 + "x"},
         "braces": {"environment": {"A": "${a-" * 50_000}},
     }
-    files = {name: json.dumps({"services": {"app": {"image": "x", **one}}}) for name, one in settings.items()}
+    files = {
+        name: json.dumps({"services": {"app": {"image": "x", **setting}}})
+        for name, setting in settings.items()
+    }
     # This app is its own `env_file`, so that its text is searched for URLs with passwords.
     files["url"] = f"x-a: a://{':' * 200_000}b\nservices: {{app: {{image: x, env_file: url.yaml}}}}"
     entries = {name: {"compose": base64.b64encode(text.encode()).decode()} for name, text in files.items()}
     (tmp_path / "apps.json").write_text(json.dumps(entries))
-    apps = {one.name: one for one in AppCatalogStore(tmp_path).add(str(tmp_path / "apps.json")).apps}
+    apps = {app.name: app for app in AppCatalogStore(tmp_path).add(str(tmp_path / "apps.json")).apps}
     assert list(apps) == list(files) and "not a valid path" in apps["path"].unsupported[0]
     assert "nested too deeply" in apps["braces"].unsupported[0]
 

@@ -30,7 +30,7 @@ PRIVATE = "tulip"
 
 
 def read_all(directory: Path) -> bytes:
-    return b"".join(one.read_bytes() for one in directory.rglob("*") if one.is_file())
+    return b"".join(path.read_bytes() for path in directory.rglob("*") if path.is_file())
 
 
 class RecordingDestination:
@@ -76,8 +76,8 @@ class RecordingDestination:
             self.remarks = " ".join((*staged.notes, *staged.warnings))
 
         plan = await deploy_project(project, self, on_staged=keep_remarks)
-        names = {one.target: one.name for one in plan.data}
-        return {names[one.target]: one for one in plan.import_sources}
+        names = {directory.target: directory.name for directory in plan.data}
+        return {names[source.target]: source for source in plan.import_sources}
 
     def interrupt_imports(self) -> None:
         volume = self.deployed.volume
@@ -142,7 +142,9 @@ async def test_owners_stay_unless_the_engine_is_known_to_be_rootless(
     owner: tuple[int, int] | None,
 ) -> None:
     answers = {"list_project_mounts.return_value": [], "list_writers.return_value": []}
-    engines = [Mock(volumes=[], is_rootless=Mock(return_value=one), **answers) for one in rootless]
+    engines = [
+        Mock(volumes=[], is_rootless=Mock(return_value=is_rootless), **answers) for is_rootless in rootless
+    ]
     monkeypatch.setattr(local_data, "open_engines", lambda: (engines, errors))
     assert (await group.deploy(compose("./data:/data") | {"data/rows": PRIVATE}))["./data"].owner == owner
 
@@ -219,7 +221,7 @@ async def test_the_directories_of_a_program_move_in(group: RecordingDestination)
         "lib/a.py": "1",
     }
     sources = await group.deploy(files, volume_paths=("/data", "instance", "lib"), grants=("copy:./data",))
-    assert {name: one.target for name, one in sources.items()} == {
+    assert {name: source.target for name, source in sources.items()} == {
         "./data": "/data",
         "./instance": "/app/instance",
     }

@@ -127,8 +127,10 @@ class DeployedProject:
     def list_env(self) -> dict[str, str]:
         """Return what `colla env ls` shows, as `CONTAINER/NAME` -> `VALUE SOURCE`."""
         return {
-            f"{one.container}/{one.name}": f"{substitute_secrets(one.value, self.secrets)} {one.source}"
-            for one in describe_variables(self.service)
+            f"{variable.container}/{variable.name}": (
+                f"{substitute_secrets(variable.value, self.secrets)} {variable.source}"
+            )
+            for variable in describe_variables(self.service)
         }
 
     def erase_origins(self) -> None:
@@ -281,7 +283,7 @@ def test_changes_name_variables_without_their_values(shop: DeployedProject) -> N
     before = ServiceSettings.from_service(shop.service)
     shop.deploy(env={"A": "hunter3"}, unset=("env.B",), memory_bytes=1 << 30)
     changes = list_changes(before, ServiceSettings.from_service(shop.service))
-    described = {one.setting: one.values or one.action for one in changes}
+    described = {change.setting: change.values or change.action for change in changes}
     assert described == {"env.A": "changed", "env.B": "removed", "memory": "128M -> 1G"}
 
 
@@ -290,7 +292,7 @@ def test_changes_leave_out_the_defaults_of_a_new_volume(shop: DeployedProject) -
     before = ServiceSettings.from_service(shop.service)
     shop.deploy('[volume]\npaths = ["/data"]\nreplicas = 2')
     changes = list_changes(before, ServiceSettings.from_service(shop.service))
-    described = {one.setting: one.values for one in changes if one.setting.startswith("volume")}
+    described = {change.setting: change.values for change in changes if change.setting.startswith("volume")}
     assert described == {"volume": "none -> /data", "volume.replicas": "none -> 2"}
 
 

@@ -32,7 +32,7 @@ ENGINES = {
 )
 def test_ranges(runtime: str, wanted: str, inside: str, outside: str) -> None:
     assert [
-        one for one in f"{inside} {outside}".split() if is_in_range(runtime, one, wanted)
+        version for version in f"{inside} {outside}".split() if is_in_range(runtime, version, wanted)
     ] == inside.split()
 
 

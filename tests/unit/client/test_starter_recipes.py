@@ -47,9 +47,9 @@ def test_a_recipe_is_private_persistent_checked_and_pinned(name: str) -> None:
     assert specification.user_header and not specification.public and not specification.needs_egress
     assert specification.volume and specification.healthcheck.path
     entries = (get_recipe_directory(name) / "requirements.lock").read_text().replace("\\\n", "").splitlines()
-    assert all(re.match(r"[\w-]+==", one) and "--hash=sha256:" in one for one in entries)
-    pinned = {one.partition("==")[0] for one in entries}
-    assert {one.partition("<")[0] for one in read_recipes()[name].requirements} <= pinned
+    assert all(re.match(r"[\w-]+==", entry) and "--hash=sha256:" in entry for entry in entries)
+    pinned = {entry.partition("==")[0] for entry in entries}
+    assert {requirement.partition("<")[0] for requirement in read_recipes()[name].requirements} <= pinned
 
 
 def test_no_option_weakens_the_sign_in() -> None:
@@ -72,7 +72,7 @@ def test_no_option_weakens_the_sign_in() -> None:
 
 def test_an_added_catalog_cannot_replace_a_starter_app(store: AppCatalogStore, tmp_path: Path) -> None:
     add_catalog(store, tmp_path / "a.json", wiki={}, post={"category": "Mail,other", "logo": 7})
-    assert [(one.name, one.starter, one.category) for one in store.list_apps()[-2:]] == [
+    assert [(app.name, app.starter, app.category) for app in store.list_apps()[-2:]] == [
         ("wiki", True, "productivity"),
         ("post", False, "email"),
     ]

@@ -37,8 +37,8 @@ class FakeEventClient(Client):
 async def read(calls: FakeEventClient, until: int, *, fail: bool = False) -> None:
     async with calls.subscribe("books", ["shop"]) as events:
         assert isinstance(events, Subscription)
-        async for one in events:
-            if one.cursor == until:
+        async for event in events:
+            if event.cursor == until:
                 if fail:
                     raise RuntimeError("the program crashes")
                 break

@@ -231,10 +231,10 @@ def publish_source(base: Path, *, has_metadata: bool, step: str = "pass") -> Pat
     source = base / "words-2.0"
     builds = base / "builds"
     wheel = support.make_wheel(source, "words", {"words.py": ""}, "2.0").name
-    (source / "pyproject.toml").write_text(
-        '[build-system]\nrequires = []\nbuild-backend = "make"\nbackend-path = ["."]\n'
-        + '[project]\nname = "words"\nversion = "2.0"' * has_metadata
-    )
+    pyproject = '[build-system]\nrequires = []\nbuild-backend = "make"\nbackend-path = ["."]\n'
+    if has_metadata:
+        pyproject += '[project]\nname = "words"\nversion = "2.0"'
+    (source / "pyproject.toml").write_text(pyproject)
     (source / "make.py").write_text(
         f"import shutil\nopen({str(builds)!r}, 'a').write('x')\n"
         f"def build_wheel(to, *_, **__): {step}; shutil.copy({wheel!r}, to); return {wheel!r}"

@@ -76,7 +76,9 @@ class CaptureHarness:
         return {path: data for path, data in self.node.contents.items() if path.startswith(b"data/")}
 
     def ask(self, word):
-        return json.dumps([]) if word == "open" else "1" * (word == "freeze" or self.stands_still)
+        if word == "open":
+            return json.dumps([])
+        return "1" if word == "freeze" or self.stands_still else ""
 
     def send(self, message):
         if isinstance(message, ConsistencyPoint):

@@ -83,7 +83,11 @@ class ScriptedCluster:
         objects = self.objects.get(kind, {})
         if request.method == "GET":
             label, _, value = request.query["labelSelector"].partition("=")
-            items = [one for one in objects.values() if one["metadata"]["labels"].get(label) == value]
+            items = [
+                resource
+                for resource in objects.values()
+                if resource["metadata"]["labels"].get(label) == value
+            ]
             return web.json_response({"items": items, "metadata": {"resourceVersion": "1"}})
         if request.method == "POST" and self.is_full:
             return web.json_response({"message": "exceeded quota: colla"}, status=403)
@@ -159,7 +163,8 @@ async def test_objects_that_an_outage_left_behind_are_deleted(cluster: ScriptedC
     assert len(cluster.objects["pods"]) == 2
     cluster.is_down = False
     await eventually(
-        lambda: all(list(one) == [kept.handle] for one in cluster.objects.values()), "one replica is left"
+        lambda: all(list(resources) == [kept.handle] for resources in cluster.objects.values()),
+        "one replica is left",
     )
 
 

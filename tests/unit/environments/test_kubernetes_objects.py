@@ -53,18 +53,28 @@ def test_unsupported_services_are_declined(changes: dict[str, Any], reason: str)
 
 def test_the_role_grants_exactly_what_the_environment_uses() -> None:
     objects = yaml.safe_load_all((PACKAGING / "kubernetes.yaml").read_text())
-    (role,) = [one for one in objects if one["kind"] == "Role"]
-    assert {one: tuple(rule["verbs"]) for rule in role["rules"] for one in rule["resources"]} == PERMISSIONS
+    (role,) = [manifest for manifest in objects if manifest["kind"] == "Role"]
+    assert {
+        resource: tuple(rule["verbs"]) for rule in role["rules"] for resource in rule["resources"]
+    } == PERMISSIONS
 
 
 def test_capacity_is_the_lowest_quota_less_other_pods() -> None:
-    assert [parse_quantity(one) for one in ("250m", "2", "1k", "1Mi", "1e3")] == [0.25, 2, 1000, 2**20, 1000]
+    assert [parse_quantity(quantity) for quantity in ("250m", "2", "1k", "1Mi", "1e3")] == [
+        0.25,
+        2,
+        1000,
+        2**20,
+        1000,
+    ]
     quotas = [
         {"spec": {"hard": {"requests.memory": "4Gi", "limits.memory": "3Gi", "count/pods": "5"}}},
         {"spec": {"hard": {"cpu": "1"}, "scopes": ["Terminating"]}},
     ]
     containers = [{"resources": {"requests": {"memory": "1Gi"}, "limits": {"memory": "2Gi"}}}]
-    pods = [{"spec": {"containers": containers}, "status": {"phase": one}} for one in ("Running", "Failed")]
+    pods = [
+        {"spec": {"containers": containers}, "status": {"phase": phase}} for phase in ("Running", "Failed")
+    ]
     assert compute_capacity(quotas, pods) == EnvironmentCapacity(memory_bytes=1 << 30, replicas=4)
 
 
@@ -72,21 +82,24 @@ def test_egress_excludes_private_networks_and_mail() -> None:
     assert manifests.build_network_policy(make_spec())["egress"] == []
     internet, _ = manifests.build_network_policy(make_spec(uses=(EGRESS_USE,)))["egress"]
     assert {"10.0.0.0/8", "169.254.0.0/16", "168.63.129.16/32"} <= set(internet["to"][0]["ipBlock"]["except"])
-    assert not any(one["port"] <= 25 <= one["endPort"] for one in internet["ports"])
+    assert not any(port_range["port"] <= 25 <= port_range["endPort"] for port_range in internet["ports"])
 
 
 @pytest.mark.skipif(not oci.BUSYBOX.exists(), reason="busybox-static is not installed")
 def test_a_named_user_is_looked_up_in_the_image(tmp_path: Path) -> None:
     files = oci.image(["sh"], {"etc/passwd": b"root:x:0:0::/:/bin/sh\nnginx:x:101:101::/:/bin/sh\n"})
     image = read_image(oci.write_directory(tmp_path / "image", files))
-    users = [manifests.resolve_user(replace(WEB, user=one), image) for one in ("nginx", "7:8", "", "other")]
+    users = [manifests.resolve_user(replace(WEB, user=user), image) for user in ("nginx", "7:8", "", "other")]
     assert users == [(101, None), (7, 8), (0, None), (0, None)]
 
 
 def test_only_root_gets_capabilities_and_commands_are_not_expanded() -> None:
     container = replace(WEB, command=("echo", "$(HOME)"), capabilities=("CHOWN", "NET_RAW"))
     root, user = (manifests.build_pod(make_spec(), container, (uid, None))["containers"][0] for uid in (0, 7))
-    assert [one["securityContext"]["capabilities"]["add"] for one in (root, user)] == [["CHOWN"], []]
+    assert [container["securityContext"]["capabilities"]["add"] for container in (root, user)] == [
+        ["CHOWN"],
+        [],
+    ]
     assert user["args"] == ["echo", "$$(HOME)"]
 
 
@@ -103,7 +116,7 @@ def test_only_root_gets_capabilities_and_commands_are_not_expanded() -> None:
     ],
 )
 def test_pod_states(state: dict[str, Any], failing: tuple[str, ...], reason: str | None) -> None:
-    conditions = [{"type": one, "status": "False"} for one in failing]
+    conditions = [{"type": condition, "status": "False"} for condition in failing]
     pod = {"metadata": {}, "status": {"containerStatuses": [{"state": state}], "conditions": conditions}}
     exit = find_pod_exit(pod, waited_s=60.0)
     assert (exit and exit.reason) == reason

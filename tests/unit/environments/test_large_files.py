@@ -65,7 +65,7 @@ class WatchedVolume:
         self.commit()
         stamps = [known.stamp for known in self.ledger.unverified.values()]
         while not all(
-            stat_cache.is_past(one, stat_cache.read_file_system_clock(self.tree)) for one in stamps
+            stat_cache.is_past(stamp, stat_cache.read_file_system_clock(self.tree)) for stamp in stamps
         ):
             time.sleep(0.01)
         self.commit()
@@ -180,7 +180,11 @@ def test_write_to_the_middle_of_a_growing_file_is_captured(volume: WatchedVolume
 def test_mutation_that_trusts_the_prefix_is_caught(volume, monkeypatch, way) -> None:
     def trust_prefix(old, new, *more):
         end = old.entry.size // protocol.BLOCK_BYTES if old and new.entry.size > old.entry.size else 0
-        return (one for one in block_comparison.compare_blocks(old, new, *more) if one[0] >= end)
+        return (
+            difference
+            for difference in block_comparison.compare_blocks(old, new, *more)
+            if difference[0] >= end
+        )
 
     monkeypatch.setattr(engine, "compare_blocks", trust_prefix)
     with pytest.raises(AssertionError, match="acknowledged write is missing"):

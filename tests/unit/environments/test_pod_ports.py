@@ -33,10 +33,11 @@ async def test_no_raw_port_leads_to_an_http_port(container: str, number: int, is
     pod = Pod.__new__(Pod)
     raw = ContainerPort(container, number, "tcp")
     reader = asyncio.StreamReader()
-    pod.ports, pod._forward_connection = (ContainerPort("web", 80), raw), AsyncMock()
+    pod.ports = (ContainerPort("web", 80), raw)
+    pod._forward_connection = AsyncMock()
     pod.containers = {
-        one.name: SimpleNamespace(program=one, resolve_port=lambda port: ("127.0.0.1", port.number))
-        for one in PROGRAMS
+        program.name: SimpleNamespace(program=program, resolve_port=lambda port: ("127.0.0.1", port.number))
+        for program in PROGRAMS
     }
     reader.feed_data(msgspec.json.encode(raw) + b"\n")
     await pod._on_port_connection(reader, None)

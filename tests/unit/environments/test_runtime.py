@@ -48,9 +48,9 @@ def test_a_record_is_read_back(tmp_path):
     place = directory.replica_paths(SPEC.replica_id)
     record = ReplicaRecord(spec=SPEC, started_at=1.25, handle="h")
     place.create(record)
-    assert place.read_record() == record and [one.path for one in directory.list_replica_paths()] == [
-        place.path
-    ]
+    assert place.read_record() == record and [
+        replica_paths.path for replica_paths in directory.list_replica_paths()
+    ] == [place.path]
     assert (place.path.stat().st_mode & 0o077, place.scratch.stat().st_mode & 0o077) == (0, 0)
     (place.path / "record.json").write_bytes(b"{half")
     assert place.read_record() is None

@@ -126,55 +126,55 @@ def replicas(
 def test_write_on_one_replica_is_visible_on_other(
     replicas: tuple[CalendarReplica, CalendarReplica], names: FakeObjectApi
 ) -> None:
-    one, two = replicas
-    assert one.put("Lunch", If_None_Match="*") == 201
-    status, text, response_headers = two.request("GET", HREF)
+    first, second = replicas
+    assert first.put("Lunch", If_None_Match="*") == 201
+    status, text, response_headers = second.request("GET", HREF)
     assert (
         status == 200
         and "SUMMARY:Lunch" in text
-        and response_headers["ETag"] == one.request("GET", HREF)[2]["ETag"]
+        and response_headers["ETag"] == first.request("GET", HREF)[2]["ETag"]
     )
-    assert two.put("Late lunch", If_Match=response_headers["ETag"]) == 204
-    assert "SUMMARY:Late lunch" in one.request("GET", HREF)[1]
-    assert one.put("Lunch", If_Match=response_headers["ETag"]) == 412
+    assert second.put("Late lunch", If_Match=response_headers["ETag"]) == 204
+    assert "SUMMARY:Late lunch" in first.request("GET", HREF)[1]
+    assert first.put("Lunch", If_Match=response_headers["ETag"]) == 412
     # A UID is unique within a calendar (RFC 4791, 5.3.2.1), whichever replica wrote it.
-    assert one.put("Other", "/everyone/calendar/other.ics") == 409
+    assert first.put("Other", "/everyone/calendar/other.ics") == 409
     assert (
-        two.request(
+        second.request(
             "MOVE", HREF, Destination="http://calendar.localhost/everyone/calendar/M%C3%BCsli%20x.ics"
         )[0]
         == 201
     )
-    assert one.request("GET", HREF)[0] == 404
+    assert first.request("GET", HREF)[0] == 404
     assert sorted(names.content) == [
         "everyone/.props",
         "everyone/calendar/.props",
         "everyone/calendar/M%C3%BCsli x.ics",
     ]
-    assert one.request("DELETE", "/everyone/calendar/")[0] == 200
-    assert two.request("GET", "/everyone/calendar/")[0] == 404
+    assert first.request("DELETE", "/everyone/calendar/")[0] == 200
+    assert second.request("GET", "/everyone/calendar/")[0] == 404
     assert sorted(names.content) == ["everyone/.props"]
 
 
 def test_write_that_loses_race_is_rejected(
     replicas: tuple[CalendarReplica, CalendarReplica], names: FakeObjectApi
 ) -> None:
-    one, two = replicas
-    one.put("Lunch")
-    names.before_write = lambda: two.put("Ben was faster")
-    assert one.put("Lunch with Anna") == 412
-    assert "Ben was faster" in one.request("GET", HREF)[1]
-    names.before_write = lambda: two.put("Ben was faster again")
-    assert one.request("DELETE", HREF)[0] == 412
-    assert "again" in one.request("GET", HREF)[1]
+    first, second = replicas
+    first.put("Lunch")
+    names.before_write = lambda: second.put("Ben was faster")
+    assert first.put("Lunch with Anna") == 412
+    assert "Ben was faster" in first.request("GET", HREF)[1]
+    names.before_write = lambda: second.put("Ben was faster again")
+    assert first.request("DELETE", HREF)[0] == 412
+    assert "again" in first.request("GET", HREF)[1]
 
 
 def test_only_members_have_access(replicas: tuple[CalendarReplica, CalendarReplica]) -> None:
-    one, _ = replicas
-    one.put("Lunch")
-    assert one.request("GET", HREF, member="")[0] == 403
-    assert one.request("GET", HREF, member="", Authorization="Basic ZXZlcnlvbmU6eA==")[0] == 403
-    assert one.put("Lunch by nobody", member="") == 403
+    replica, _ = replicas
+    replica.put("Lunch")
+    assert replica.request("GET", HREF, member="")[0] == 403
+    assert replica.request("GET", HREF, member="", Authorization="Basic ZXZlcnlvbmU6eA==")[0] == 403
+    assert replica.put("Lunch by nobody", member="") == 403
 
 
 def test_sync_token_is_valid_on_replicas_that_issued_it(
@@ -189,12 +189,14 @@ def test_sync_token_is_valid_on_replicas_that_issued_it(
         new = text.partition("<sync-token>")[2].partition("</sync-token>")[0]
         return status, new, text
 
-    one, two = replicas
-    one.put("Lunch")
-    _, token, text = sync(one, "")
-    assert "lunch.ics" in text and sync(two, "")[1] == token
-    one.put("Dinner", "/everyone/calendar/dinner.ics", "dinner")
-    one.request("DELETE", HREF)
-    status, later, text = sync(two, token)
+    first, second = replicas
+    first.put("Lunch")
+    _, token, text = sync(first, "")
+    assert "lunch.ics" in text and sync(second, "")[1] == token
+    first.put("Dinner", "/everyone/calendar/dinner.ics", "dinner")
+    first.request("DELETE", HREF)
+    status, later, text = sync(second, token)
     assert status == 207 and later != token and "dinner.ics" in text and "404 Not Found" in text
-    assert sync(one, later)[0] == 403  # This replica never issued the token, so the client does a full sync.
+    assert (
+        sync(first, later)[0] == 403
+    )  # This replica never issued the token, so the client does a full sync.

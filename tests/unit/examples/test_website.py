@@ -69,7 +69,7 @@ def test_all_pages_exist_and_all_links_resolve(site: Path, pages: dict[str, Page
 
 @pytest.mark.nightly  # A renamed heading should fail the nightly run, not every run.
 def test_all_anchors_resolve(pages: dict[str, PageParser]) -> None:
-    anchored = [one for one in links(pages) if one[3] and one[2] in pages]
+    anchored = [link for link in links(pages) if link[3] and link[2] in pages]
     assert anchored
     assert [
         f"{name}: {link}" for name, link, target, anchor in anchored if anchor not in pages[target].anchors

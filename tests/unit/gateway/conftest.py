@@ -99,9 +99,9 @@ class MemoryStream:
 
 def memory_pair(capacity: int = 64 * 1024) -> tuple[MemoryStream, MemoryStream]:
     """Return both ends of a stream that is bounded in each direction."""
-    one = _Pipe(capacity)
-    other = _Pipe(capacity)
-    return MemoryStream(one, other), MemoryStream(other, one)
+    forward = _Pipe(capacity)
+    backward = _Pipe(capacity)
+    return MemoryStream(forward, backward), MemoryStream(backward, forward)
 
 
 class FakeReplica:
@@ -227,14 +227,14 @@ class FakeGroup:
 
     def _located_replicas(self) -> list[FakeReplica]:
         assert self.located is not None
-        known = {one.replica for one in self.located.locations}
-        return [one for one in self.replicas if one.location.replica in known]
+        known = {location.replica for location in self.located.locations}
+        return [replica for replica in self.replicas if replica.location.replica in known]
 
     def with_replicas(self, *replicas: FakeReplica, **changes: Any) -> ResolvedService:
         values: dict[str, Any] = {
             "desired_replicas": 2,
             "raw_tcp": self.raw,
-            "locations": tuple(one.location for one in replicas),
+            "locations": tuple(replica.location for replica in replicas),
             **changes,
         }
         return ResolvedService(self.service, "blog", "friends", **values)
@@ -276,20 +276,22 @@ class FakeGroup:
         port: int | None = None,
         delivery_reports: bool = False,
     ) -> ByteStream:
-        one = next(each for each in self.replicas if each.location.replica == replica)
-        one.opened += 1
-        if one.fault == "hang_open":
+        fake_replica = next(candidate for candidate in self.replicas if candidate.location.replica == replica)
+        fake_replica.opened += 1
+        if fake_replica.fault == "hang_open":
             await asyncio.Event().wait()
-        if one.fault == "refuse" or one.endpoint is None:
+        if fake_replica.fault == "refuse" or fake_replica.endpoint is None:
             raise TunnelError("endpoint_refused")
         who = b"\r\nX-Colla-Group: friends" + (b"\r\nX-Colla-Member: ada" if caller == MEMBER_CALLER else b"")
-        again = functools.partial(connect_replica, lambda *_: one.endpoint, TunnelHeader(service, replica))
+        again = functools.partial(
+            connect_replica, lambda *_: fake_replica.endpoint, TunnelHeader(service, replica)
+        )
         try:
             stream = await again()
             if not self.raw:
                 reports = delivery_reports and not self.declines_reports
                 stream = IdentityProxyStream(stream, lambda head: head + who, again, delivery_reports=reports)
-            return _AbortCountingStream(stream, one)
+            return _AbortCountingStream(stream, fake_replica)
         except ConnectionError as error:
             raise TunnelError("endpoint_refused") from error
 

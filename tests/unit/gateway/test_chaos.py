@@ -49,8 +49,8 @@ class FlakyReplica:
 async def test_no_request_fails_while_a_replica_lives(access, group, seed):
     rng = Random(seed)
     flaky = [FlakyReplica(name) for name in "abc"]
-    for number, one in enumerate(flaky):
-        one.replica = await group.add(one.answer, near=0.001 * number)
+    for number, server in enumerate(flaky):
+        server.replica = await group.add(server.answer, near=0.001 * number)
     failures = []
     longest = 0.0
     count = 0

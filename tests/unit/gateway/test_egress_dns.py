@@ -56,7 +56,7 @@ class ResolverUnderTest:
         wire = await self.send(dns.message.make_query(name, kind, use_edns=True).to_wire())
         assert len(wire) <= 512
         answer = dns.message.from_wire(wire)
-        records = [str(one) for rrset in answer.answer for one in rrset]
+        records = [str(record) for rrset in answer.answer for record in rrset]
         return dns.rcode.to_text(answer.rcode()), records, find_block_reason(wire)
 
 

@@ -79,7 +79,7 @@ async def test_equivalent_requests_take_the_fast_path(open_access, group, connec
     access = await open_access(public_only=public)
     client = await connect(access)
     for number in range(4):
-        body = b"x" * number * (method == "POST")
+        body = b"x" * number if method == "POST" else b""
         assert await client.ask(encode(f"/{number}", method, body)) == (200, b"/%d" % number + body)
     await client.ask(encode("/.well-known/a", method))
     await client.ask(encode("/5", method))
@@ -260,7 +260,7 @@ def make_requests(rng: Random) -> tuple[str, bytes, bytes]:
     """Return a method, a request, and a second request that is equivalent or a damaged copy of one."""
     method = rng.choice(["GET", "GET", "HEAD", "POST", "PUT", "DELETE"])
     fixed = [b"Host: blog.localhost", *rng.sample(FIXED_LINES, rng.randrange(4))]
-    names = rng.sample([one for one in VARIABLE_HEADERS if one != b"content-length"], rng.randrange(3))
+    names = rng.sample([name for name in VARIABLE_HEADERS if name != b"content-length"], rng.randrange(3))
     has_body = rng.random() < 0.4
     requests = []
     for _ in range(2):
@@ -270,7 +270,8 @@ def make_requests(rng: Random) -> tuple[str, bytes, bytes]:
         body = (
             rng.choice([b"", b"abc", b"\nX-Colla-Member: anna\n"][: 2 + len(requests)]) if has_body else b""
         )
-        lines += [b"content-length: 0%d" % len(body)] * has_body
+        if has_body:
+            lines.append(b"content-length: 0%d" % len(body))
         start = b"%b /page%d?a=%%41 HTTP/1.1" % (method.encode(), rng.randrange(99))
         requests.append(b"\r\n".join([start, *lines, b"", body]))
     if rng.random() < 0.5:
@@ -286,22 +287,26 @@ def make_response(rng: Random, method: str) -> bytes:
     encoded = body
     if rng.random() < 0.3:
         framing = b"Transfer-Encoding: chunked"
-        encoded = b"5\r\nhello\r\n" * bool(body) + b"0\r\n\r\n"
+        encoded = b"5\r\nhello\r\n0\r\n\r\n" if body else b"0\r\n\r\n"
     has_body = method != "HEAD" and status[:3] not in (b"204", b"304")
     lines = [b"HTTP/1.1 " + status, framing, *rng.sample(RESPONSE_LINES, rng.randrange(4))]
-    return b"\r\n".join([*lines, b"", encoded * has_body])
+    return b"\r\n".join([*lines, b"", encoded if has_body else b""])
 
 
 def normalize(message: bytes) -> tuple[object, ...]:
     """Return a message without what may differ: the case and order of header names, and the current date."""
     head, _, rest = re.sub(rb"Date: \w{3}, [^\r]*", b"Date: now", message).partition(b"\r\n\r\n")
     start, headers = split_head(head.decode("latin-1"))
-    return start, sorted(((name.lower(), value) for name, value in headers), key=lambda one: one[0]), rest
+    return (
+        start,
+        sorted(((name.lower(), value) for name, value in headers), key=lambda header: header[0]),
+        rest,
+    )
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    "seed", [*range(2), *(pytest.param(one, marks=pytest.mark.extended) for one in range(2, 12))]
+    "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 12))]
 )
 async def test_both_paths_forward_and_respond_alike(open_access, group, general, monkeypatch, seed):
     rng = Random(seed)
@@ -329,7 +334,7 @@ async def test_both_paths_forward_and_respond_alike(open_access, group, general,
         return normalize(bytes(received)), normalize(answer)
 
     group.locate_only(await group.add_raw(program), public=True, sticky=bool(seed % 2))
-    access = await open_access(public_only=seed % 3 == 1, proxies=("127.0.0.1",) * (seed % 6 == 1))
+    access = await open_access(public_only=seed % 3 == 1, proxies=("127.0.0.1",) if seed % 6 == 1 else ())
     fast_count = 0
     for _ in range(60):
         case = make_requests(rng)
@@ -362,7 +367,7 @@ async def test_a_revoked_token_loses_its_route_and_its_handed_off_request(group,
     for _ in range(2):
         assert await client.ask(b"GET /a HTTP/1.1\r\n" + headers) == (200, b"/a")
     assert general == ["/a"] and gateway.public.admission.find_client("unknown").authenticated_until_s > 0
-    asyncio.get_running_loop().call_later(0.1 * (target == "/slow"), valid.clear)
+    asyncio.get_running_loop().call_later(0.1 if target == "/slow" else 0.0, valid.clear)
     await asyncio.sleep(0.01)
     asking = client.ask(b"GET %b HTTP/1.1\r\n%b" % (target.encode(), headers))
     if target == "/slow":

@@ -47,7 +47,7 @@ class ScriptedStream:
 
 
 def split_at(data: bytes, at: list[int]) -> list[bytes]:
-    edges = [0, *sorted({one % (len(data) + 1) for one in at}), len(data)]
+    edges = [0, *sorted({offset % (len(data) + 1) for offset in at}), len(data)]
     return [data[a:b] for a, b in itertools.pairwise(edges) if a < b]
 
 
@@ -65,8 +65,10 @@ async def read_answer(pieces: list[bytes], method: str = "GET") -> tuple[int, by
     st.lists(st.binary(max_size=50), max_size=5), st.lists(st.integers(0, 10_000), max_size=12), st.booleans()
 )
 def test_chunked_response_parses_at_any_split(chunks, at, with_more):
-    chunks = [one for one in chunks if one]
-    coded = b"".join(b"%X;x=y\r\n%b\r\n" % (len(one), one) for one in chunks) + b"0\r\nTrailer: 1\r\n\r\n"
+    chunks = [chunk for chunk in chunks if chunk]
+    coded = (
+        b"".join(b"%X;x=y\r\n%b\r\n" % (len(chunk), chunk) for chunk in chunks) + b"0\r\nTrailer: 1\r\n\r\n"
+    )
     data = b"HTTP/1.1 103 Hints\r\nA: b\r\n\r\nHTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + coded
     data += b"HTTP/1.1 " if with_more else b""
     status, body, conversation = asyncio.run(read_answer(split_at(data, at)))

@@ -55,7 +55,7 @@ def converse(request, pair):
         await asyncio.sleep(1)
         await programs[-1].finish()
         await both
-        return [bytes(one.incoming.data) for one in programs], bytes(back)
+        return [bytes(program.incoming.data) for program in programs], bytes(back)
 
     return run
 

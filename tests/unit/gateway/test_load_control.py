@@ -32,7 +32,7 @@ COMBINED = re.compile(
 
 
 async def respond(request: web.Request) -> web.Response:
-    await asyncio.sleep(5 * (request.path == "/slow"))
+    await asyncio.sleep(5 if request.path == "/slow" else 0)
     return web.Response(body=bytes(300_000) if request.path == "/large" else b"ok")
 
 
@@ -83,7 +83,9 @@ async def test_a_client_is_an_address_or_ipv6_network_that_it_cannot_forge(
     open_public, proxies, other, status
 ):
     access = await open_public(proxies, client_requests_per_s=1, client_burst=1)
-    outcomes = await asyncio.gather(*(visit(access, one) for one in ["2001:db8:0:1::1"] * 3 + [other] * 3))
+    outcomes = await asyncio.gather(
+        *(visit(access, address) for address in ["2001:db8:0:1::1"] * 3 + [other] * 3)
+    )
     assert max(outcomes)[0] == status
 
 
@@ -115,7 +117,7 @@ def test_the_defaults_let_a_family_browse_photo_galleries():
         delays = []
         for client.active in range(400):
             delays.append(controller.admit(client, now))
-        assert not any(isinstance(one, str) for one in delays)
+        assert not any(isinstance(delay, str) for delay in delays)
         now += max(delays) + 0.1
 
 
@@ -344,7 +346,7 @@ async def test_the_log_is_rotated_and_bounded(tmp_path, monkeypatch):
         for _ in range(100):
             log.record("203.0.113.1", b"GET /%d HTTP/1.1" % batch, 200, 2, b"", "", "a")
         await log.close()
-    sizes = {one.name: one.stat().st_size for one in tmp_path.iterdir()}
+    sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir()}
     assert len(sizes) == 1 + access_log.BACKUP_COUNT and max(sizes.values()) <= 1000
     assert (
         "/11 " in (tmp_path / "access.log").read_text() and "/10 " in (tmp_path / "access.log.1").read_text()

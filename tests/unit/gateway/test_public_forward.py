@@ -85,7 +85,9 @@ def test_shim_connects_only_to_a_declared_port_that_is_not_reserved(declared: bo
             upstream.close()
 
         ports = [[number, "tcp" if declared else "udp"]]
-        server = ExtraPortServer(listener.dup().detach(), ports, selector, lambda: [number] * reserved, relay)
+        server = ExtraPortServer(
+            listener.dup().detach(), ports, selector, lambda: [number] if reserved else [], relay
+        )
         node.sendall(json.dumps({"number": number, "protocol": "tcp"}).encode() + b"\nSSH-2.0")
         for _ in ("accept", "read"):
             for key, mask in selector.select():
@@ -135,7 +137,9 @@ async def test_one_visitor_cannot_take_all_connections(monkeypatch: pytest.Monke
     forward = PublicTcpForward(forwards, "git", 0, SSH)
     await forward.listen(listener)
     sources = ("127.0.0.1", "127.0.0.1", "127.0.0.1", "127.0.0.2")
-    clients = [await asyncio.open_connection(*listener.getsockname(), local_addr=(one, 0)) for one in sources]
+    clients = [
+        await asyncio.open_connection(*listener.getsockname(), local_addr=(source, 0)) for source in sources
+    ]
     await eventually(lambda: len(forwards.streams) == 3)
     await forwards.streams[-1].write(b"hello")
     assert await clients[-1][0].read(5) == b"hello"
@@ -173,7 +177,7 @@ class UdpBench:
         before = len(self.forwards.streams)
         source.sendto(b"a query", self.listener.getsockname())
         await eventually(lambda: len(self.forwards.streams) > before, "the source has a session")
-        await self.forwards.streams[-1].write(b"".join(len(one).to_bytes(2) + one for one in replies))
+        await self.forwards.streams[-1].write(b"".join(len(reply).to_bytes(2) + reply for reply in replies))
         return source, await asyncio.get_running_loop().sock_recv(source, 2000)
 
 
@@ -187,7 +191,7 @@ async def udp() -> AsyncIterator[UdpBench]:
 
 
 async def test_further_source_ports_get_no_free_packet(udp: UdpBench) -> None:
-    replies = [(await udp.query(f"127.0.0.{one}", bytes(1400), b"ok"))[1] for one in (2, 2, 3)]
+    replies = [(await udp.query(f"127.0.0.{octet}", bytes(1400), b"ok"))[1] for octet in (2, 2, 3)]
     assert replies == [bytes(1400), b"ok", bytes(1400)]
 
 
@@ -220,5 +224,5 @@ async def test_forged_sources_do_not_evict_a_player(monkeypatch: pytest.MonkeyPa
     assert len(forward._sessions) == 2
     await forward.close()
     assert not forward._open_by_client
-    for one in (player, *forged):
-        one.close()
+    for client in (player, *forged):
+        client.close()

@@ -61,7 +61,7 @@ class Club:
         self.set_gateways(group[0], group[1])
 
     def set_gateways(self, *hosts: SimHost) -> None:
-        settings = DomainSettings(tuple(one.node for one in hosts))
+        settings = DomainSettings(tuple(host.node for host in hosts))
         self.write(SetDomain(GroupDomain("club.example", self.group.get_owner(self.group[0]).id, settings)))
 
     def write(self, request: Any) -> None:
@@ -96,7 +96,9 @@ class Browser:
     async def send(self, url: str, method: str = "GET", data: Any = None, **headers: str) -> Page:
         parts = urlsplit(url)
         scopes = (parts.netloc, "." + parts.netloc.partition(".")[2])
-        cookies = "; ".join(f"{name}={one}" for (scope, name), one in self.cookies.items() if scope in scopes)
+        cookies = "; ".join(
+            f"{name}={value}" for (scope, name), value in self.cookies.items() if scope in scopes
+        )
         sent = {"Host": parts.netloc, "X-Forwarded-Proto": parts.scheme, "Cookie": cookies}
         sent |= {name.replace("_", "-"): value for name, value in headers.items()}
         local = f"http://127.0.0.1:{self.club.ports[self.gateway]}{url.removeprefix(f'{parts.scheme}://{parts.netloc}')}"
@@ -166,7 +168,7 @@ async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
 
     for host in made.group.hosts:
         node = make_node(host)
-        tokens = NodeAccessTokens(lambda one=host: one.core, multicast=False)
+        tokens = NodeAccessTokens(lambda host=host: host.core, multicast=False)
         gateways.append(SignInGateway(node, node, Random(0), tokens))
         config = ListenerConfig(port=0, public_only=True, proxies=("127.0.0.1",))
         made.ports.append(await gateways[-1].listen(config))
@@ -189,7 +191,7 @@ async def test_a_link_leads_to_the_home_page_and_a_session_works_at_every_gatewa
     assert re.findall(r'<a href="([^"]*)"', home.text) == [f"{WIKI}/"] and 'rel="manifest"' in home.text
     page = await phone.open(f"{WIKI}/a%20page?b=c&d=%2F")
     assert page.text.startswith("as grandma\nGET /a%20page?b=c&d=%2F ") and "colla-" not in page.text
-    assert not any("sesame" in one for one in (*phone.history, *phone.cookies.values()))
+    assert not any("sesame" in text for text in (*phone.history, *phone.cookies.values()))
 
     phone.gateway = 1
     assert (await phone.send(f"{WIKI}/", "POST", Origin=WIKI)).text.startswith("as grandma")
@@ -220,7 +222,9 @@ async def test_a_private_name_looks_like_one_that_does_not_exist(club: Club) -> 
         {TOKEN_HEADER: "sesame-grandma"},
     ]
     for path in ("/", "/.colla/token", "/.colla/login", "/.colla/logout", "/.colla/session?session=x"):
-        for method, headers in ((method, one) for method in ("GET", "POST") for one in requests):
+        for method, headers in (
+            (method, request_headers) for method in ("GET", "POST") for request_headers in requests
+        ):
             seen = []
             for url, name in ((DIARY, "diary"), (NOTHING, "nothing")):
                 page = await stranger.send(url + path, method, **headers)
@@ -389,7 +393,7 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
         return page.text if page.status == 200 else page.status
 
     def serve_from(*hosts: SimHost, domain: str = "own.example") -> None:
-        settings = DomainSettings(tuple(one.node for one in hosts))
+        settings = DomainSettings(tuple(host.node for host in hosts))
         club.write(SetDomain(GroupDomain(domain, club.group.get_owner(club.group[0]).id, settings)))
 
     own_login = "https://login.own.example"

@@ -30,7 +30,7 @@ async def test_requests_stick_to_one_replica_under_load(access, group):
     replicas = [await group.add(responding_with(name)) for name in "abc"]
     group.locate_only(*replicas, sticky=True)
     await asyncio.gather(*(text(access, f"/?s={seconds}") for seconds in range(12)))
-    assert sorted(len(one.requests) for one in replicas) == [0, 0, 12]
+    assert sorted(len(replica.requests) for replica in replicas) == [0, 0, 12]
 
 
 async def test_affinity_cookie_works_on_any_gateway_and_is_stripped(open_access, group):
@@ -99,4 +99,4 @@ async def test_port_forward_connections_are_sticky(group):
     forwards = PortForwardManager(group, group, Random(1))
     for _ in range(12):
         await (await forwards.connect("blog", MEMBER_CALLER)).abort()
-    assert sorted(one.opened for one in replicas) == [0, 0, 12]
+    assert sorted(replica.opened for replica in replicas) == [0, 0, 12]

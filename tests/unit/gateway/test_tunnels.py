@@ -64,7 +64,7 @@ async def test_a_tunnel_carries_both_ways_and_half_closes(group, pair):
     replica = await group.add_raw(upper)
     here, there = pair()
     carried = []
-    serving = asyncio.create_task(serve(there, lambda service, one: replica.endpoint, carried.append))
+    serving = asyncio.create_task(serve(there, lambda service, port: replica.endpoint, carried.append))
     await open_tunnel(here, HEADER)
     await here.write(b"hello")
     await here.finish()
@@ -376,8 +376,8 @@ def test_ports_in_use_and_ports_preferred():
         listen("127.0.0.1", port, "the gateway")
     assert caught.value.code == "port_in_use" and "the gateway" in caught.value.message
     other, *beside = listen_preferring("127.0.0.1", port, "a test")
-    for one in beside:
-        one.close()
+    for listener in beside:
+        listener.close()
     assert other.getsockname()[1] != port
     for address, number, code in [("127.0.0.1", 70000, "port_invalid"), ("192.0.2.1", 0, "address_unknown")]:
         with pytest.raises(CollaError) as caught:

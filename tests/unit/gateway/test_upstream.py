@@ -108,11 +108,11 @@ async def test_many_requests_while_a_replica_hangs_all_succeed(access, group):
     await group.add(hanging, near=0.0)
     await group.add(responding_with("second"), near=1.0)
 
-    async def one() -> str:
+    async def fetch_text() -> str:
         async with access.ask() as answer:
             return await answer.text()
 
-    assert await asyncio.gather(*(one() for _ in range(50))) == ["second"] * 50
+    assert await asyncio.gather(*(fetch_text() for _ in range(50))) == ["second"] * 50
 
 
 async def test_a_put_with_a_small_body_is_repeated_elsewhere(access, group):
@@ -341,7 +341,7 @@ async def test_requests_are_spread_among_equally_near_replicas(access, group):
     far = await group.add(responding_with("far"), near=0.2)
     for _ in range(60):
         await _read(access)
-    assert all(len(one.requests) >= 8 for one in replicas) and far.requests == []
+    assert all(len(replica.requests) >= 8 for replica in replicas) and far.requests == []
 
 
 async def test_closing_the_gateway_ends_everything(open_access, group):

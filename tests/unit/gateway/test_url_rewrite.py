@@ -49,9 +49,9 @@ async def test_urls_are_rewritten_in_both_directions(access, group, times):
 def test_page_is_rewritten_at_any_split():
     page = page_at(BASE_URL).encode()
     for at in range(len(page)):
-        one = UrlRewriter(BASE_URL, PHONE)
+        rewriter = UrlRewriter(BASE_URL, PHONE)
         assert (
-            one.rewrite_body(page[:at], last=False) + one.rewrite_body(page[at:], last=True)
+            rewriter.rewrite_body(page[:at], last=False) + rewriter.rewrite_body(page[at:], last=True)
             == page_at(PHONE).encode()
         )
 

@@ -46,7 +46,9 @@ def test_trusting_a_unix_socket_trusts_no_address() -> None:
 
 async def test_a_proxy_on_a_unix_socket_reports_the_visitor(group: Any) -> None:
     async def mirror(request: web.Request) -> web.Response:
-        return web.json_response([request.headers.getall(f"X-Forwarded-{one}") for one in ("For", "Proto")])
+        return web.json_response(
+            [request.headers.getall(f"X-Forwarded-{suffix}") for suffix in ("For", "Proto")]
+        )
 
     group.locate_only(await group.add(mirror), public=True)
     gateway = Gateway(group, group, Random(1))
@@ -64,8 +66,14 @@ async def test_a_proxy_on_a_unix_socket_reports_the_visitor(group: Any) -> None:
 @pytest.mark.parametrize(
     "settings",
     [
-        *({"trusted_proxies": (one,)} for one in ("0.0.0.0/0", "::/0", "proxy.lan", "10.0.0.1/8", UNIX_PEER)),
-        *({"vpn_addresses": (one,)} for one in ("100.64.0.0/10", "0.0.0.0", "192.88.99.1", "tailscale0")),
+        *(
+            {"trusted_proxies": (proxy,)}
+            for proxy in ("0.0.0.0/0", "::/0", "proxy.lan", "10.0.0.1/8", UNIX_PEER)
+        ),
+        *(
+            {"vpn_addresses": (address,)}
+            for address in ("100.64.0.0/10", "0.0.0.0", "192.88.99.1", "tailscale0")
+        ),
     ],
 )
 def test_a_contribution_cannot_trust_everyone_or_a_range_of_vpn_addresses(settings: dict[str, Any]) -> None:

@@ -56,13 +56,13 @@ def test_same_seed_gives_same_files(tmp_path: Path) -> None:
         command += ["--quiet", "40", "--create", "0.6", "--activate", "0.6"]
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         subprocess.run(command, env=environment, check=True, capture_output=True)
-    one = tmp_path / "1"
-    two = tmp_path / "2"
-    names = sorted(path.name for path in one.iterdir())
+    first_directory = tmp_path / "1"
+    second_directory = tmp_path / "2"
+    names = sorted(path.name for path in first_directory.iterdir())
     assert {"consistent.csv", "consistent.png", "consistent.svg", "paper.jsonl", "runs.csv"} < set(names)
     for name in names:
-        first = (one / name).read_bytes()
-        second = (two / name).read_bytes()
+        first = (first_directory / name).read_bytes()
+        second = (second_directory / name).read_bytes()
         if name == "paper.jsonl":  # The lines are in the order in which the runs finished.
             first, second = (b"\n".join(sorted(text.splitlines())) for text in (first, second))
         assert first == second, name
@@ -78,8 +78,8 @@ def test_quiet_group_is_consistent_and_crash_is_detected(election: ElectionKind)
     assert found.active > 0
     group = run.group
     connected = run.generator.get_connected_hosts()
-    service = next(each for each in connected[0].core.catalog.services() if each.active)
-    holder = next(one for one in connected if one.environment.get_replicas(service.id))
+    service = next(listed for listed in connected[0].core.catalog.services() if listed.active)
+    holder = next(host for host in connected if host.environment.get_replicas(service.id))
     holder.environment.crash(service.id)
     kinds, texts = find_failing_conditions(group, connected)
     assert "c" in kinds, texts
@@ -89,16 +89,16 @@ def test_isolated_node_is_disconnected_until_reconnected() -> None:
     run = PaperRun(case())
     run.start_hosts()
     people = run.generator
-    one = run.group[0]
+    host = run.group[0]
     other = run.group[1]
-    people._isolated.names[one.name] = None
+    people._isolated.names[host.name] = None
     run.group.network.notify_changed()
-    assert one not in people.get_connected_hosts()
+    assert host not in people.get_connected_hosts()
     assert other in people.get_connected_hosts()
-    assert not run.group.network.is_open(one, other)
+    assert not run.group.network.is_open(host, other)
     people.reconnect_all()
-    assert one in people.get_connected_hosts()
-    assert run.group.network.is_open(one, other)
+    assert host in people.get_connected_hosts()
+    assert run.group.network.is_open(host, other)
 
 
 def test_profiles_and_elections_share_workload_seed() -> None:
@@ -127,19 +127,19 @@ def test_profiles_configure_expected_mechanisms() -> None:
 
 def test_plan_contains_expected_cases() -> None:
     cases = PaperPlan().make_cases(seed=1)
-    assert len({one.key for one in cases}) == len(cases)
-    main = [one for one in cases if (one.profile, one.nodes) == (PaperProfile.PAPER, 20)]
-    assert sum(one.setting is PaperSetting.USUAL for one in main) == 2 * 1300
-    assert sum(one.nodes == 100 for one in cases) == 2 * 2 * 200
-    assert {one.setting for one in cases if one.profile is PaperProfile.PLAIN} == {PaperSetting.USUAL}
+    assert len({case.key for case in cases}) == len(cases)
+    main = [case for case in cases if (case.profile, case.nodes) == (PaperProfile.PAPER, 20)]
+    assert sum(case.setting is PaperSetting.USUAL for case in main) == 2 * 1300
+    assert sum(case.nodes == 100 for case in cases) == 2 * 2 * 200
+    assert {case.setting for case in cases if case.profile is PaperProfile.PLAIN} == {PaperSetting.USUAL}
     few = PaperPlan(runs=3, nodes=[5], plain=True, setting=[PaperSetting.USUAL]).make_cases(seed=1)
-    assert [one.number for one in few] == [0, 0, 1, 1, 2, 2]
+    assert [case.number for case in few] == [0, 0, 1, 1, 2, 2]
 
 
 def test_shares_exclude_runs_that_start_consistent() -> None:
     results = [result("", "", "")] * 4 + [result("c", "", "")] * 3 + [result("bcd", "d", "")]
     results += [result("a", "", "b")]
-    runs = [(case(number=number), each) for number, each in enumerate(results)]
+    runs = [(case(number=number), result) for number, result in enumerate(results)]
     tables = report.make_tables(runs)
     row = dict(zip(tables["consistent"].columns, tables["consistent"].rows[0], strict=True))
     assert (row["runs"], row["at the start"], row["counted"], row["never"]) == (9, 4, 5, 1)
@@ -172,7 +172,7 @@ def test_targets_check_confidence_bounds_and_message_budget() -> None:
 )
 def test_target_reports_too_few_runs(runs: int, late: int, said: str) -> None:
     results = [result("c", "c", "c" if number < late else "", "") for number in range(runs)]
-    found = report.make_tables([(case(number=number), each) for number, each in enumerate(results)])
+    found = report.make_tables([(case(number=number), result) for number, result in enumerate(results)])
     rows = {row[2]: row[3:] for row in found["targets"].rows}
     assert rows["lower bound after 2"][2] == said
 

@@ -39,4 +39,4 @@ def test_other_files_are_refused(text: str) -> None:
 def test_platform_names_do_not_depend_on_what_the_system_calls_its_processor() -> None:
     found = [("linux", "aarch64"), ("win32", "AMD64"), ("darwin", "arm64"), ("darwin", "x86_64")]
     names = ["linux-aarch64", "windows-x86_64", "macos-arm64", "macos-x86_64"]
-    assert [name_bundle_platform(*one) for one in found] == names
+    assert [name_bundle_platform(*system) for system in found] == names

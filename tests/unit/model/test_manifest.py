@@ -77,7 +77,7 @@ def test_directory_round_trips_or_has_invalid_names(
         built, chunks = build_directory(files)
     except BadPathError:
         folded = [path.casefold() for path in files]
-        clash = any(one != other and (other + "/").startswith(one) for one in folded for other in folded)
+        clash = any(name != other and (other + "/").startswith(name) for name in folded for other in folded)
         assert clash or len(dict.fromkeys(folded)) < len(folded) or not all(path.isascii() for path in files)
         return
     assert read_back(built, chunks) == files
@@ -300,20 +300,20 @@ def test_newer_manifest_version_is_reported() -> None:
 
 
 def test_parts_must_match_parent_manifest() -> None:
-    one = DirectoryManifest(MANIFEST_VERSION, (ManifestEntry("a", 1, False),), (A,))
-    two = DirectoryManifest(MANIFEST_VERSION, (ManifestEntry("b", 1, False),), (A,))
-    data = encode_manifest(one)
+    first = DirectoryManifest(MANIFEST_VERSION, (ManifestEntry("a", 1, False),), (A,))
+    second = DirectoryManifest(MANIFEST_VERSION, (ManifestEntry("b", 1, False),), (A,))
+    data = encode_manifest(first)
     chunk = Chunk(ChunkId(digest(data)), len(data))
-    assert decode_part(data, ManifestPart(chunk, 1, 1)) == one
+    assert decode_part(data, ManifestPart(chunk, 1, 1)) == first
     with pytest.raises(BadManifestError):
         decode_part(data, ManifestPart(chunk, 2, 1))
     with pytest.raises(BadManifestError):
         decode_part(encode_manifest(FileManifest(MANIFEST_VERSION, (A,))), ManifestPart(chunk, 1, 1))
-    check_parts([one, two])
+    check_parts([first, second])
     with pytest.raises(BadManifestError):
-        check_parts([two, one])
+        check_parts([second, first])
     with pytest.raises(BadManifestError):
-        check_parts([one, one])
+        check_parts([first, first])
 
 
 def test_empty_directory_is_rejected() -> None:

@@ -53,11 +53,11 @@ async def test_renewal_follows_ari_resumes_an_order_and_obeys_a_refusal(acme: Ac
     assert (resumed.chain, len(orders)) == (first.chain, 1)
 
     asked = await acme.run(action="ask", chain=first.chain)
-    start_s, end_s = (datetime.fromisoformat(one).timestamp() for one in WINDOW)
+    start_s, end_s = (datetime.fromisoformat(timestamp).timestamp() for timestamp in WINDOW)
     assert start_s <= asked.renew_s <= end_s and 3600 < asked.wait_s <= 7200
 
     assert (await acme.run(chain=first.chain)).issued is not None
-    assert ["replaces" in one for one in orders] == [False, True]
+    assert ["replaces" in order for order in orders] == [False, True]
     acme.authority.refusals = [(409, "alreadyReplaced"), (429, "rateLimited")]
     refused = await acme.run(chain=first.chain)
     assert refused.error == "the authority refused (rateLimited): as scripted" and refused.wait_s > 80_000

@@ -90,7 +90,7 @@ async def test_the_oldest_icons_leave_a_full_cache(
     monkeypatch.setattr(app_icons, "CACHE_BYTES_MAX", 3 * len(PNG))
     for number in range(5):
         assert await AppIconCache(tmp_path).fetch_data_url(make_app(server[0], f"{number}.png"))
-    assert sum(one.stat().st_size for one in tmp_path.glob("*/icons/*")) == 3 * len(PNG)  # noqa: ASYNC240
+    assert sum(path.stat().st_size for path in tmp_path.glob("*/icons/*")) == 3 * len(PNG)  # noqa: ASYNC240
 
 
 async def test_every_starter_app_has_an_icon(tmp_path: Path) -> None:

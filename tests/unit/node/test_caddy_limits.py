@@ -117,7 +117,7 @@ async def test_compressed_headers_do_not_expand_in_the_node(
         if (head[3], head[8]) in ((flood.HEADERS, 3), (flood.GOAWAY, 0)):
             break
         await reader.readexactly(int.from_bytes(head[:3]))
-    assert (count in [one.count(b"\r\nX: a") for one in bench.heads]) == is_passed
+    assert (count in [head.count(b"\r\nX: a") for head in bench.heads]) == is_passed
 
 
 @pytest.mark.parametrize(("limit", "http2_count"), [(512, 2), (0, 4)], ids=["default", "no-limit"])
@@ -129,8 +129,8 @@ async def test_only_a_few_connections_of_a_client_get_http2(bench, limit: int, h
         send_http2(connection, flood.Flood(1, "POST /"), 10)
     for reader, _ in connections[http2_count:]:
         await reader.read()
-    await eventually(lambda: sum(one.startswith(b"POST") for one in bench.heads) >= 10 * http2_count)
-    assert sum(one.startswith(b"POST") for one in bench.heads) == 10 * http2_count
+    await eventually(lambda: sum(head.startswith(b"POST") for head in bench.heads) >= 10 * http2_count)
+    assert sum(head.startswith(b"POST") for head in bench.heads) == 10 * http2_count
     assert get_protocol(await bench.connect("127.0.0.2")) == "h2"
 
     async def gets_http2() -> bool:
@@ -148,7 +148,7 @@ async def test_only_a_few_connections_of_a_client_get_http2(bench, limit: int, h
 async def test_the_connections_of_a_client_are_limited(bench, settings: dict[str, int]) -> None:
     await bench.start(**settings)
     outcomes = await asyncio.gather(*(bench.connect() for _ in range(5)), return_exceptions=True)
-    assert sum(isinstance(one, ConnectionError) for one in outcomes) == 2
+    assert sum(isinstance(outcome, ConnectionError) for outcome in outcomes) == 2
     await bench.connect("127.0.0.2")
 
 
@@ -160,7 +160,9 @@ async def test_a_client_that_cancels_many_requests_loses_http2(bench, monkeypatc
     send_http2(connection, flood.Flood(1, "POST /" if is_canceled else "GET /0", header_copies=1), 100)
     await eventually(lambda: len(bench.heads) == 100)
     if is_canceled:
-        writer.write(b"".join(flood.make_frame(flood.RESET, 0, one, bytes(4)) for one in range(1, 200, 2)))
+        writer.write(
+            b"".join(flood.make_frame(flood.RESET, 0, stream, bytes(4)) for stream in range(1, 200, 2))
+        )
         with contextlib.suppress(ConnectionResetError):
             await reader.read()
     assert get_protocol(await bench.connect()) == ("http/1.1" if is_canceled else "h2")

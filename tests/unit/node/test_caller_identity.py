@@ -36,11 +36,11 @@ def identity_headers(peer: bytes, asks: CallerClaim, **shop: Any) -> list[str]:
     core: Any = SimpleNamespace(
         catalog=SimpleNamespace(service=services.get, by_name=lambda name: services.get(name.encode())),
         membership=SimpleNamespace(
-            group_name="club", role_of=ROLES.get, owner_of={one: one for one in ROLES}.get
+            group_name="club", role_of=ROLES.get, owner_of={node: node for node in ROLES}.get
         ),
         access_tokens=SimpleNamespace(verify_gateway_proof=lambda *_: None),
         member_name=bytes.decode,
-        display_name=lambda one: one.name,
+        display_name=lambda service: service.name,
     )
     return build_identity_headers(core, peer, TunnelHeader(b"shop", b"r", asks)).split("\r\nX-Colla-")[2:]
 

@@ -252,7 +252,7 @@ async def test_a_read_only_session_reaches_only_the_read_only_routes(tmp_path: P
         return EmptyResponse()
 
     node: Any = SimpleNamespace(directory=tmp_path)
-    server = DashboardServer([dataclasses.replace(one, handler=answer) for one in ROUTES], node)
+    server = DashboardServer([dataclasses.replace(route, handler=answer) for route in ROUTES], node)
 
     async def fetch_status(name: str) -> int:
         method, path = name.split(" ")
@@ -284,7 +284,7 @@ async def test_a_read_only_rollback_preview_quotes_no_commands(tmp_path: Path) -
         return RollbackPreview(1, changes)
 
     node: Any = SimpleNamespace(directory=tmp_path)
-    server = DashboardServer([dataclasses.replace(one, handler=answer) for one in ROUTES], node)
+    server = DashboardServer([dataclasses.replace(route, handler=answer) for route in ROUTES], node)
     for read_only in (True, False):
         request = make_mocked_request("GET", target := "/api/services/a/rollback", DASHBOARD_HEADERS)
         response: Any = await server.handle_remote_request(request, target, "anna", read_only)

@@ -89,7 +89,7 @@ async def test_restarted_gateway_probes_the_others_before_it_updates_the_provide
         lambda: core, SimpleNamespace(board=SimpleNamespace(), load_guard=None), print
     )
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(one()) for one in (failover._probe_offline, failover._update_providers)]
+        tasks = [group.create_task(loop()) for loop in (failover._probe_offline, failover._update_providers)]
         await eventually(lambda: written)
         for task in tasks:
             task.cancel()
@@ -104,7 +104,9 @@ def test_flapping_gateways_stay_within_the_providers_limit_and_converge(seed: in
     working = ("a",)
     for now_s in range(4000):
         if now_s < 3000 and rng.random() < 0.05:
-            working = tuple(one for one in "abc" if rng.random() < 0.6 or (one == "a" and now_s > 2000))
+            working = tuple(
+                gateway for gateway in "abc" if rng.random() < 0.6 or (gateway == "a" and now_s > 2000)
+            )
         if schedule.is_due(working, working, now_s):
             assert working
             attempts_s.append(now_s)
@@ -242,19 +244,19 @@ def test_name_server_amplifies_no_flood_and_survives_garbage(responder, monkeypa
     query = dns.message.make_query("club.org", "SOA", use_edns=0).to_wire()
     rng = Random(1)
     responses = [responder.respond(query, f"9.9.9.{number}") for number in range(250)]
-    assert sum(len(one) > len(query) for one in responses) == name_server.RESPONSES_PER_S
+    assert sum(len(response) > len(query) for response in responses) == name_server.RESPONSES_PER_S
     assert len(responder.respond(query, "8.8.8.8")) > len(query)
     assert not responder.respond(responses[0], "7.7.7.7")
     truncated = dns.message.from_wire(responses[name_server.RESPONSES_PER_S + 1])
     assert truncated.flags & dns.flags.TC and dns.message.from_wire(query).is_response(truncated)
     for number in range(3000):
-        garbage = bytes(rng.randrange(256) if rng.random() < 0.06 else one for one in query)
+        garbage = bytes(rng.randrange(256) if rng.random() < 0.06 else byte for byte in query)
         responder.respond(garbage, tcp_client=str(number))
 
 
 def make_wire(labels: int, counts: tuple[int, ...], rest: bytes = b"") -> bytes:
     """Return a query for a name in club.org with these numbers of records, which `rest` holds."""
-    header = b"".join(one.to_bytes(2) for one in (7, 0, *counts))
+    header = b"".join(field.to_bytes(2) for field in (7, 0, *counts))
     return header + b"\1a" * labels + b"\4club\3org\0\0\1\0\1" + rest
 
 

@@ -128,7 +128,7 @@ async def test_busy_port_fails_if_fixed_and_otherwise_moves_with_event() -> None
             await listeners.open_local(port, fixed=False)
             assert listeners.address != f"127.0.0.1:{port}"
             assert [
-                (one.kind, str(port) in one.text, listeners.address[10:] in one.text) for one in told
+                (event.kind, str(port) in event.text, listeners.address[10:] in event.text) for event in told
             ] == [("gateway_moved", True, True)]
         finally:
             await listeners.close()
@@ -144,7 +144,7 @@ async def test_listeners_also_bind_ipv6_loopback() -> None:
     forwards = PortForwardManager(FakeResolver(), FakeResolver(), Random(1))
     try:
         await listeners.open_local(taken.getsockname()[1], fixed=False)
-        assert [one.kind for one in told] == ["gateway_moved"]
+        assert [event.kind for event in told] == ["gateway_moved"]
         port = int(listeners.address.rpartition(":")[2])
         for held in (port, (await forwards.open("diary", 0)).port):
             with pytest.raises(OSError, match="in use"):
@@ -312,7 +312,7 @@ async def test_stalled_egress_connections_are_evicted(
         for _ in range(3):
             writers.append((await asyncio.open_unix_connection(path))[1])
             writers[-1].write(request.encode() + bytes(16 << 20))
-        await eventually(lambda: sum(one.is_closing() for one in writers) == 2, "two are evicted", 5)
+        await eventually(lambda: sum(writer.is_closing() for writer in writers) == 2, "two are evicted", 5)
     for writer in writers:
         writer.transport.abort()
 

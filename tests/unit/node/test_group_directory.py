@@ -201,4 +201,4 @@ async def test_no_member_key_is_left_for_a_thief(
     assert (directory / MEMBER_KEY).exists()
     await joiner.run(lambda: False)
     founded = create_group(tmp_path / "founder", "club", "hashing", "ana", "attic", NO_CONTRIBUTION)
-    assert [path.name for one in (directory, founded) for path in one.glob("*.key")] == [NODE_KEY] * 2
+    assert [path.name for root in (directory, founded) for path in root.glob("*.key")] == [NODE_KEY] * 2

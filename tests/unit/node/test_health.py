@@ -28,7 +28,7 @@ def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
             *(warn(name, "name_conflict", "rename_service") for name in "ab"),
         ]
     )
-    assert [(one.text, one.services, one.fixes[0].service) for one in merged] == [
+    assert [(finding.text, finding.services, finding.fixes[0].service) for finding in merged] == [
         ("a and b have missed several backups.", ("a", "b"), "a"),
         ("About c.", ("c",), "c"),
         ("About a.", ("a",), "a"),
@@ -62,13 +62,15 @@ def test_backups_and_phones_depend_on_nodes() -> None:
     )
     schedules = [BackupScheduleInfo("wiki", "node:loft", 60.0), BackupScheduleInfo("old", "node:loft", 0.0)]
     node: Any = SimpleNamespace(core=core, backups=SimpleNamespace(list_schedules=lambda: schedules))
-    assert [(one.nodes, one.effect) for one in list_dependencies(node)] == [
+    assert [(dependency.nodes, dependency.effect) for dependency in list_dependencies(node)] == [
         (("attic",), "backups would stop"),
         (("loft",), "the backups of wiki would stop"),
     ]
     schedules.clear()
     tokens.append(SimpleNamespace(state="valid"))
-    assert [(one.kind, one.nodes) for one in list_dependencies(node)] == [("phones", ("loft",))]
+    assert [(dependency.kind, dependency.nodes) for dependency in list_dependencies(node)] == [
+        ("phones", ("loft",))
+    ]
 
 
 def test_read_only_dashboard_gets_nothing_about_the_owner_of_its_node() -> None:

@@ -80,7 +80,7 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
         return ShareChallenge(AcmeChallenge("http-01", host, token, "v" * 32), **more)
 
     def list_files() -> list[str]:
-        return [str(one.relative_to(tmp_path)) for one in tmp_path.rglob("*") if one.is_file()]
+        return [str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()]
 
     for host in ("wiki.club.example", "other.example", "../x.eve.club.example"):
         assert await send(eve.node, share(host)) == "not_allowed"
@@ -96,7 +96,7 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
     assert await send(bob.node, ProbeRequest("127.0.0.1", 80)) == "not_allowed"
     group.call(ada, SetDomain(replace(club, settings=DomainSettings((ada.node,)))))
     assert await send(bob.node, ProbeRequest("192.88.99.2", 80)) == "not_allowed"
-    assert "wiki.club.example" not in [one.host for one in board.list_pending("http-01")]
+    assert "wiki.club.example" not in [challenge.host for challenge in board.list_pending("http-01")]
     assert len(list_files()) == CHALLENGES_PER_NODE_MAX
 
 
@@ -158,9 +158,11 @@ def test_a_former_gateway_cannot_use_up_the_weekly_limit_with_copies_of_a_record
     (host,) = start_sim_group(1, settle_s=1.0).hosts
     name = "wiki.club.example"
     body = encode_body(CertificateBody(name, 1, (IssuedCertificate(b"", b"", 1, 1),)))
-    items = [(RecordKey(KIND_CERTIFICATE, hash_name(one)), body) for one in (name, "a.org", "b.org")]
+    items = [
+        (RecordKey(KIND_CERTIFICATE, hash_name(hostname)), body) for hostname in (name, "a.org", "b.org")
+    ]
     records, _ = host.core.record_set.write(TOPIC_DOMAINS, items, Instant(0.0, 0.0))
-    host.core.record_set.receive([one.signed for one in records])
+    host.core.record_set.receive([record.signed for record in records])
     assert len(host.core.domains.list_certificates(host.node)) == 1
 
 
@@ -215,7 +217,7 @@ def test_an_absurd_expiry_of_a_former_gateway_does_not_break_the_check() -> None
 def test_records_are_compared_with_the_gateways() -> None:
     def compare(hosts: list[str], listed: list[str] | None) -> list[tuple[str, str]]:
         found = compare_records(CLUB, hosts, listed, ["192.88.99.1", "3ffe::1"], {})
-        return [(one.status, one.hint.removeprefix("At your DNS provider, ")) for one in found]
+        return [(check.status, check.hint.removeprefix("At your DNS provider, ")) for check in found]
 
     assert compare(["wiki.club.example"], ["192.88.99.1", "3ffe::1"]) == [("ok", "")]
     assert compare(["club.example"], []) == [

@@ -26,7 +26,7 @@ async def test_the_parts_add_up_to_the_file(tmp_path: Path, monkeypatch: pytest.
     with socket.create_server(("127.0.0.1", 0)) as listener:
         there = socket.create_connection(listener.getsockname())
         here = listener.accept()[0]
-    (_, writer), (reader, client) = [await asyncio.open_connection(sock=one) for one in (here, there)]
+    (_, writer), (reader, client) = [await asyncio.open_connection(sock=end) for end in (here, there)]
     await installer_server.InstallerServer._send_bundle(server, bundle, writer)
     writer.close()
     assert await reader.read() == b"HTTP/1.0 200 OK\r\nContent-Length: 2500\r\n\r\n" + content

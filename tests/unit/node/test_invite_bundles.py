@@ -57,7 +57,7 @@ async def test_choice_of_bundles(
     core: Any = SimpleNamespace(releases=SimpleNamespace(list_valid=lambda: published))
     store: Any = SimpleNamespace(consent=SimpleNamespace(current=SimpleNamespace(accepted=())))
     found = await invite_bundles.InviteBundles(lambda: core, store).list_installers()
-    assert {one.platform: "local" if one.file else "group" for one in found} == expected
-    assert all(one.version == RUNNING for one in found) and not invite_bundles.describe_age(found)
+    assert {bundle.platform: "local" if bundle.file else "group" for bundle in found} == expected
+    assert all(bundle.version == RUNNING for bundle in found) and not invite_bundles.describe_age(found)
     monkeypatch.setattr(invite_bundles, "build_version", lambda: "0.2.1")
     assert ("older than this node's" in join_findings(invite_bundles.describe_age(found))) == bool(found)

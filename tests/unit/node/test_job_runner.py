@@ -50,7 +50,8 @@ class FakeJobHost:
         self.failures: list[str] = []
         specification = SimpleNamespace(jobs={"tick": JobSpec("* * * * *", ("x",))})
         service = SimpleNamespace(id=SERVICE, name="it", active=True, replicas=1, specification=specification)
-        service.is_held_back, self.service = False, service
+        service.is_held_back = False
+        self.service = service
         self.core = SimpleNamespace(
             identity=SimpleNamespace(node=ME),
             catalog=SimpleNamespace(services=lambda: [service], service=lambda _: service),
@@ -66,7 +67,7 @@ class FakeJobHost:
                 executors_for=lambda _: (ME, OTHER),
             ),
             node_name={ME: "attic", OTHER: "shed"}.get,
-            display_name=lambda one: one.name,
+            display_name=lambda service: service.name,
         )
         self.core_client = self.volumes = self
         self.replicas = SimpleNamespace(list_for_service=lambda _: self.local_replicas)
@@ -106,7 +107,7 @@ class FakeJobHost:
 
     @property
     def states(self) -> list[str]:
-        return [one.state for one in self.ledger.get_history("tick").runs]
+        return [run.state for run in self.ledger.get_history("tick").runs]
 
 
 async def a_time_runs_once_even_if_the_node_looks_again(host: FakeJobHost) -> None:
@@ -173,7 +174,7 @@ async def a_skip_is_taken_back_if_the_other_side_of_a_partition_ran_the_job(host
     host.has_quorum = True
     await host.tick(60)
     await host.tick(60)
-    assert [one[:7] for one in host.failures] == ["skipped", ""]
+    assert [failure[:7] for failure in host.failures] == ["skipped", ""]
 
 
 async def a_time_that_passed_while_the_node_was_off_is_reported(host: FakeJobHost) -> None:
@@ -181,7 +182,7 @@ async def a_time_that_passed_while_the_node_was_off_is_reported(host: FakeJobHos
     await asyncio.sleep(2 * 86400 + 3600)
     await host.tick(60)
     await host.tick(60)
-    assert [one.scheduled_s for one in host.ledger.get_history("tick").runs] == [MIDNIGHT_S + 2 * 86400]
+    assert [run.scheduled_s for run in host.ledger.get_history("tick").runs] == [MIDNIGHT_S + 2 * 86400]
     assert not host.events and host.failures == [f"skipped: {job_runner.MISSED_DETAIL}"]
 
 
@@ -194,7 +195,8 @@ async def a_time_before_the_service_was_started_is_not_reported(host: FakeJobHos
 
 
 async def a_voter_whose_clock_is_ahead_reports_no_skip_while_a_replica_runs(host: FakeJobHost) -> None:
-    host.local_replicas, host.locations = [], [SimpleNamespace(node=OTHER)]
+    host.local_replicas = []
+    host.locations = [SimpleNamespace(node=OTHER)]
     await host.tick(120)
     assert not host.states and not host.failures
     host.locations = []

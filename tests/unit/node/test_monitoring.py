@@ -50,11 +50,11 @@ def test_merge_keeps_the_highest_precedence_at_each_moment_in_any_order() -> Non
         ]
         timeline = merge_all(spans)
         for at_ms in range(20):
-            given = [one.precedence for one in spans if one.start_ms <= at_ms < one.end_ms]
-            kept = [one.precedence for one in timeline if one.start_ms <= at_ms < one.end_ms]
+            given = [span.precedence for span in spans if span.start_ms <= at_ms < span.end_ms]
+            kept = [span.precedence for span in timeline if span.start_ms <= at_ms < span.end_ms]
             assert kept == sorted(given)[-1:]
         assert merge_all(rng.sample(spans * 2, 16)) == timeline
-        assert not any(merge_span(timeline, one) for one in spans)
+        assert not any(merge_span(timeline, span) for span in spans)
 
 
 def test_flood_of_untrusted_spans_does_not_push_out_the_history() -> None:
@@ -116,13 +116,13 @@ async def test_corrupt_timeline_is_skipped_and_a_newer_one_is_not_overwritten(tm
     (tmp_path / corrupt.hex()).write_bytes(b"\xc1")
     (tmp_path / newer.hex()).write_bytes(future := msgspec.msgpack.encode({"format_version": 99}))
     core = SimpleNamespace(
-        catalog=SimpleNamespace(service=lambda _: True, is_removed=lambda one: one == good),
+        catalog=SimpleNamespace(service=lambda _: True, is_removed=lambda service: service == good),
         membership=SimpleNamespace(role_of=lambda _: SimpleNamespace(allows_agent=lambda _: True)),
         context=SimpleNamespace(may_master=lambda *_: True),
     )
     history = AvailabilityHistory(tmp_path, lambda: core, PeerRpc(None, None), lambda: Instant(0, 1))
     await history.load()
-    assert [history.get_timeline(one) for one in (good, corrupt, newer)] == [spans, [], []]
+    assert [history.get_timeline(service) for service in (good, corrupt, newer)] == [spans, [], []]
     await history._on_push(b"", TimelinePush([(corrupt, spans[0]), (newer, spans[0])]))
     await history.save()
     assert not (tmp_path / good.hex()).exists(), "its service was removed"

@@ -138,7 +138,8 @@ class FakeMembership:
 
     def members(self) -> tuple[MemberInfo, ...]:
         return tuple(
-            MemberInfo(one, name, "member", 0) for one, name in ((ANA, "ana"), (BEN, "ben"), (EVE, "eve"))
+            MemberInfo(member, name, "member", 0)
+            for member, name in ((ANA, "ana"), (BEN, "ben"), (EVE, "eve"))
         )
 
     def nodes(self) -> tuple[NodeInfo, ...]:

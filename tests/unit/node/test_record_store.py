@@ -431,7 +431,8 @@ class CrashImage:
         for number in range(40):
             write = StoreRecord("catalog", b"%d" % number, SignedRecord(b"%d" % number * 300, bytes(64)))
             assert await store.persist(Persist(number, (write,))) == Persisted(number)
-        self.database, self.written = living.read_bytes(), living.with_name("living.db-wal").read_bytes()
+        self.database = living.read_bytes()
+        self.written = living.with_name("living.db-wal").read_bytes()
         await store.close()
 
     def install(self, flipped: int | None = None, length: int | None = None) -> None:

@@ -86,7 +86,7 @@ async def test_a_further_program_needs_consent_to_its_content(node: NodeDaemon, 
     (caddy := tmp_path / f"caddy-{get_local_platform()}").write_text("genuine")
     assert await node.releases.fetch_program("caddy") is None
     await node.releases.publish([bundle, foreign, caddy])
-    fetched = [await node.releases.fetch_bundle(one) for one in node.releases.list_running_release()]
+    fetched = [await node.releases.fetch_bundle(release) for release in node.releases.list_running_release()]
     assert sorted(map(Path.read_bytes, fetched)) == sorted(map(Path.read_bytes, (bundle, foreign)))
     with pytest.raises(CollaError, match="has not accepted"):
         await node.releases.fetch_program("caddy")
@@ -114,7 +114,7 @@ async def test_the_programs_of_a_withdrawn_release_are_no_longer_used(
         assert not check_accepted_releases(node)
         await client.withdraw_release(release.version)
         assert await node.releases.fetch_program("caddy") is None
-        assert "release_not_in_force" in [one.code for one in (await client.get_status()).findings]
+        assert "release_not_in_force" in [finding.code for finding in (await client.get_status()).findings]
         assert (await client.get_audit_log())[-1].kind == "release_withdrawn"
 
 
@@ -134,7 +134,7 @@ async def test_a_release_that_ran_but_was_not_installed_is_reported(
         await eventually(lambda: node.upgrader.error)
         assert (tmp_path / "colla.sh.ran").exists() and not check_accepted_releases(node)
         await client.withdraw_release("9.1")
-        assert "release_not_in_force" in [one.code for one in (await client.get_status()).findings]
+        assert "release_not_in_force" in [finding.code for finding in (await client.get_status()).findings]
 
 
 async def test_a_bundle_cannot_overwrite_an_accepted_program(node: NodeDaemon, tmp_path: Path) -> None:

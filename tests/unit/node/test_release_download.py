@@ -140,8 +140,10 @@ async def test_only_a_signed_complete_and_newer_release_is_published(
 
     server.cut_off = ""
     assert "Published colla 9.1" in await upgrade(node, "--fetch")
-    published = {one.body.platform: one.body.files for one in node.core.releases.list_valid()}
-    assert [one.name for one in published[get_local_platform()]] == ["caddy"] and WINDOWS_X86_64 in published
+    published = {release.body.platform: release.body.files for release in node.core.releases.list_valid()}
+    assert [file.name for file in published[get_local_platform()]] == [
+        "caddy"
+    ] and WINDOWS_X86_64 in published
     server.requests.clear()
     assert "already has" in await upgrade(node, "--fetch") and BUNDLE not in server.requests
     server.release("9.0")
@@ -164,7 +166,9 @@ async def test_a_node_without_a_bundle_can_invite_after_fetching_its_own_version
 
 
 async def test_a_signature_covers_its_content_and_purpose(server: ReleaseServer) -> None:
-    checksums, signature = ((server.directory / one).read_bytes() for one in ("SHA256SUMS", "SHA256SUMS.sig"))
+    checksums, signature = (
+        (server.directory / name).read_bytes() for name in ("SHA256SUMS", "SHA256SUMS.sig")
+    )
     assert verify_checksums(checksums, signature).version == "9.1"
     sign = ["ssh-keygen", "-q", "-Y", "sign", "-f", server.key, "-n", "git"]
     for_git = await asyncio.to_thread(subprocess.check_output, sign, input=checksums)
@@ -196,7 +200,11 @@ async def let_days_pass(node: NodeDaemon, days: float) -> list[str]:
         node.releases.consent.update(daily_check=earlier)
     await node.releases.daily_check.check_if_due()
     async with Client(node.directory) as client:
-        return [one.code for one in (await client.get_status()).findings if one.code.startswith("release_")]
+        return [
+            finding.code
+            for finding in (await client.get_status()).findings
+            if finding.code.startswith("release_")
+        ]
 
 
 async def list_upgrade_alerts(node: NodeDaemon) -> list[str]:
@@ -262,7 +270,8 @@ async def test_the_install_script_runs_only_its_own_bundle(
         "mkdir",
         "chmod",
     )
-    for name in (*names, *[method] * (method != "local")):
+    downloaders = [] if method == "local" else [method]
+    for name in (*names, *downloaders):
         (programs / name).symlink_to(shutil.which(name) or pytest.skip(f"{name} is not installed"))
     script = server.directory / "install.sh"
     bundle = server.directory / BUNDLE

@@ -118,7 +118,7 @@ class FakeCluster(RpcNetwork):
                 owner_of=self.owners.get, member=lambda member: MemberInfo(member, "", Role.MEMBER, 1)
             ),
             user=SimpleNamespace(
-                locations=lambda service: [SimpleNamespace(node=one) for one in self.programs]
+                locations=lambda service: [SimpleNamespace(node=node_id) for node_id in self.programs]
             ),
         )
         links: Any = None
@@ -186,7 +186,9 @@ async def test_a_former_owner_gets_no_further_output_of_a_command(group: FakeClu
     assert (await anext(outputs)).text == "tail"
     group.components["b"].core.catalog.service = lambda service: SimpleNamespace(owner=BEN)
     there.more.put_nowait("the new owner's secret")
-    assert [(one.text, "Only the service's owner" in one.error) async for one in outputs] == [("", True)]
+    assert [(output.text, "Only the service's owner" in output.error) async for output in outputs] == [
+        ("", True)
+    ]
 
 
 async def test_unauthorized_log_request_gets_explanation(group: FakeCluster) -> None:
@@ -319,7 +321,7 @@ async def test_a_terminal_ends_when_the_consent_is_withdrawn(
     frames = await start_waiting(group)
     group.components["b"].core.contribution = Contribution(exec=False)
     await program.left.wait()
-    assert ["does not allow commands" in one.error async for one in frames] == [True]
+    assert ["does not allow commands" in frame.error async for frame in frames] == [True]
 
 
 async def test_a_command_runs_once_on_a_node_with_two_replicas(group: FakeCluster) -> None:
@@ -327,5 +329,5 @@ async def test_a_command_runs_once_on_a_node_with_two_replicas(group: FakeCluste
     group.add_node("a", ANNA, program)
     replicas: Any = group.asking["a"]._replicas
     replicas.list_for_service = lambda _: [(REPLICA, program), (ReplicaId(b"n" * 16), program)]
-    outputs = [one async for one in group.asking["a"].exec_command(SERVICE, ("migrate",), 5.0, "")]
-    assert [(one.text, one.exit_code) for one in outputs] == [("migrate", None), ("", 3)]
+    outputs = [output async for output in group.asking["a"].exec_command(SERVICE, ("migrate",), 5.0, "")]
+    assert [(output.text, output.exit_code) for output in outputs] == [("migrate", None), ("", 3)]

@@ -40,7 +40,11 @@ STOP = StopReplica(1, REPLICA, 5.0)
 
 
 def find_by_argument(argument: str) -> list[int]:
-    return [one.pid for one in psutil.process_iter(["cmdline"]) if argument in (one.info["cmdline"] or [])]
+    return [
+        process.pid
+        for process in psutil.process_iter(["cmdline"])
+        if argument in (process.info["cmdline"] or [])
+    ]
 
 
 @pytest.fixture
@@ -121,7 +125,10 @@ async def test_stop_aborts_a_launch_that_hangs(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("registry", "is_trusted", "is_refused"),
     [
-        *((one, False, True) for one in ("10.9.0.1:5000", "localhost", "169.254.169.254", "harbor.invalid")),
+        *(
+            (registry, False, True)
+            for registry in ("10.9.0.1:5000", "localhost", "169.254.169.254", "harbor.invalid")
+        ),
         ("10.9.0.1:5000", True, False),
         ("192.88.99.1:5000", False, False),
     ],
@@ -202,14 +209,16 @@ async def test_idle_environment_is_stopped_and_restarted_on_demand(
             )
             assert await replicas.survey(SurveyReplicas(1)) == ReplicasSurveyed(1, ())
             await replicas.launch(LaunchReplica(2, replica, ServiceId(b"s" * 16), specification))
-            await eventually(lambda one=replica: ReplicaReady(one) in told)
+            await eventually(lambda replica=replica: ReplicaReady(replica) in told)
             assert len((await replicas.survey(SurveyReplicas(3))).replicas) == 1
             await replicas.stop(StopReplica(4, replica, 0.0))
         await eventually(lambda: not find_by_argument(str(replicas.runtime_directory("static"))), "it rests")
         asleep = replicas.get_environment_info("static")
         on_call.append("static")
         await eventually(lambda: replicas.get_environment_info("static") != asleep, "it is woken")
-        assert not [one for one in told if isinstance(one, EnvironmentsChanged)], "the group notices nothing"
+        assert not [event for event in told if isinstance(event, EnvironmentsChanged)], (
+            "the group notices nothing"
+        )
     finally:
         resting.cancel()
         await replicas.close(keep_replicas=False)
@@ -329,6 +338,6 @@ async def test_start_period_grows_with_each_timeout_until_the_program_is_ready(t
     for reason in ("exited", *["never_listened"] * 5, None, None):
         await replicas.launch(LAUNCH)
         await replicas._handle_events(end_start(reason))
-    periods = [one.args[0].specification.healthcheck.start_period_s for one in client.start.call_args_list]
+    periods = [call.args[0].specification.healthcheck.start_period_s for call in client.start.call_args_list]
     assert periods == [10, 10, 30, 90, 270, 810, 900, 10]
-    assert [at for at, one in enumerate(client.prepare.call_args_list, 1) if one.kwargs["repair"]] == [2, 4]
+    assert [at for at, call in enumerate(client.prepare.call_args_list, 1) if call.kwargs["repair"]] == [2, 4]

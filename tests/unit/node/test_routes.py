@@ -56,5 +56,7 @@ def test_routes_that_write_records_document_write_errors(name: str) -> None:
     assert isinstance(route, ApiRoute)
     assert set(WRITE_ERRORS) <= set(route.errors)
     described = build_openapi_document([route])
-    (operation,) = (each for path in described["paths"].values() for each in path.values())
+    (operation,) = (
+        described_operation for path in described["paths"].values() for described_operation in path.values()
+    )
     assert "quota_reached" in operation["responses"][str(STATUS_OF_CODE["quota_reached"])]["description"]

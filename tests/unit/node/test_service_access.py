@@ -49,7 +49,9 @@ async def test_concurrent_lookups_share_one_query() -> None:
     await asking.begun.wait()
     asking.answer.set_result(None)
     located = await asyncio.gather(*waiting)
-    assert len(asking.asked) == 1 and all(each is not None and each.name == "blog" for each in located)
+    assert len(asking.asked) == 1 and all(
+        service is not None and service.name == "blog" for service in located
+    )
     await found.locate_fresh("blog", 5)
     assert len(asking.asked) == 2, "the next question is a new one"
     assert await found.locate_fresh("nothing", 5) is None

@@ -85,8 +85,8 @@ async def test_a_request_without_a_body_passes() -> None:
 def test_token_names_cannot_collide_with_members_or_each_other() -> None:
     names = ("anna", "Oma ü", "Oma ö", "祖母", "祖父", "x" * 63 + "a", "x" * 63 + "b", "a.ben", "-")
     users = [make_token_user(MemberId(b"m"), "eve", name) for name in names]
-    assert len({one.name for one in users}) == len({one.subject for one in users}) == len(names)
-    assert all(one.name.isascii() and one.name.split(".")[1:] == ["eve"] for one in users)
+    assert len({user.name for user in users}) == len({user.subject for user in users}) == len(names)
+    assert all(user.name.isascii() and user.name.split(".")[1:] == ["eve"] for user in users)
 
 
 @pytest.mark.parametrize(

@@ -18,10 +18,10 @@ async def test_two_nodes_of_one_member_that_choose_at_once_get_different_sites(
     group = SimGroup()
     group.join_own_host(group[0])
     group.run(3.0)
-    assert not any(one.core.context.site_of(other.node) for one in group.hosts for other in group.hosts)
+    assert not any(host.core.context.site_of(other.node) for host in group.hosts for other in group.hosts)
     no_lan: Any = SimpleNamespace(path=lambda node: None)
     low, high = sorted(group.hosts, key=lambda host: host.node)
     chosen = [
-        await sites.choose_site(lambda one=one: one.core, no_lan, lambda _: None) for one in (low, high)
+        await sites.choose_site(lambda host=host: host.core, no_lan, lambda _: None) for host in (low, high)
     ]
     assert chosen == [group.get_owner(low).name, high.name]

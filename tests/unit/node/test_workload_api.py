@@ -50,7 +50,7 @@ async def test_pagination_lists_every_name_once(page: int, monkeypatch: pytest.M
         request = SimpleNamespace(query={"start_after": found[-1]} if found else {})
         answer = await api._group_names(cast(Any, request), ReplicaId(b"\4" * 16), OWN)
         told = json.loads(cast(bytes, answer.body))
-        found += [one["key"] for one in told["keys"]]
+        found += [entry["key"] for entry in told["keys"]]
         more = told.get("more", False)
         pages = pages + 1
     assert found == ["a.txt", "b/c.txt", "b/d.txt", "e.txt"]

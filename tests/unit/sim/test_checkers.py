@@ -110,7 +110,10 @@ def test_detects_launch_against_contribution_policy(
     willing = node_selection.rank_candidates
 
     def judge(candidates: Any, *rest: Any) -> Any:
-        paused = [msgspec.structs.replace(one, contribution=group[0].core.contribution) for one in candidates]
+        paused = [
+            msgspec.structs.replace(candidate, contribution=group[0].core.contribution)
+            for candidate in candidates
+        ]
         return willing(paused, *rest)
 
     monkeypatch.setattr(node_selection, "rank_candidates", judge)

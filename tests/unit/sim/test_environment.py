@@ -216,9 +216,9 @@ def test_survey_lists_replicas_until_power_off(bench: EnvironmentHarness) -> Non
     bench.world.run(0.1)
     (surveyed,) = bench.take()
     assert isinstance(surveyed, ReplicasSurveyed)
-    assert [(one.replica, one.service, one.version, one.ready) for one in surveyed.replicas] == [
-        (REPLICA, SERVICE, 3, True)
-    ]
+    assert [
+        (replica.replica, replica.service, replica.version, replica.ready) for replica in surveyed.replicas
+    ] == [(REPLICA, SERVICE, 3, True)]
     bench.environment.power_off()
     bench.environment.survey(SurveyReplicas(5), bench.heard.append)
     bench.world.run(0.1)

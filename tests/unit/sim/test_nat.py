@@ -38,11 +38,11 @@ def test_symmetric_nat_uses_new_address_per_peer() -> None:
     assert not home.allows_inbound("a", "b", True, 0.0)
 
 
-def link_between(one: SimHost, other: SimHost):
+def link_between(host: SimHost, other: SimHost):
     """Return the link that both nodes agree on, or None."""
-    assert one.links is not None and other.links is not None
-    mine = one.links.get_link(other.node)
-    theirs = other.links.get_link(one.node)
+    assert host.links is not None and other.links is not None
+    mine = host.links.get_link(other.node)
+    theirs = other.links.get_link(host.node)
     return mine if mine is theirs else None
 
 
@@ -52,24 +52,24 @@ def make_group_behind_nats(nats: list[NatType], *, relay: bool = False) -> tuple
     group[0].contribute(replace(DEFAULT_CONTRIBUTION, relay=RELAY if relay else ""))
     inside = [group.join(site=group.network.create_site(nat)) for nat in nats]
     group.run(8.0)
-    for one in inside:
-        assert link_between(one, group[0]) is not None
+    for host in inside:
+        assert link_between(host, group[0]) is not None
     return group, inside
 
 
-def dial(group: SimGroup, one: SimHost, other: SimHost) -> bool:
+def dial(group: SimGroup, host: SimHost, other: SimHost) -> bool:
     """Close any existing link, redial the addresses from presence, and return whether that worked."""
-    assert one.links is not None
-    one.links.close_link(other.node, "test")
+    assert host.links is not None
+    host.links.close_link(other.node, "test")
     group.run(0.5)
     outcome: list[bool] = []
-    one.links.dial(other.node, one.core.presence.addresses(other.node), outcome.append)
+    host.links.dial(other.node, host.core.presence.addresses(other.node), outcome.append)
     group.run(6.0)
-    return outcome == [True] and link_between(one, other) is not None
+    return outcome == [True] and link_between(host, other) is not None
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "relay", "meets"),
+    ("nat_type", "other", "relay", "meets"),
     [
         (KEEPING, KEEPING, False, True),
         (KEEPING, SYMMETRIC, False, False),
@@ -79,8 +79,10 @@ def dial(group: SimGroup, one: SimHost, other: SimHost) -> bool:
         (KEEPING, SYMMETRIC, True, True),
     ],
 )
-def test_connectivity_by_nat_type_and_relay(one: NatType, other: NatType, relay: bool, meets: bool) -> None:
-    group, (a, b) = make_group_behind_nats([one, other], relay=relay)
+def test_connectivity_by_nat_type_and_relay(
+    nat_type: NatType, other: NatType, relay: bool, meets: bool
+) -> None:
+    group, (a, b) = make_group_behind_nats([nat_type, other], relay=relay)
     assert dial(group, a, b) is meets
     link = link_between(a, b)
     assert (link is not None) is meets
@@ -115,8 +117,8 @@ def test_nodes_at_one_site_connect_without_public_node() -> None:
     b = group.join(site=home)
     group.run(8.0)
     group[0].power_off()
-    for one in (a, b):
-        one.kill()
+    for host in (a, b):
+        host.kill()
     a.start()
     b.start()
     group.run_until(lambda: link_between(a, b) is not None, 10.0, "found each other as on a LAN")
@@ -162,6 +164,6 @@ def test_group_behind_nats_runs_and_repairs_service() -> None:
     group, inside = make_group_behind_nats([KEEPING, KEEPING, KEEPING])
     web = group.deploy("web", replicas=2, at=inside[0])
     group.run_until(lambda: group.count_serving(web) == 2, 15.0, "both run")
-    lost = next(one for one in group.get_serving_hosts(web) if one is not group[0])
+    lost = next(host for host in group.get_serving_hosts(web) if host is not group[0])
     lost.power_off()
     group.run_until(lambda: group.count_serving(web) == 2, 15.0, "the full number again")

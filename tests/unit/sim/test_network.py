@@ -378,10 +378,10 @@ def test_full_window_waits_for_probe_after_partition(
 
 
 def linked(
-    world: SimWorld, network: SimNetwork, one: NetworkProfile, other: NetworkProfile
+    world: SimWorld, network: SimNetwork, profile: NetworkProfile, other: NetworkProfile
 ) -> tuple[LinkHost, LinkHost]:
     """Return two nodes with an established, idle link."""
-    a = LinkHost(world, network, "a", one)
+    a = LinkHost(world, network, "a", profile)
     b = LinkHost(world, network, "b", other)
     a.add_peers(b)
     b.add_peers(a)

@@ -20,7 +20,7 @@ KINDS = get_args(AnyAction)
 def all_acts(base: type[Action]) -> list[type[Action]]:
     """Return the concrete action classes, which are those without subclasses."""
     below = base.__subclasses__()
-    return [base] if not below else [kind for one in below for kind in all_acts(one)]
+    return [base] if not below else [kind for subclass in below for kind in all_acts(subclass)]
 
 
 def test_every_action_is_serializable_and_documented() -> None:

@@ -121,20 +121,25 @@ def test_ending_faults_restores_normal_state() -> None:
     )
     group = play.group
     stage = play.context
-    one, two, three = group.hosts
+    first, second, third = group.hosts
     usual = ScenarioRun(Scenario(nodes=3), seed=3)
     usual.form_group()
-    assert not one.powered and two.asleep and three.disk.free_bytes == 0 and three.network_profile.loss == 0.5
-    assert not three.settings.contribution.has_agent(AgentKind.DISPATCHER)
-    assert not group.network.is_connected(three, two)
+    assert (
+        not first.powered
+        and second.asleep
+        and third.disk.free_bytes == 0
+        and third.network_profile.loss == 0.5
+    )
+    assert not third.settings.contribution.has_agent(AgentKind.DISPATCHER)
+    assert not group.network.is_connected(third, second)
     stage.end_all_faults()
-    assert one.is_up and two.is_up and three.disk.free_bytes is None
+    assert first.is_up and second.is_up and third.disk.free_bytes is None
     like = usual.group.hosts[2]
     assert (
-        three.network_profile,
-        three.disk.speed,
-        three.environment.behavior,
-        three.settings.contribution,
+        third.network_profile,
+        third.disk.speed,
+        third.environment.behavior,
+        third.settings.contribution,
     ) == (
         like.network_profile,
         like.disk.speed,
@@ -142,12 +147,12 @@ def test_ending_faults_restores_normal_state() -> None:
         like.settings.contribution,
     )
     assert (
-        group.network.is_connected(one, two)
-        and three.process is not None
-        and three.process.crash_hook is None
+        group.network.is_connected(first, second)
+        and third.process is not None
+        and third.process.crash_hook is None
     )
     group.run(20.0)
-    assert three.is_up, "nothing of what was to come later comes after peace"
+    assert third.is_up, "nothing of what was to come later comes after peace"
 
 
 def test_timed_faults_expire() -> None:
@@ -166,9 +171,9 @@ def test_timed_faults_expire() -> None:
 def test_partial_and_one_way_partitions() -> None:
     group = run_actions(PartialPartition(at_s=0.0, one=("n0",), other=("n2",)), ends_s=1.0).group
     network = group.network
-    one, middle, other = group.hosts
-    assert network.is_connected(one, middle) and network.is_connected(middle, other)
-    assert not network.is_open(one, other) and not network.is_open(other, one)
+    first, middle, last = group.hosts
+    assert network.is_connected(first, middle) and network.is_connected(middle, last)
+    assert not network.is_open(first, last) and not network.is_open(last, first)
     group = run_actions(OneWayPartition(at_s=0.0, sources=("n0",), targets=("n1",)), ends_s=1.0).group
     assert not group.network.is_open(group[0], group[1]) and group.network.is_open(group[1], group[0])
     assert group.network.is_open(group[0], group[2])
@@ -206,7 +211,7 @@ def test_nodes_join_and_leave() -> None:
         Leave(at_s=2.0, node="n0", drain_s=2.0),
     )
     group = play.group
-    joined = {one.name: one for one in group.hosts}
+    joined = {host.name: host for host in group.hosts}
     assert group.has_joined(joined["x0"]) and group.has_joined(joined["x1"])
     assert group.get_owner(joined["x1"]) is group.get_owner(joined["n2"])
     assert not joined["n0"].is_running
@@ -217,7 +222,7 @@ def test_nodes_join_and_leave() -> None:
 def test_nodes_can_share_one_nat() -> None:
     play = ScenarioRun(Scenario(nodes=3, sites=(SiteSpec(nodes=("n1", "n2")),)), seed=3)
     play.form_group()
-    first, *inside = (play.group.network.get_site(one) for one in play.group.hosts)
+    first, *inside = (play.group.network.get_site(host) for host in play.group.hosts)
     assert first is None and inside[0] is inside[1] is not None
 
 
@@ -246,7 +251,7 @@ def test_removed_nodes_are_excluded_from_checks() -> None:
         nodes=4,
         ends_s=20.0,
     )
-    assert [one.name for one in get_live_members(play.group)] == ["n0", "n3"]
+    assert [host.name for host in get_live_members(play.group)] == ["n0", "n3"]
     assert play.find_divergence() == []
 
 

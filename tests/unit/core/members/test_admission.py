@@ -86,8 +86,8 @@ def final_join_errors(ears: EffectRecorder) -> list[tuple[str, str]]:
     return [(name, result.code) for name, result in found if isinstance(result, RequestRefusal)]
 
 
-def accepts(one: SimHost, other: SimHost) -> bool:
-    return other.node in one.core.admission.accepted_peers()
+def accepts(host: SimHost, other: SimHost) -> bool:
+    return other.node in host.core.admission.accepted_peers()
 
 
 def greeting(
@@ -137,8 +137,12 @@ def test_create_group_join_and_add_second_node_of_same_member() -> None:
     eve = group.join(inviter=laptop)
     group.run(3.0)
     assert ada.core.membership.owner_of(laptop.node) == member.id
-    assert sorted(one.role for one in eve.core.membership.members()) == ["administrator", "member", "member"]
-    assert len({one.core.membership.fingerprint() for one in group.hosts}) == 1
+    assert sorted(member.role for member in eve.core.membership.members()) == [
+        "administrator",
+        "member",
+        "member",
+    ]
+    assert len({host.core.membership.fingerprint() for host in group.hosts}) == 1
     assert accepts(ada, bob) and accepts(bob, ada)
     assert sum(notice.kind == "node_joined" for _, notice in ada.notices) == 2
 
@@ -359,7 +363,7 @@ def test_node_without_group_agent_redirects_joiner() -> None:
     connect_and_send(bob, greeting(group, bob, joining=True), JoinRequest(bad))
     group.run(0.1)
     told = [message for *_, message in ears.record_outbound(JoinRejection)]
-    assert [(one.code, [each.node for each in one.contacts]) for one in told] == [
+    assert [(refusal.code, [contact.node for contact in refusal.contacts]) for refusal in told] == [
         ("not_admitting", [ada.node]),
         ("not_admitting", []),
     ]

@@ -106,9 +106,9 @@ class SyncedGroup:
         """Synchronize the records of the given members, or of all members."""
         people = list(some) or self.people
         for _ in range(3):
-            for one in people:
+            for person in people:
                 for other in people:
-                    self.world.synchronize(one, other, force=True)
+                    self.world.synchronize(person, other, force=True)
 
     def tick(self) -> None:
         self.world.now = self.world.now.later(1.0)
@@ -220,7 +220,7 @@ def test_demotion_to_guest_affects_only_later_writes() -> None:
     group.synchronize()
     for person in group.people:
         writers = [person.membership.author_of(record) for record in (before, concurrent, later, again)]
-        assert [one.role if one else None for one in writers] == [MEMBER, GUEST, MEMBER, MEMBER]
+        assert [writer.role if writer else None for writer in writers] == [MEMBER, GUEST, MEMBER, MEMBER]
     # A write made as a guest becomes valid if the administrator who restored the role had not seen it: no
     # node had rejected it yet.
 
@@ -285,10 +285,10 @@ def test_an_admission_by_a_senior_node_does_not_lend_its_seniority_to_the_invite
 
 def test_circular_removal_of_three_administrators() -> None:
     group = SyncedGroup(ADMINISTRATOR, ADMINISTRATOR, ADMINISTRATOR)
-    _, one, two, three = group.people
-    group.remove_member(one, two)
-    group.remove_member(two, three)
-    group.remove_member(three, one)
+    _, first, second, third = group.people
+    group.remove_member(first, second)
+    group.remove_member(second, third)
+    group.remove_member(third, first)
     group.synchronize()
     # The most senior removal applies and voids the second. The third would remove the author of the first.
     assert group.roles() == {"m0": "a", "m1": "a", "m3": "a"}
@@ -403,7 +403,7 @@ def test_concurrently_redeemed_join_token_respects_use_limit(uses: int) -> None:
         tuple(joiner.id for joiner in joiners if joiner and person.membership.node(joiner.id))
         for person in group.people
     }
-    assert [len(one) for one in holders] == [uses]
+    assert [len(admitted) for admitted in holders] == [uses]
 
 
 def test_revoked_join_token_voids_concurrent_admissions() -> None:
@@ -463,7 +463,7 @@ def test_copied_join_token_cannot_change_node_owner() -> None:
     laptop = group.redeem(join_token, ada)
     assert laptop is not None
     group.synchronize()
-    assert {member_of(one, laptop) for one in group.people} == {member_of(ada, ada)}
+    assert {member_of(person, laptop) for person in group.people} == {member_of(ada, ada)}
 
 
 def test_record_of_unknown_kind_is_ignored() -> None:
@@ -480,13 +480,13 @@ def test_concurrent_claims_to_one_name_both_get_suffix() -> None:
     ada, ben, eve = group.people
     group.write(ben, ben.core.administering.rename_member(member_of(ben, ben), "zoe"))
     group.write(eve, eve.core.administering.rename_member(member_of(eve, eve), "zoe"))
-    for one in (ben, eve):
-        group.write(one, one.core.administering.rename_node(one.id, "tower"))
+    for person in (ben, eve):
+        group.write(person, person.core.administering.rename_node(person.id, "tower"))
     group.synchronize()
     names = group.roles()
     assert [name[:4] for name in names] == ["m0", "zoe-", "zoe-"]
     nodes = {info.id: info.name for info in ada.membership.nodes()}
-    assert nodes == {ada.id: "n0"} | {one.id: f"tower-{one.id.hex()[:4]}" for one in (ben, eve)}
+    assert nodes == {ada.id: "n0"} | {person.id: f"tower-{person.id.hex()[:4]}" for person in (ben, eve)}
     assert error_codes([lambda: ben.core.administering.rename_member(member_of(ben, ben), "m0")]) == [
         "name_taken"
     ]
@@ -543,7 +543,7 @@ def test_joiner_with_taken_name_gets_suffix() -> None:
     group.synchronize()
     eve = group.join()
     assert list(group.roles()) == ["m0", "m2", f"m2-{member_of(ada, eve).hex()[:4]}"]
-    assert [ada.membership.roster.unique_names[one.id] for one in (ben, eve)] == [
+    assert [ada.membership.roster.unique_names[person.id] for person in (ben, eve)] == [
         "n2",
         f"n2-{eve.id.hex()[:4]}",
     ]
@@ -608,7 +608,7 @@ def test_membership_proof_includes_records_that_void_an_action() -> None:
     assert newcomer is not None
     alone = MembershipNode(group.world, "alone", group.world.generate_key(), group.world.generate_key())
     alone.core.record_set.receive(
-        [one.signed for one in other.membership.membership_proof(other.id, newcomer.id)]
+        [record.signed for record in other.membership.membership_proof(other.id, newcomer.id)]
     )
     alone.refresh()
     assert alone.membership.node(newcomer.id) is not None
@@ -648,11 +648,16 @@ def test_nodes_per_member_are_limited() -> None:
     ada = group.people[0]
     own = member_of(group.people[0], group.people[0])
     all_of_her = [ada, *(group.join(member=own) for _ in range(3))]
-    assert [ada.membership.is_within_node_limit(one.id, 3) for one in all_of_her] == [True, True, True, False]
+    assert [ada.membership.is_within_node_limit(node.id, 3) for node in all_of_her] == [
+        True,
+        True,
+        True,
+        False,
+    ]
     claim = make_signed_claim(group, group.create_join_token(ada, member=own))
     bounds = [MembershipConfig(nodes_per_member_max=most) for most in (4, 5)]
     judged = (validate_join(ada.membership, claim, claim.node, bound, group.world.now) for bound in bounds)
-    assert [one.code for one in judged] == ["too_many_computers", ""]
+    assert [verdict.code for verdict in judged] == ["too_many_computers", ""]
 
 
 def test_invalid_rename_with_the_highest_revision_does_not_block_later_ones() -> None:

@@ -77,7 +77,7 @@ def test_message_to_self_and_other_member_is_delivered(group: SimGroup) -> None:
     group.run(2.0)
     for node, own in ((group[0], True), (group[1], False)):
         found = group.call(node, ListMessages())
-        assert isinstance(found, MessagePage) and [one.id for one in found.messages] == [sent.message]
+        assert isinstance(found, MessagePage) and [message.id for message in found.messages] == [sent.message]
         found = group.call(node, ListMessages(sent=True))
         assert isinstance(found, MessagePage) and bool(found.messages) == own
 
@@ -150,7 +150,7 @@ def test_send_after_restart_waits_until_topic_is_writable(group: SimGroup) -> No
     assert isinstance(asked.result, MessageSent) and asked.result.copies == 1
     group.restart(group[1])
     mailbox = group[1].core.mailbox
-    group.run_until(lambda: [one.read for one in mailbox.inbox(0)] == [False], 15.0, "it came")
+    group.run_until(lambda: [message.read for message in mailbox.inbox(0)] == [False], 15.0, "it came")
 
 
 def test_topics_that_no_peer_holds_become_writable_after_timeout(group: SimGroup) -> None:

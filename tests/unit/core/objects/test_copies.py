@@ -352,12 +352,12 @@ def test_repair_in_progress_is_not_started_twice() -> None:
 def test_only_non_urgent_repair_is_rate_limited() -> None:
     world = RepairHarness()
     objects = [ObjectId(bytes([number]) * 32) for number in range(4)]
-    for one in objects:
-        world.holdings.add(one, SIZE)
-        world.reconcile((A, B), object=one)
+    for object_id in objects:
+        world.holdings.add(object_id, SIZE)
+        world.reconcile((A, B), object=object_id)
     recipients = []
-    for one in objects:
-        world.reconcile((A, B), LATER, object=one)
+    for object_id in objects:
+        world.reconcile((A, B), LATER, object=object_id)
         recipients.append(world.on_request())
     assert recipients == [[C], [C], [], []], "a burst, and a debt"
     world.reconcile((A,), LATER, object=objects[2])
@@ -419,7 +419,7 @@ def test_only_excess_is_deleted_and_never_objects_in_use() -> None:
     other = ObjectId(b"p" * 32)
     world.holdings.add(other, SIZE)
     world.excess_bytes = SIZE
-    both = [ObjectCopyCount(one, SIZE, ALL, (A, B, C, D), False) for one in (OBJECT, other)]
+    both = [ObjectCopyCount(object_id, SIZE, ALL, (A, B, C, D), False) for object_id in (OBJECT, other)]
     world.repair.reconcile(both, START)
     assert world.on_forgotten() == [OBJECT]
     world.reconcile((A, B, C, D), in_use=True)
@@ -447,8 +447,8 @@ def test_partial_copy_is_completed_only_where_needed() -> None:
 def test_counting_window_rotates_through_all_objects() -> None:
     world = RepairHarness()
     objects = [ObjectId(bytes([number]) * 32) for number in range(5)]
-    for one in objects:
-        world.holdings.add(one, 1)
+    for object_id in objects:
+        world.holdings.add(object_id, 1)
     seen: dict[ObjectId, None] = {}
     for _ in range(3):
         window = world.repair.next_batch(objects)
@@ -489,4 +489,4 @@ def test_copy_on_node_that_fails_during_placement_is_not_counted() -> None:
     world.placing.on_response(D, StoreCopyResponse(OBJECT, nonce, True), START)
     assert placed == []
     world.placing.on_response(E, StoreCopyResponse(OBJECT, nonce, True), START)
-    assert [one.holders for one in placed] == [(A, D, E)]
+    assert [placement.holders for placement in placed] == [(A, D, E)]

@@ -287,9 +287,9 @@ def test_nodes_with_same_records_converge(
             node.put(path, str(content), turn, replace=True)
         for first, second, _ in meetings[turn : turn + 1]:
             nodes[first].sync_from(nodes[second])
-    for one in last:
+    for receiver in last:
         for other in last:
-            nodes[one].sync_from(nodes[other])
+            nodes[receiver].sync_from(nodes[other])
     views = [[node.names.find(path) for path in "ab"] for node in nodes]
     assert views[0] == views[1] == views[2]
     assert nodes[0].names.referenced() == nodes[1].names.referenced()

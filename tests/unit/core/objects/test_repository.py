@@ -61,9 +61,9 @@ class ObjectRequestHarness:
         self.holdings = LocalObjects([])
         self.holdings.add(OBJECT, 10, own=True)
         config = CoreConfig()
-        self.placing = CopyPlacer(config.copies, self.outbox, lambda one: one in self.here)
+        self.placing = CopyPlacer(config.copies, self.outbox, lambda node: node in self.here)
         self.counting = CopyCounter(
-            NodeId(ME.public), config.copies, self.outbox, LocalObjects([]), lambda one: list(self.here)
+            NodeId(ME.public), config.copies, self.outbox, LocalObjects([]), lambda object_id: list(self.here)
         )
         context = Context(
             identity=NodeIdentity(cast(Any, b"g" * 32), ME),
@@ -105,8 +105,8 @@ class ObjectRequestHarness:
     def nodes(self) -> tuple[NodeId, ...]:
         return (NodeId(ME.public), node(1), node(2))
 
-    def owner_of(self, one: NodeId) -> MemberId:
-        return MemberId(one)
+    def owner_of(self, node: NodeId) -> MemberId:
+        return MemberId(node)
 
     def bind(
         self, named: ObjectNameBody, author: MemberId, expected: ObjectId | None, *, replace: bool

@@ -31,40 +31,40 @@ def node(seed: int = 1) -> EchoTracker:
 
 @given(st.integers(0, 2**32), st.floats(0.0, 1e8))
 def test_echoed_nonce_proves_that_peer_receives(seed: int, now_s: float) -> None:
-    one = node(seed)
+    tracker = node(seed)
     other = node(seed + 1)
-    other.on_frame(ME, one.make_proof(PEER, at(now_s)), at(now_s))
+    other.on_frame(ME, tracker.make_proof(PEER, at(now_s)), at(now_s))
     assert other.age_s(ME, now_s) == inf, "it was told nothing that it said itself"
-    one.on_frame(PEER, other.make_proof(ME, at(now_s + 1.0)), at(now_s + 1.2))
-    assert one.age_s(PEER, now_s + 1.2) == 0.0
+    tracker.on_frame(PEER, other.make_proof(ME, at(now_s + 1.0)), at(now_s + 1.2))
+    assert tracker.age_s(PEER, now_s + 1.2) == 0.0
 
 
 def test_proof_ages_when_peer_sends_but_stops_receiving() -> None:
-    one = node()
+    tracker = node()
     other = node(2)
-    other.on_frame(ME, one.make_proof(PEER, at(10.0)), at(10.0))
+    other.on_frame(ME, tracker.make_proof(PEER, at(10.0)), at(10.0))
     for tenth in range(100, 300):
         now = at(tenth / 10)
-        one.on_frame(PEER, other.make_proof(ME, now), now)
-    assert one.age_s(PEER, 29.9) == pytest.approx(19.9)
+        tracker.on_frame(PEER, other.make_proof(ME, now), now)
+    assert tracker.age_s(PEER, 29.9) == pytest.approx(19.9)
 
 
 def test_stale_foreign_and_guessed_echoes_are_ignored() -> None:
-    one = node()
-    old = one.make_proof(PEER, at(10.0)).nonce
+    tracker = node()
+    old = tracker.make_proof(PEER, at(10.0)).nonce
     later = at(10.0 + ECHO_S + 1.0)
-    newest = one.make_proof(PEER, later).nonce
+    newest = tracker.make_proof(PEER, later).nonce
     for wrong in (old, 0, newest % NONCE_MAX + 1, (newest + NONCE_MAX // 2) % NONCE_MAX + 1):
-        one.on_frame(PEER, LivenessProof(7, wrong), later)
-    assert one.age_s(PEER, later.boot_s) == inf
+        tracker.on_frame(PEER, LivenessProof(7, wrong), later)
+    assert tracker.age_s(PEER, later.boot_s) == inf
 
 
 def test_proof_state_is_dropped_with_link() -> None:
-    one = node()
-    one.on_frame(PEER, LivenessProof(7, one.make_proof(PEER, at(1.0)).nonce), at(1.0))
-    assert one.make_proof(PEER, at(1.0)).echo == 7
-    one.forget(PEER)
-    assert one.age_s(PEER, 1.0) == inf and one.make_proof(PEER, at(1.0)).echo == 0
+    tracker = node()
+    tracker.on_frame(PEER, LivenessProof(7, tracker.make_proof(PEER, at(1.0)).nonce), at(1.0))
+    assert tracker.make_proof(PEER, at(1.0)).echo == 7
+    tracker.forget(PEER)
+    assert tracker.age_s(PEER, 1.0) == inf and tracker.make_proof(PEER, at(1.0)).echo == 0
 
 
 def test_frame_envelope_takes_four_bytes() -> None:

@@ -42,8 +42,8 @@ def make_lossy_group(
 
 def views_agree(group: SimGroup) -> bool:
     """Return whether every running node sees exactly the running nodes as online."""
-    here = tuple(sorted(one.node for one in group.get_up_hosts()))
-    return all(one.core.presence.present() == here for one in group.get_up_hosts())
+    here = tuple(sorted(host.node for host in group.get_up_hosts()))
+    return all(host.core.presence.present() == here for host in group.get_up_hosts())
 
 
 def first_reports(
@@ -124,11 +124,11 @@ def test_partition_marks_other_side_absent_and_heals(size: int, cut_off: int) ->
     group.partition(*sides)
 
     def sees_only_its_side(side: Sequence[SimHost]) -> bool:
-        return all(one.core.presence.present() == tuple(sorted(each.node for each in side)) for one in side)
+        return all(host.core.presence.present() == tuple(sorted(peer.node for peer in side)) for host in side)
 
     since_s = group.world.now_s
     group.run_until(lambda: all(map(sees_only_its_side, sides)), 30.0)
-    names = [one.name for one in sides[0]]
+    names = [host.name for host in sides[0]]
     assert all((who in names) != (about in names) for who, about in first_reports(group, OFFLINE, since_s))
     group.run(20.0)
     group.heal()
@@ -143,10 +143,10 @@ def test_partition_marks_other_side_absent_and_heals(size: int, cut_off: int) ->
 @pytest.mark.parametrize("both_ways", [False, True])
 def test_nodes_without_direct_path_stay_online_through_others(both_ways: bool) -> None:
     group = make_lossy_group(6)
-    one, other = group.hosts[:2]
-    group.block_one_way([one], [other])
+    host, other = group.hosts[:2]
+    group.block_one_way([host], [other])
     if both_ways:
-        group.block_one_way([other], [one])
+        group.block_one_way([other], [host])
     since_s = group.world.now_s
     group.run(120.0)
     # The other watchers still receive its heartbeats, so no node is even suspected.
@@ -226,12 +226,14 @@ def test_contribution_change_spreads_by_gossip_or_anti_entropy() -> None:
     node = group[0]
 
     def known_to_all(agent: AgentKind) -> bool:
-        return all(node.node in one.core.presence.nodes_with_agent(agent) for one in group.hosts)
+        return all(node.node in host.core.presence.nodes_with_agent(agent) for host in group.hosts)
 
     less = msgspec.structs.replace(DEFAULT_CONTRIBUTION, agents=(AgentKind.USER,))
     node.contribute(less)
     group.run(2.0)
-    assert not any(node.node in one.core.presence.nodes_with_agent(AgentKind.EXECUTOR) for one in group.hosts)
+    assert not any(
+        node.node in host.core.presence.nodes_with_agent(AgentKind.EXECUTOR) for host in group.hosts
+    )
     assert views_agree(group)
     lost = group.network.add_rule(MessageLossRule((PresenceUpdate, *Multicast.MESSAGES)))
     node.contribute(DEFAULT_CONTRIBUTION)
@@ -248,8 +250,8 @@ def test_only_group_agents_watch_and_sole_agent_is_watched() -> None:
     watcher = group[0]
     watcher.contribute(DEFAULT_CONTRIBUTION)
     group.run(3.0)
-    for one in group.hosts[1:]:
-        assert one.core.presence.watchers_of(one.node) == (watcher.node,)
+    for host in group.hosts[1:]:
+        assert host.core.presence.watchers_of(host.node) == (watcher.node,)
     assert len(watcher.core.presence.watchers_of(watcher.node)) == 4
     group[5].power_off()
     group.run_until(lambda: views_agree(group), 6.0)
@@ -263,16 +265,16 @@ def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
     ears = EffectRecorder(group)
     seconds = 60.0
     group.run(seconds)
-    each = len(group.hosts) * seconds
+    node_seconds = len(group.hosts) * seconds
     messages = [message for *_, message in ears.record_outbound(*PRESENCE_MESSAGES)]
     beats = [message for message in messages if isinstance(message, Heartbeat | Probe)]
     payload = sum(len(group[0].core.codec.encode(message)) for message in messages)
-    links = sum(len(one.core.presence._links._kept) for one in group.hosts) / len(group.hosts)
-    assert 4.0 <= len(beats) / each <= 4.8
-    assert (len(messages) - len(beats)) / each <= 0.2
+    links = sum(len(host.core.presence._links._kept) for host in group.hosts) / len(group.hosts)
+    assert 4.0 <= len(beats) / node_seconds <= 4.8
+    assert (len(messages) - len(beats)) / node_seconds <= 0.2
     assert links <= 8.5
     # iroh adds 48 bytes per second for each link that presence keeps open.
-    assert ((payload + UDP_AND_QUIC_BYTES * len(messages)) / each + 48 * links) * 8 <= 8000
+    assert ((payload + UDP_AND_QUIC_BYTES * len(messages)) / node_seconds + 48 * links) * 8 <= 8000
 
 
 @pytest.mark.extended
@@ -282,19 +284,19 @@ def test_partners_exchange_liveness_proofs_every_second() -> None:
     executor = group[9]
 
     def pair(purpose: str, *, ended: bool = False) -> None:
-        for one, other in ((master, executor), (executor, master)):
-            one.core.presence.set_partners(purpose, [] if ended else [other.node], one.clock.now())
+        for host, other in ((master, executor), (executor, master)):
+            host.core.presence.set_partners(purpose, [] if ended else [other.node], host.clock.now())
 
-    def heard_age_s(one: SimHost, other: SimHost) -> float | None:
-        return one.core.presence.last_contact_age_s(other.node, one.clock.boot_s())
+    def heard_age_s(host: SimHost, other: SimHost) -> float | None:
+        return host.core.presence.last_contact_age_s(other.node, host.clock.boot_s())
 
     pair("a test")
     group.run(3.0)
     for _ in range(60):
         group.run(1.0)
-        for one, other in ((master, executor), (executor, master)):
-            assert one.core.presence.echo_age_s(other.node, one.clock.boot_s()) < 4.5
-            assert heard_age_s(one, other) < 3.2
+        for host, other in ((master, executor), (executor, master)):
+            assert host.core.presence.echo_age_s(other.node, host.clock.boot_s()) < 4.5
+            assert heard_age_s(host, other) < 3.2
     # The pairing lasts until its last purpose ends.
     pair("another")
     pair("a test", ended=True)
@@ -375,8 +377,8 @@ def test_conflicting_announcement_with_reused_number_is_superseded(told_by: str)
             other, node.node, PresenceUpdate((), (sign_announcement(node.settings.identity, former),))
         )
     group.run(5.0)
-    for one in group.hosts:
-        now = one.core.presence.entry(node.node).announcement
+    for host in group.hosts:
+        now = host.core.presence.entry(node.node).announcement
         assert (now.revision, now.contribution) == (former.revision + 1, former.contribution)
 
 
@@ -412,7 +414,7 @@ def test_views_converge_after_any_fault_sequence(
     for fault, first, second, wait_s in faults:
         node = group[first]
         other = group[second]
-        rest = [one for one in group.hosts if one not in (node, other)]
+        rest = [host for host in group.hosts if host not in (node, other)]
         match fault:
             case "power off":
                 node.power_off()
@@ -442,5 +444,5 @@ def test_views_converge_after_any_fault_sequence(
     group.restart(*group.hosts)
     # After a partition heals, each side dials the other at random intervals of about 10 to 60 s.
     group.run_until(lambda: views_agree(group), 240.0)
-    group.run_until(lambda: len({one.core.presence._table.digest() for one in group.hosts}) == 1, 240.0)
+    group.run_until(lambda: len({host.core.presence._table.digest() for host in group.hosts}) == 1, 240.0)
     assert views_agree(group)

@@ -41,7 +41,7 @@ def run_exchange(group: Any) -> list[str]:
 
 
 def session_results(box: Any) -> list[tuple[bool, bool]]:
-    return [(one.equal, one.complete) for one in box.ended]
+    return [(result.equal, result.complete) for result in box.ended]
 
 
 def test_nodes_in_sync_exchange_two_messages(lab: ModuleType) -> None:
@@ -97,7 +97,7 @@ def test_delta_respects_byte_limit(lab: ModuleType) -> None:
         if isinstance(message, RecordsDelta):
             sizes.append([len(record.payload) for record in message.records])
         group.perform_all()
-    assert [len(one) for one in sizes] == [2, 2, 2, 1, 1], "the large one travels, alone"
+    assert [len(batch) for batch in sizes] == [2, 2, 2, 1, 1], "the large one travels, alone"
     assert session_results(second) == [(True, True)]
 
 
@@ -110,7 +110,7 @@ def test_truncated_delta_advances_frontier_to_last_record(lab: ModuleType) -> No
     while not lab.contents(second.book):
         group.deliver()
         group.perform_all()
-    assert [one.number for one in second.book.summary((NOTES,))] == [3]
+    assert [frontier.number for frontier in second.book.summary((NOTES,))] == [3]
     group.wire.clear()
     group.pass_time(60)
     assert session_results(first) == session_results(second) == [(False, False)]
@@ -521,7 +521,7 @@ def test_rejected_inventory_record_does_not_advance_frontier(lab: ModuleType) ->
     first.receive(second.id, RecordsDelta(session, (), ()))
     first.receive(second.id, InventoryResponse(session, name, 0, 3, entries, False))
     first.receive(second.id, RecordsDelta(session, (), (good[0].signed, bad, good[2].signed), 3))
-    assert {one.log: one.number for one in first.book.summary((NOTES,))}[name] == 1
+    assert {frontier.log: frontier.number for frontier in first.book.summary((NOTES,))}[name] == 1
 
 
 def test_complete_inventory_advances_frontier(lab: ModuleType) -> None:
@@ -532,4 +532,4 @@ def test_complete_inventory_advances_frontier(lab: ModuleType) -> None:
     first.receive(second.id, RecordsDelta(session, (), ()))
     first.receive(second.id, InventoryResponse(session, name, 0, 7, (7).to_bytes(8) + seven.digest, False))
     first.receive(second.id, RecordsDelta(session, (), (seven.signed,), 1))
-    assert {one.log: one.number for one in first.book.summary((NOTES,))}[name] == 7
+    assert {frontier.log: frontier.number for frontier in first.book.summary((NOTES,))}[name] == 7

@@ -25,7 +25,7 @@ def numbers(book: RecordSet) -> list[int]:
 
 
 def frontier(book: RecordSet) -> list[int]:
-    return [one.number for one in book.summary((NOTES,))]
+    return [entry.number for entry in book.summary((NOTES,))]
 
 
 def log_name_of(record: Record) -> bytes:
@@ -137,20 +137,20 @@ def test_causal_order_overrides_stamps(lab: ModuleType) -> None:
     new = lab.forge(2, 1, lab.key("a"), b"new", stamp=Stamp(1), seen={lab.log_of(1): 1})
     book.receive([old.signed, new.signed])
     assert book.concurrent(NOTES, lab.key("a")) == (new,)
-    assert book.versions(NOTES, lab.key("a")) == tuple(sorted((old, new), key=lambda one: one.log))
+    assert book.versions(NOTES, lab.key("a")) == tuple(sorted((old, new), key=lambda record: record.log))
 
 
 def test_causal_order_is_transitive(lab: ModuleType) -> None:
     """Record b has seen a, and c has seen b, so c supersedes a in any order of arrival."""
-    one = lab.make_book(1)
-    two = lab.make_book(2)
-    three = lab.make_book(3)
+    first = lab.make_book(1)
+    second = lab.make_book(2)
+    third = lab.make_book(3)
     about = lab.key("a")
-    (a,), _ = one.write(NOTES, [(about, b"a")], lab.instant())
-    two.receive([a.signed])
-    (b,), _ = two.write(NOTES, [(about, b"b")], lab.instant())
-    three.receive([b.signed])
-    (c,), _ = three.write(NOTES, [(about, b"c")], lab.instant())
+    (a,), _ = first.write(NOTES, [(about, b"a")], lab.instant())
+    second.receive([a.signed])
+    (b,), _ = second.write(NOTES, [(about, b"b")], lab.instant())
+    third.receive([b.signed])
+    (c,), _ = third.write(NOTES, [(about, b"c")], lab.instant())
     # Node three never received a and knows of it only through b. It references only logs that it has received
     # itself.
     four = lab.make_book(4)
@@ -171,10 +171,10 @@ def test_false_seen_claim_is_not_propagated(lab: ModuleType) -> None:
 
 def test_cyclic_seen_claims_still_have_winner(lab: ModuleType) -> None:
     book = lab.make_book()
-    one = lab.forge(1, 1, lab.key("a"), seen={lab.log_of(2): 1}, stamp=Stamp(1))
-    two = lab.forge(2, 1, lab.key("a"), seen={lab.log_of(1): 1}, stamp=Stamp(2))
-    book.receive([one.signed, two.signed])
-    assert book.concurrent(NOTES, lab.key("a")) == (two, one)
+    first = lab.forge(1, 1, lab.key("a"), seen={lab.log_of(2): 1}, stamp=Stamp(1))
+    second = lab.forge(2, 1, lab.key("a"), seen={lab.log_of(1): 1}, stamp=Stamp(2))
+    book.receive([first.signed, second.signed])
+    assert book.concurrent(NOTES, lab.key("a")) == (second, first)
 
 
 # Tombstones.
@@ -230,8 +230,8 @@ def test_segment_advances_frontier_over_superseded_records(lab: ModuleType) -> N
 def test_unsigned_segment_claim_does_not_advance_frontier(lab: ModuleType) -> None:
     """The segment claims more records than the author ever signed."""
     book = lab.make_book()
-    one = lab.forge(1, 1, lab.key("a"))
-    book.receive([one.signed], (LogSegment(log_name_of(one), 0, 10**9),), (NOTES,))
+    record = lab.forge(1, 1, lab.key("a"))
+    book.receive([record.signed], (LogSegment(log_name_of(record), 0, 10**9),), (NOTES,))
     assert frontier(book) == [1]
     book.receive([], (LogSegment(b"?" * 16, 0, 10**9),), (NOTES,))
     assert frontier(book) == [1]
@@ -239,10 +239,12 @@ def test_unsigned_segment_claim_does_not_advance_frontier(lab: ModuleType) -> No
 
 def test_segment_with_forged_record_does_not_advance_frontier(lab: ModuleType) -> None:
     book = lab.make_book()
-    one = lab.forge(1, 1, lab.key("a"))
-    three = lab.forge(1, 3, lab.key("c"))
+    first = lab.forge(1, 1, lab.key("a"))
+    third = lab.forge(1, 3, lab.key("c"))
     bad = lab.tamper(lab.forge(1, 2, lab.key("b")), body=b"forged")
-    received = book.receive([one.signed, bad, three.signed], (LogSegment(log_name_of(one), 0, 3),), (NOTES,))
+    received = book.receive(
+        [first.signed, bad, third.signed], (LogSegment(log_name_of(first), 0, 3),), (NOTES,)
+    )
     assert received.rejected == 1
     assert numbers(book) == [1, 3]
     assert frontier(book) == [1]
@@ -399,20 +401,20 @@ def test_topic_must_be_registered_once_before_use(lab: ModuleType) -> None:
 
 def test_duplicates_are_not_persisted_again(lab: ModuleType) -> None:
     book = lab.make_book()
-    one = lab.forge(1, 1, lab.key("a"))
-    assert book.receive([one.signed, one.signed]).changes and len(book._outbox.drain()) == 1
-    assert book.receive([one.signed]).changes == [] and book._outbox.drain() == []
+    record = lab.forge(1, 1, lab.key("a"))
+    assert book.receive([record.signed, record.signed]).changes and len(book._outbox.drain()) == 1
+    assert book.receive([record.signed]).changes == [] and book._outbox.drain() == []
 
 
 def test_record_superseded_in_same_batch_is_not_persisted(lab: ModuleType) -> None:
     book = lab.make_book()
-    one = lab.forge(1, 1, lab.key("a"), b"1")
-    two = lab.forge(1, 2, lab.key("a"), b"2", seen={lab.log_of(1): 1})
-    book.receive([one.signed, two.signed])
+    first = lab.forge(1, 1, lab.key("a"), b"1")
+    second = lab.forge(1, 2, lab.key("a"), b"2", seen={lab.log_of(1): 1})
+    book.receive([first.signed, second.signed])
     (effect,) = book._outbox.drain()
     assert isinstance(effect, Persist)
     records = [write for write in effect.writes if not isinstance(write, StoreLocalEntry)]
-    assert records == [StoreRecord(NOTES, storage_key(two.signed), two.signed)]
+    assert records == [StoreRecord(NOTES, storage_key(second.signed), second.signed)]
 
 
 def test_restart_restores_records_frontiers_and_counters(lab: ModuleType) -> None:
@@ -454,7 +456,7 @@ def test_disk_corruption_is_reported_and_resets_frontiers(lab: ModuleType, damag
             durable.apply(effect.writes)
     assert place not in durable.records
     assert not any(name.startswith("records/frontier/") for name in durable.local_entries)
-    by_log = {one.log: one.number for one in again.summary((NOTES,))}
+    by_log = {entry.log: entry.number for entry in again.summary((NOTES,))}
     assert by_log[log_name_of(theirs[0])] == 1, "of 1 and 3, only 1 is contiguous"
     (fresh,), _ = again.write(NOTES, [(lab.key("own"), b"y")], lab.instant())
     assert fresh.number == 1, "nobody knows which own records are lost: a new log"
@@ -577,7 +579,7 @@ def test_late_echo_of_own_records_is_not_fork(lab: ModuleType) -> None:
     first.write("a", b"1")
     (early,) = first.book.all_records(NOTES)
     first.write("a", b"2")
-    first.book.receive([early.signed, *[one.signed for one in first.book.all_records(NOTES)]])
+    first.book.receive([early.signed, *[record.signed for record in first.book.all_records(NOTES)]])
     first.write("a", b"3")
     group.run()
     assert [record.number for record in first.book.all_records(NOTES)] == [3]

@@ -50,13 +50,13 @@ def test_quota_result_is_independent_of_arrival_order(seed: int, lab: ModuleType
         deliver_in_batches(book, records, lab, rng)
         kept.append((lab.contents(book), book.content_hash(lab.TOPIC)))
         assert book.rejections["over_quota"] > 0
-    assert all(one == kept[0] for one in kept)
+    assert all(outcome == kept[0] for outcome in kept)
     logs = {log for log, *_ in kept[0][0]}
     assert len(logs) == 2
     for log in logs:
         mine = [(number, about) for of, number, about, _ in kept[0][0] if of == log]
         subjects = [about.subject for _, about in mine]
-        assert len(set(subjects)) <= 3 and max(subjects.count(one) for one in subjects) <= 2
+        assert len(set(subjects)) <= 3 and max(subjects.count(subject) for subject in subjects) <= 2
         assert all(number <= 12 for number, _ in mine)
 
 
@@ -72,12 +72,12 @@ def test_nodes_converge_after_flood_and_honest_writes_survive(seed: int, lab: Mo
     pair.run()
     for _ in range(2):
         pair.meet(*pair.boxes)
-    one, other = pair.boxes
-    assert lab.contents(one.book) == lab.contents(other.book)
-    assert one.book.fingerprint((lab.TOPIC,)) == other.book.fingerprint((lab.TOPIC,))
-    assert [record.body for record in other.book.versions(lab.TOPIC, lab.key("honest"))] == [b"kept"]
-    assert one.ended[-1].equal
-    assert "records_rejected" not in one.notices + other.notices
+    first_box, second_box = pair.boxes
+    assert lab.contents(first_box.book) == lab.contents(second_box.book)
+    assert first_box.book.fingerprint((lab.TOPIC,)) == second_box.book.fingerprint((lab.TOPIC,))
+    assert [record.body for record in second_box.book.versions(lab.TOPIC, lab.key("honest"))] == [b"kept"]
+    assert first_box.ended[-1].equal
+    assert "records_rejected" not in first_box.notices + second_box.notices
 
 
 def test_quota_violation_is_reported_once_with_author(lab: ModuleType) -> None:
@@ -242,7 +242,7 @@ def test_retention_enforces_byte_limit_per_author(lab: ModuleType) -> None:
     for place in range(30):
         (record,), _ = book.write(lab.TOPIC, [(lab.key("a"), bytes(900))], lab.instant())
         other.receive([record.signed])
-        assert sum(one.size for one in book.all_records(lab.TOPIC)) <= 5000 + 300
+        assert sum(record.size for record in book.all_records(lab.TOPIC)) <= 5000 + 300
         assert lab.contents(other) == lab.contents(book), place
     assert len(lab.contents(book)) == 4
     book.write(lab.TOPIC, [(lab.key("a"), bytes(20_000))], lab.instant())

@@ -47,7 +47,7 @@ class FakeMembership:
         self.names = {ADA: "ada", BEN: "ben", EVE: "eve"}
 
     def members(self) -> tuple[MemberInfo, ...]:
-        return tuple(self._info(one) for one in sorted(self.names))
+        return tuple(self._info(member) for member in sorted(self.names))
 
     def _info(self, member: MemberId) -> MemberInfo:
         return MemberInfo(member, self.names[member], self.roles[member], 0)
@@ -75,7 +75,7 @@ NOW = Instant(0.0, 0.0)
 
 def services(concluded: Sequence[Any]) -> list[ServiceId]:
     """Return the IDs of the services that changed."""
-    return [service for one in concluded for service in one.services]
+    return [service for conclusion in concluded for service in conclusion.services]
 
 
 class CatalogNode:

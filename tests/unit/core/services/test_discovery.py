@@ -74,7 +74,7 @@ class UserAgentHarness:
 
     def deliver(self, *about: Any) -> None:
         """Dispatch a peer message, a timer or a request to the agent."""
-        (handler,) = next(self.handlers[type(one)] for one in about if type(one) in self.handlers)
+        (handler,) = next(self.handlers[type(subject)] for subject in about if type(subject) in self.handlers)
         handler(*about)
 
     def nodes_with_agent(self, agent: AgentKind) -> tuple[NodeId, ...]:
@@ -86,25 +86,25 @@ class UserAgentHarness:
     def nodes(self) -> tuple[NodeId, ...]:
         return (ME, node(1), node(2))
 
-    def is_present(self, one: NodeId) -> bool:
-        return one in self.here
+    def is_present(self, node_id: NodeId) -> bool:
+        return node_id in self.here
 
-    def has_link(self, one: NodeId, other: NodeId) -> bool:
+    def has_link(self, node_id: NodeId, other: NodeId) -> bool:
         return True
 
-    def unlinked_from(self, one: NodeId) -> tuple[NodeId, ...]:
+    def unlinked_from(self, node_id: NodeId) -> tuple[NodeId, ...]:
         return ()
 
     def missing_links(self) -> tuple[tuple[NodeId, NodeId], ...]:
         return ()
 
-    def entry(self, one: NodeId) -> Any:
-        return SimpleNamespace(announcement=SimpleNamespace(disk_full=one in self.full))
+    def entry(self, node_id: NodeId) -> Any:
+        return SimpleNamespace(announcement=SimpleNamespace(disk_full=node_id in self.full))
 
-    def owner_of(self, one: NodeId) -> MemberId:
-        return MemberId(one)
+    def owner_of(self, node_id: NodeId) -> MemberId:
+        return MemberId(node_id)
 
-    def role_of(self, one: NodeId) -> Role:
+    def role_of(self, node_id: NodeId) -> Role:
         return Role.MEMBER
 
     def service(self, service: ServiceId) -> Service | None:
@@ -154,7 +154,7 @@ def test_non_master_redirects_and_is_trusted_only_as_fallback() -> None:
     world = UserAgentHarness([node(1), node(2), node(3)])
     world.agent.watch(SERVICE, NOW)
     first, second = world.asked()
-    (master,) = (one for one in world.here if one not in (first, second))
+    (master,) = (node_id for node_id in world.here if node_id not in (first, second))
     # Unsolicited responses are ignored.
     for unasked in (located(1), located(1, authoritative=False, master=first)):
         world.deliver(master, unasked, NOW)
@@ -200,7 +200,7 @@ def test_new_master_is_found_before_old_one_is_reported_absent() -> None:
     world.agent.report_failure(SERVICE, ReplicaId(b"\x01" * 16), NOW.later(2.0))
     asked = world.asked()
     assert len(asked) > 1 and asked[0] == master
-    successor = next(one for one in world.here if one not in asked)
+    successor = next(node_id for node_id in world.here if node_id not in asked)
     # Many requests fail at the same time, but the group is queried only once.
     world.agent.report_failure(SERVICE, ReplicaId(b"\x01" * 16), NOW.later(2.1))
     assert world.asked() == []

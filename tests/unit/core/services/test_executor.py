@@ -33,11 +33,11 @@ class OrderHarness:
             4, contribution=msgspec.structs.replace(DEFAULT_CONTRIBUTION, agents=agents)
         )
         self.service: ServiceId = self.group.deploy("web", replicas=1)
-        self.executor, self.one, self.other, _ = self.group.hosts
+        self.executor, self.low_master, self.high_master, _ = self.group.hosts
         self.ears = EffectRecorder(self.group)
         self.number = 0
-        self.low = Ballot(1, 3, 5, self.one.node)
-        self.high = Ballot(1, 4, 1, self.other.node)
+        self.low = Ballot(1, 3, 5, self.low_master.node)
+        self.high = Ballot(1, 4, 1, self.high_master.node)
 
     def offer(self, by: SimHost, ballot: Ballot) -> None:
         self.number += 1
@@ -60,49 +60,55 @@ def orders() -> OrderHarness:
 
 
 def test_orders_are_checked_by_ballot_sender_and_liveness_proof(orders: OrderHarness) -> None:
-    one = orders.one
-    other = orders.other
+    low_master = orders.low_master
+    high_master = orders.high_master
     low = orders.low
     high = orders.high
-    orders.group.block_one_way([orders.executor], [one])
+    orders.group.block_one_way([orders.executor], [low_master])
     orders.group.run(4.0)
-    assert orders.code("offer", one, low) == "echo", "who does not hear it may have been replaced long ago"
+    assert orders.code("offer", low_master, low) == "echo", (
+        "who does not hear it may have been replaced long ago"
+    )
     orders.group.heal()
     orders.group.run(3.0)
-    assert orders.code("offer", other, low) == "not_its_ballot"
+    assert orders.code("offer", high_master, low) == "not_its_ballot"
     assert not orders.executor.environment.replicas
-    assert orders.code("offer", other, high) == ""
+    assert orders.code("offer", high_master, high) == ""
     orders.group.run_until(lambda: orders.executor.is_serving(orders.service), 2.0)
     for _ in range(2):
-        assert [orders.code(kind, one, low) for kind in ("offer", "stop")] == ["lower_ballot"] * 2
+        assert [orders.code(kind, low_master, low) for kind in ("offer", "stop")] == ["lower_ballot"] * 2
         assert orders.executor.is_serving(orders.service)
         orders.executor.kill()
         orders.executor.start()
         orders.group.run(3.0)
-    assert orders.code("stop", one, Ballot(1, 4, 2, one.node)) == ""
+    assert orders.code("stop", low_master, Ballot(1, 4, 2, low_master.node)) == ""
     assert not orders.executor.environment.replicas
-    assert orders.code("offer", other, high) == "lower_ballot"
+    assert orders.code("offer", high_master, high) == "lower_ballot"
 
 
 def test_ballot_is_persisted_before_use_when_offers_overlap(orders: OrderHarness) -> None:
     """Regression (chaos seed 201552): the executor obeyed the second ballot without ever persisting it."""
-    orders.offer(orders.one, orders.low)
-    orders.offer(orders.other, orders.high)
+    orders.offer(orders.low_master, orders.low)
+    orders.offer(orders.high_master, orders.high)
     orders.group.run(1.0)
-    assert orders.code("stop", orders.other, orders.high) == ""
+    assert orders.code("stop", orders.high_master, orders.high) == ""
     cell = orders.executor.disk.read_entry(f"obeyed-ballot/{orders.service.hex()}")
     assert cell is not None and msgspec.msgpack.decode(cell, type=Ballot) == orders.high
 
 
 def test_replica_is_reported_to_master_whose_ballot_is_not_yet_persisted(orders: OrderHarness) -> None:
     """Regression (chaos seed 38187): the report omitted the replica, so the master offered it again."""
-    assert orders.code("offer", orders.one, orders.low) == ""
+    assert orders.code("offer", orders.low_master, orders.low) == ""
     orders.executor.disk.speed = DiskSpeed(flush_s=1.0, slow_probability=0.0)
-    orders.offer(orders.other, orders.high)
+    orders.offer(orders.high_master, orders.high)
     nothing = digest_of([])
-    inject_message(orders.executor, orders.other.node, SupervisionRequest(nothing, (), digest_of_reports([])))
+    inject_message(
+        orders.executor, orders.high_master.node, SupervisionRequest(nothing, (), digest_of_reports([]))
+    )
     orders.group.run(5.0)
-    reports = [said for _, to, said in orders.ears.record_outbound(ReplicaReport) if to == orders.other.node]
+    reports = [
+        said for _, to, said in orders.ears.record_outbound(ReplicaReport) if to == orders.high_master.node
+    ]
     assert [(entry.replica.service, entry.ballot) for entry in reports[0].entries] == [
         (orders.service, orders.low)
     ]

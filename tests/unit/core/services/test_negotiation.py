@@ -41,7 +41,7 @@ class Contender:
             outbox=self.outbox,
             durable=DurableState(),
             has_liveness_proof=lambda node, now: self.echoes.age_s(node, now.boot_s) <= 3.0,
-            dispatchers_for=lambda service: [NodeId(bytes([one]) * 32) for one in range(others)],
+            dispatchers_for=lambda service: [NodeId(bytes([number]) * 32) for number in range(others)],
             executors_for=lambda service: (),
         )
         masterships = MastershipTable(context)

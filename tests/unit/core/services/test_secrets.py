@@ -228,7 +228,7 @@ def test_only_service_owner_or_administrator_may_set_secrets(nodes: list[Secrets
     eve.write([(secret_key(service, "FORGED"), encode_body(forged))])
     before = ada.version(service)
     assert ada.sync_from(eve).version(service) == before, "it counts for nothing"
-    assert [one.name for one in ada.catalog.service(service).secrets] == ["KEY"]  # type: ignore[union-attr]
+    assert [secret.name for secret in ada.catalog.service(service).secrets] == ["KEY"]  # type: ignore[union-attr]
 
 
 def test_secret_cannot_be_decrypted_under_other_service(nodes: list[SecretsNode]) -> None:
@@ -253,7 +253,9 @@ def test_service_removal_deletes_secret_values(nodes: list[SecretsNode]) -> None
     ada.write(ada.editor.remove(service, ADA))
     ada2.sync_from(ada)
     for node in (ada, ada2):
-        records = [one for one in node.book.all_records(TOPIC_CATALOG) if one.key.kind == KIND_SECRET]
+        records = [
+            record for record in node.book.all_records(TOPIC_CATALOG) if record.key.kind == KIND_SECRET
+        ]
         assert all(len(record.body) < 8 for record in records)
 
 

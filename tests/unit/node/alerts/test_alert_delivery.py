@@ -50,7 +50,7 @@ async def test_owner_reaches_servers_on_the_local_network(servers: AlertServers)
     assert await deliver(servers.make_http_url("topic", "ntfy")) == DeliveryResult("", "ntfy")
     assert await deliver(servers.make_http_url(), "heartbeat") == DeliveryResult("", "heartbeat")
     assert [(title, text.strip()) for title, text in servers.mails + servers.hooks] == [("Title", "Text")] * 3
-    assert [one.method for one in servers.requests] == ["POST", "POST", "GET"]
+    assert [request.method for request in servers.requests] == ["POST", "POST", "GET"]
 
 
 @pytest.mark.extended
@@ -143,7 +143,7 @@ async def test_url_can_use_no_local_plugin_and_no_file(
     # The error must not reveal whether a file exists.
     assert await deliver(workflow) == await deliver(f"{workflow}.missing")
     assert not (await deliver(servers.make_http_url())).error
-    assert ["Authorization" in one.headers for one in servers.requests] == [False]
+    assert ["Authorization" in request.headers for request in servers.requests] == [False]
 
 
 @pytest.mark.extended
@@ -206,7 +206,7 @@ async def test_name_that_changes_its_address_cannot_lead_into_the_local_network(
     path = f"redirect?-status=307&-to={quote('http://rebind.example:1/', safe='')}"
     hook = servers.make_http_url(path, "json").replace("127.0.0.1", "rebind.example")
     assert "not on the public Internet" in await deliver_for_another_member(hook, REBINDING)
-    assert [one.path for one in servers.requests] == ["/redirect"]
+    assert [request.path for request in servers.requests] == ["/redirect"]
     mail = servers.mail_url.replace("127.0.0.1", "rebind.example")
     assert await deliver_for_another_member(mail, REBINDING + "answers.clear()") == NOT_PUBLIC
     assert not servers.mails
@@ -277,7 +277,7 @@ def test_disk_stays_a_problem_until_it_is_clearly_below_the_threshold() -> None:
     for free_gib in (12, 5, 12, 20):
         group[0].post(NodeInspected(tuple(service._inspect_disk(100 * GIB, free_gib * GIB))))
         group.run(6.0)
-        texts.append([one.text[:15] for one in group[0].core.problems.list_open()])
+        texts.append([problem.text[:15] for problem in group[0].core.problems.list_open()])
     assert texts == [[], ["It is 95% full,"], ["It is 95% full,"], []]
 
 

@@ -71,7 +71,7 @@ class HostingGroup:
         core.contribution = full_contribution(1, MB, 10 * MB, ())
         self.store = HostedRepositoryStore(base / "hosted")
         self.host = BackupHost(self.store, lambda: core, self.network.add(core), self._report)
-        self.clients = {one: self.network.add(self._make_core(one)) for one in (ANNA, CARLA)}
+        self.clients = {node: self.network.add(self._make_core(node)) for node in (ANNA, CARLA)}
         self.hosted = HostedRepository(BEN, lambda: self._make_core(ANNA), self.clients[ANNA])
         self.restic = ResticRepository(
             BackupTarget(make_hosted_address(BEN), KEY), base / "cache", self.hosted
@@ -79,7 +79,9 @@ class HostingGroup:
 
     def _make_core(self, node: bytes) -> Mock:
         core = Mock(identity=Mock(node=node), node_name=lambda _: "attic")
-        core.membership = Mock(owner_of=lambda one: one, member=lambda one: MemberInfo(one, "", self.role, 0))
+        core.membership = Mock(
+            owner_of=lambda node: node, member=lambda member: MemberInfo(member, "", self.role, 0)
+        )
         core.clocks.measure_offset_s.return_value = 0.0
         return core
 
@@ -100,10 +102,12 @@ class HostingGroup:
         await self.clients[caller].call(BEN, DELETE_FILE, file, None)
 
     async def read(self, file: HostedFileRange, caller: bytes = ANNA) -> bytes:
-        return b"".join([one async for one in self.clients[caller].stream(BEN, READ_FILE, file, None)][1:])
+        return b"".join(
+            [chunk async for chunk in self.clients[caller].stream(BEN, READ_FILE, file, None)][1:]
+        )
 
     def list_contents(self) -> set[bytes]:
-        return {one.read_bytes() for one in self.store.get_root(ANNA).rglob("*") if one.is_file()}
+        return {path.read_bytes() for path in self.store.get_root(ANNA).rglob("*") if path.is_file()}
 
     def check_usage(self) -> None:
         """Check that the counted usage is what a restart finds, and what the core knows."""
@@ -230,12 +234,12 @@ async def test_a_host_whose_clock_is_behind_deletes_only_locks(group: HostingGro
 
 
 async def test_the_host_warns_while_all_backups_are_deleted(group: HostingGroup) -> None:
-    snapshots = [await group.write("snapshots", one) for one in (b"1", b"2")]
+    snapshots = [await group.write("snapshots", content) for content in (b"1", b"2")]
     before_ns = time.time_ns()
     for snapshot in snapshots:
         assert not await group.host.list_warnings()
         await group.delete(snapshot)
-    assert [one.code for one in await group.host.list_warnings()] == ["hosted_backups_deleted"]
+    assert [warning.code for warning in await group.host.list_warnings()] == ["hosted_backups_deleted"]
     await group.host.call_store(group.store.roll_back, ANNA, before_ns, time.time_ns())
     assert not await group.host.list_warnings()
 
@@ -333,7 +337,8 @@ async def test_the_owner_is_warned_if_the_host_may_run_the_service(
     call = Mock(resolve_service=lambda: Mock(allows_node=lambda node, _: is_allowed and node == BEN))
     call.node.backups = Mock(enable=AsyncMock(), describe_schedule=lambda _: BackupScheduleInfo("wiki", ""))
     findings = (await api._enable_backups(call)).schedule.findings
-    assert ["colla service allow wiki mine" in one.hint for one in findings] == [True] * is_allowed
+    expected = [True] if is_allowed else []
+    assert ["colla service allow wiki mine" in finding.hint for finding in findings] == expected
 
 
 async def test_the_listener_refuses_other_local_users_and_ends_with_its_process(group: HostingGroup) -> None:
@@ -400,10 +405,12 @@ async def test_an_interrupted_creation_leaves_no_key_behind(repository: HostingG
 @pytest.mark.extended
 async def test_a_changed_pack_is_reported_and_the_next_backup_is_intact(repository: HostingGroup) -> None:
     await repository.back_up(PHOTO)
-    pack = max(list_packs(repository.store.get_root(ANNA)), key=lambda one: one.stat().st_size)
+    pack = max(list_packs(repository.store.get_root(ANNA)), key=lambda path: path.stat().st_size)
     pack.write_bytes(b"forged" + pack.read_bytes()[6:])
     health = await verify_repository(repository.restic, ALL_DATA)
-    assert [one.backup.is_damaged for one in health.snapshots] == [True] and not health.corrupt_packs
+    assert [snapshot.backup.is_damaged for snapshot in health.snapshots] == [
+        True
+    ] and not health.corrupt_packs
     (repository.base / "files" / "photo").unlink()
     backup = await repository.back_up(PHOTO)
     await repository.restic.prune()

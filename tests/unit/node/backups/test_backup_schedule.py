@@ -24,7 +24,9 @@ def list_starters(runs: RunStatuses, after_s: float, online: list[NodeId] = NODE
         node
         for rank, node in enumerate(schedule.rank_nodes(PLAN, runs, NODES, now_s))
         if node in online
-        and schedule.is_run_due(PLAN, runs, node, rank, [one for one in online if one != node], now_s)
+        and schedule.is_run_due(
+            PLAN, runs, node, rank, [other_node for other_node in online if other_node != node], now_s
+        )
     ]
 
 
@@ -97,13 +99,13 @@ def add_backups(
         number = history[0].sequence + 1 if history else 1
         new = BackupInfo(str(number), "wiki", "", first_s + index * interval_s, number, is_damaged)
         expired = schedule.select_expired_backups([new, *history], interval_s)
-        history = [one for one in (new, *history) if one not in expired]
+        history = [backup for backup in (new, *history) if backup not in expired]
     return history
 
 
 def test_retention_keeps_the_last_day_and_daily_weekly_and_monthly_backups() -> None:
     history = add_backups([], START_S, 400 * 4, 6 * HOUR_S)
-    ages = [(history[0].at_s - one.at_s) / DAY_S for one in history]
+    ages = [(history[0].at_s - backup.at_s) / DAY_S for backup in history]
     assert ages[:5] == [0, 0.25, 0.5, 0.75, 1] and len(ages) <= 5 + 7 + 4 + 12
     for step, count in ((1, 6), (7, 3), (30, 11)):
         assert all(any(0 <= age - back * step <= step for age in ages) for back in range(count))
@@ -120,7 +122,7 @@ def test_no_backup_expires_soon_after_a_clock_jump_and_few_do_later(jump_s: floa
 
 def test_backups_from_the_future_do_not_take_the_places_of_later_ones() -> None:
     history = add_backups(add_backups([], START_S + YEAR_S, 30, DAY_S), START_S, 20, DAY_S)
-    assert [one.sequence for one in history[:7]] == list(range(50, 43, -1))
+    assert [backup.sequence for backup in history[:7]] == list(range(50, 43, -1))
 
 
 def test_damaged_backups_do_not_displace_intact_ones() -> None:

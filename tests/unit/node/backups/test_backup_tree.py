@@ -75,7 +75,7 @@ class BackedUpVolume:
         entries = await backup_tree.read_restored_entries(files)
         with contextlib.closing(VolumeStore(scratch / "restored" / "store.db")) as restored:
             restored.write(
-                [one async for one in backup_tree.read_restored_volume(files, entries)], LIMIT_BYTES
+                [change async for change in backup_tree.read_restored_volume(files, entries)], LIMIT_BYTES
             )
             assert restored.commit(NO_POSITION).totals == self.store.metadata.head.totals
         shutil.rmtree(scratch / "restored")
@@ -110,7 +110,7 @@ async def test_random_changes_and_interruptions_end_in_the_exact_state(
     for _ in range(25):
         for _ in range(4):
             entries = volume.list_inventory().entries
-            parent = rng.choice([path for path, one in entries.items() if one.kind == DIRECTORY])
+            parent = rng.choice([path for path, entry in entries.items() if entry.kind == DIRECTORY])
             path = parent + b"/" + rng.choice([b"a", b"b", b"\xff\n*"])
             data = rng.choice([b"x", b"\0"]) * rng.choice([0, 5, 4096, 70_000]) + rng.randbytes(
                 rng.randrange(2)
@@ -141,7 +141,10 @@ async def test_files_that_someone_changed_on_disk_are_repaired(
     (data / "b").unlink()
     (data / "stray").write_bytes(b"?")
     os.mkfifo(data / "pipe")
-    assert [one.path for one in await volume.update() if isinstance(one, PageWrite)] == [b"data/a", b"data/b"]
+    assert [change.path for change in await volume.update() if isinstance(change, PageWrite)] == [
+        b"data/a",
+        b"data/b",
+    ]
     await volume.assert_restores(volume.files, tmp_path)
 
 
@@ -335,6 +338,6 @@ async def test_checks_and_repairs_over_sftp(
     assert damaged.backup.is_damaged and damaged.backup.id.startswith(first.snapshot_id)
     await back_up(volume, repository)
     health = await verify_repository(repository, ALL_DATA)
-    assert not health.has_errors and not any(one.backup.is_damaged for one in health.snapshots)
+    assert not health.has_errors and not any(snapshot.backup.is_damaged for snapshot in health.snapshots)
     await repository.forget(health.snapshots[1:])
     assert await repository.list_snapshots() == health.snapshots[:1]

@@ -84,17 +84,21 @@ class BackupNode:
     def restore(self, backup: str) -> dict[str, bytes] | None:
         """Return the volume's files as plain restic restores them, or None if it fails."""
         snapshots = json.loads(run_restic(self.repository, "snapshots", "--json").stdout)
-        (found,) = [one["id"] for one in snapshots if one.get("original", one["id"]).startswith(backup)]
+        (found,) = [
+            snapshot["id"]
+            for snapshot in snapshots
+            if snapshot.get("original", snapshot["id"]).startswith(backup)
+        ]
         target = Path(tempfile.mkdtemp(dir=self.base))
         if run_restic(self.repository, "restore", found, "--target", target).returncode:
             return None
-        return {one.name: one.read_bytes() for one in (target / "volume").iterdir()}
+        return {path.name: path.read_bytes() for path in (target / "volume").iterdir()}
 
     def find_data_pack(self) -> Path:
-        return max(list_packs(self.repository), key=lambda one: one.stat().st_size)
+        return max(list_packs(self.repository), key=lambda pack: pack.stat().st_size)
 
     def find_tree_pack(self) -> Path:
-        return min(list_packs(self.repository), key=lambda one: one.stat().st_size)
+        return min(list_packs(self.repository), key=lambda pack: pack.stat().st_size)
 
     def find_index(self) -> Path:
         return next((self.repository / "index").iterdir())
@@ -138,8 +142,8 @@ def node(tmp_path: Path, empty_repository: Path) -> BackupNode:
         (BackupNode.find_tree_pack, flip_bit),
         # restic 0.14 tries to read these for a minute.
         *(
-            pytest.param(BackupNode.find_tree_pack, one, marks=pytest.mark.nightly)
-            for one in (Path.unlink, truncate)
+            pytest.param(BackupNode.find_tree_pack, damage, marks=pytest.mark.nightly)
+            for damage in (Path.unlink, truncate)
         ),
     ],
 )
@@ -157,7 +161,7 @@ async def test_the_backup_after_damage_can_be_restored_and_the_older_one_is_list
     assert second.findings and node.backups.describe_schedule(wiki).findings
     listed = await node.list_backups()
     assert listed[-1].id.startswith(first.id) and listed[0].id.startswith(second.id)
-    assert [one.is_damaged for one in listed] == [node.restore(one.id) is None for one in listed]
+    assert [backup.is_damaged for backup in listed] == [node.restore(backup.id) is None for backup in listed]
     assert not (find is BackupNode.find_index and listed[-1].is_damaged)
 
 
@@ -168,12 +172,14 @@ async def test_a_damaged_backup_is_a_problem_until_its_pack_returns(node: Backup
     node.files["note"] = b"second"
     for _ in range(2):
         assert "lost data of 1 of" in join_findings((await node.backups.back_up_now(wiki)).findings)
-    verified = [node.backups.add_verification(wiki.id, one).verified_s for one in await node.list_backups()]
+    verified = [
+        node.backups.add_verification(wiki.id, backup).verified_s for backup in await node.list_backups()
+    ]
     assert verified == [node.backups.describe_schedule(wiki).last_verified_s] * 2 + [0] and verified[0]
     (node.base / "pack").rename(pack)
     await node.backups.back_up_now(wiki)
     assert not (await node.backups.back_up_now(wiki)).findings
-    assert not any(one.is_damaged for one in await node.list_backups())
+    assert not any(backup.is_damaged for backup in await node.list_backups())
 
 
 async def test_a_corrupt_pack_that_restic_cannot_remove_fails_backups_until_it_is_deleted(
@@ -189,10 +195,10 @@ async def test_a_corrupt_pack_that_restic_cannot_remove_fails_backups_until_it_i
         monkeypatch.setattr(schedule, "CHECK_INTERVAL_S", interval_s)
         with pytest.raises(CollaError, match=pack.name):
             await node.backups.back_up_now(wiki)
-        assert [one.is_damaged for one in await node.list_backups()] == [True, True]
+        assert [backup.is_damaged for backup in await node.list_backups()] == [True, True]
     pack.unlink()
     assert node.restore((await node.backups.back_up_now(wiki)).id) == node.files
-    assert not any(one.is_damaged for one in await node.list_backups())
+    assert not any(backup.is_damaged for backup in await node.list_backups())
 
 
 async def test_a_deleted_backup_is_reported_until_backups_are_enabled_again_although_the_check_passes(
@@ -267,7 +273,7 @@ async def test_backups_that_colla_did_not_make_are_neither_listed_nor_changed(no
     (own,) = (node.repository / "snapshots").iterdir()
     node.find_data_pack().unlink()
     assert "cannot repair" in join_findings((await node.backups.back_up_now(node.enable())).findings)
-    assert own.exists() and [one.is_damaged for one in await node.list_backups()] == [False]
+    assert own.exists() and [backup.is_damaged for backup in await node.list_backups()] == [False]
 
 
 @pytest.mark.parametrize("size_bytes", [0, 250_000_000, 10**12])
@@ -286,9 +292,9 @@ async def test_backups_stay_in_order_and_are_kept_after_a_wrong_date_and_a_resto
     date_file.write_text(date)
     made += [await node.backups.back_up_now(wiki) for _ in range(2)]
     date_file.unlink()
-    made += [await node.backups.back_up_now(one) for one in (wiki, node.enable("wiki", b"r"))]
+    made += [await node.backups.back_up_now(service) for service in (wiki, node.enable("wiki", b"r"))]
     listed = await node.list_backups()
-    assert [one.id[:8] for one in listed] == [one.id[:8] for one in reversed(made)]
+    assert [backup.id[:8] for backup in listed] == [backup.id[:8] for backup in reversed(made)]
     assert api._select_backup(listed, "")[0] == listed[0]
 
 
@@ -299,7 +305,7 @@ async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest
     for day in range(1, 7):
         date_file.write_text(f"2020-01-0{day} 12:00:00")
         assert not (await node.backups.back_up_now(wiki)).findings
-    assert [one.sequence for one in await node.list_backups()] == [6, 5, 4, 3, 2]
+    assert [backup.sequence for backup in await node.list_backups()] == [6, 5, 4, 3, 2]
 
 
 def test_a_restore_passes_over_a_damaged_backup_with_a_warning() -> None:

@@ -120,7 +120,9 @@ class MeshNode:
         self.forwarding._forward = lambda *_: None
         stream = await self.open_stream(victim.node_id, FROM_FORWARDER_STREAM)
         kinds = (PacketKind.PROBE, PacketKind.PROBE_REPLY)
-        forged = [ForwardedPacket(kind, self.mesh[one].node_id).encode() for one in sources for kind in kinds]
+        forged = [
+            ForwardedPacket(kind, self.mesh[source].node_id).encode() for source in sources for kind in kinds
+        ]
         while True:
             await stream.write(encode_frames(forged))
             await asyncio.sleep(0.2)

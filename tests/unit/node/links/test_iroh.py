@@ -309,7 +309,7 @@ async def test_streams_yield_to_the_loop_and_fail_cleanly(bind) -> None:
     while len(received) < 100:
         received += await far.read(7)
     assert received == bytes(range(100))
-    waiting = [asyncio.create_task(one.read(1)) for one in (near, far)]
+    waiting = [asyncio.create_task(stream.read(1)) for stream in (near, far)]
     await asyncio.sleep(0)
     await near.abort()
     for reading in waiting:

@@ -172,10 +172,10 @@ def test_own_addresses_do_not_depend_on_link_speeds(monkeypatch: pytest.MonkeyPa
     def fail() -> None:
         raise OSError("Function not implemented (originated from ioctl(SIOCETHTOOL))")
 
-    expected = {name: one.isup for name, one in psutil.net_if_stats().items()}
+    expected = {name: stats.isup for name, stats in psutil.net_if_stats().items()}
     monkeypatch.setattr(psutil, "net_if_stats", fail)
     addresses.local_ips()
-    assert {name: one.is_up for name, one in addresses.read_interface_states().items()} == expected
+    assert {name: state.is_up for name, state in addresses.read_interface_states().items()} == expected
 
 
 def test_dial_address_limit_is_32() -> None:

@@ -68,8 +68,8 @@ class Group(RpcNetwork):
         self, caller: NodeId, request: float, inputs: AsyncIterator[bytes]
     ) -> AsyncGenerator[bytes, None]:
         try:
-            async for one in inputs:
-                yield one
+            async for chunk in inputs:
+                yield chunk
         except CollaError as error:
             self.log.append(error.message)
             raise
@@ -94,16 +94,16 @@ async def group() -> AsyncIterator[Group]:
 
 
 async def produce(*items: bytes | Exception) -> AsyncIterator[bytes]:
-    for one in items:
-        if isinstance(one, Exception):
-            raise one
-        yield one
+    for value in items:
+        if isinstance(value, Exception):
+            raise value
+        yield value
 
 
 @pytest.mark.parametrize("caller", [ANNA, SERVER])
 async def test_inputs_and_responses_are_streamed(group: Group, caller: NodeId) -> None:
     responses = group.nodes[caller].stream(SERVER, ECHO, 0, None, produce(b"a", b"b"))
-    assert [one async for one in responses] == [b"a", b"b"]
+    assert [response async for response in responses] == [b"a", b"b"]
     assert group.log == ["complete"]
 
 
@@ -118,7 +118,7 @@ async def test_an_error_reaches_the_caller_whole(group: Group, caller: NodeId) -
 async def test_failed_inputs_do_not_look_complete(group: Group, caller: NodeId) -> None:
     inputs = produce(b"a", CollaError("bad_volume_data", "The source is corrupt."))
     with pytest.raises(CollaError, match="The source is corrupt"):
-        _ = [one async for one in group.nodes[caller].stream(SERVER, ECHO, 0, None, inputs)]
+        _ = [response async for response in group.nodes[caller].stream(SERVER, ECHO, 0, None, inputs)]
     await group.wait_until_idle()
     assert "complete" not in group.log
 
@@ -128,8 +128,8 @@ async def test_an_unauthorized_caller_runs_nothing_and_evicts_nobody(group: Grou
     with pytest.raises(CollaError, match="Only members"):
         await group.start(EVE)
     assert group.log == ["started", "started"]
-    for one in running:
-        await one.aclose()
+    for stream in running:
+        await stream.aclose()
 
 
 async def test_an_unknown_method_or_node_is_reported(group: Group) -> None:
@@ -140,7 +140,7 @@ async def test_an_unknown_method_or_node_is_reported(group: Group) -> None:
 
 
 async def test_members_share_the_limit_fairly_and_the_node_has_its_own(group: Group) -> None:
-    evicted, *running = [await group.start(one) for one in (ANNA, ANNA, SERVER, SERVER)]
+    evicted, *running = [await group.start(caller) for caller in (ANNA, ANNA, SERVER, SERVER)]
     for caller in (ANNA, SERVER):
         for method in (HOLD, ECHO):
             with pytest.raises(CollaError, match="too many"):
@@ -148,19 +148,19 @@ async def test_members_share_the_limit_fairly_and_the_node_has_its_own(group: Gr
     running.append(await group.start(BEN))
     with pytest.raises(CollaError, match="too many"):
         await anext(evicted)
-    for one in running:
-        await one.aclose()
+    for stream in running:
+        await stream.aclose()
 
 
 async def test_a_limit_for_each_node_evicts_nobody(group: Group) -> None:
     method = replace(HOLD, name="each", limits_each_node=True)
     group.server.register(method, group.hold, authorize=group.server.require_member)
-    running = [group.nodes[one].stream(SERVER, method, 0, None) for one in (ANNA, ANNA, BEN, BEN)]
-    assert [await anext(one) for one in running] == ["first"] * 4 and "ended" not in group.log
+    running = [group.nodes[caller].stream(SERVER, method, 0, None) for caller in (ANNA, ANNA, BEN, BEN)]
+    assert [await anext(stream) for stream in running] == ["first"] * 4 and "ended" not in group.log
     with pytest.raises(CollaError, match="too many"):
         await group.nodes[ANNA].call(SERVER, method, 0, None)
-    for one in running:
-        await one.aclose()
+    for stream in running:
+        await stream.aclose()
 
 
 async def test_a_disconnect_cancels_the_handler_and_frees_its_slot(group: Group) -> None:
@@ -256,7 +256,7 @@ async def test_the_timeout_starts_again_with_each_input(
     monkeypatch.setattr(loop, "time", lambda read=loop.time: read() + skipped_s)
 
     async def count(caller: NodeId, request: float, inputs: AsyncIterator[bytes]) -> bytes:
-        return b"".join([one async for one in inputs])
+        return b"".join([chunk async for chunk in inputs])
 
     async def upload_slowly() -> AsyncIterator[bytes]:
         nonlocal skipped_s

@@ -320,16 +320,16 @@ async def test_delete_keeps_shared_chunks(stores: Any, tmp_path: Path, noise: An
     write(tmp_path / "one/video", shared)
     write(tmp_path / "two/movie", shared)
     write(tmp_path / "two/own", own)
-    one = await store.put(tmp_path / "one")
+    first = await store.put(tmp_path / "one")
     only_one = store.total_bytes()
-    two = await store.put(tmp_path / "two")
+    second = await store.put(tmp_path / "two")
     assert store.total_bytes() < only_one + len(own) + 1000
-    assert await store.delete(two.object)
+    assert await store.delete(second.object)
     assert store.total_bytes() == only_one
     assert store.total_bytes() == sum(stores.files().values())
-    assert (await store.materialize(one.object, tmp_path / "out") / "video").read_bytes() == shared
-    assert not await store.delete(two.object)
-    await store.delete(one.object)
+    assert (await store.materialize(first.object, tmp_path / "out") / "video").read_bytes() == shared
+    assert not await store.delete(second.object)
+    await store.delete(first.object)
     assert stores.files() == {}
     assert store.list_objects() == []
 
@@ -759,10 +759,10 @@ async def test_put_larger_than_free_space_is_rejected_early(
 async def test_concurrent_identical_puts_yield_one_object(stores: Any, large: Path) -> None:
 
     store = await stores.open()
-    one, two = await asyncio.gather(store.put(large), store.put(large))
-    assert one == two
+    first, second = await asyncio.gather(store.put(large), store.put(large))
+    assert first == second
     assert len(chunks_of(store)) == 8
-    await store.delete(one.object)
+    await store.delete(first.object)
     assert chunks_of(store) == []
 
 

@@ -447,15 +447,15 @@ async def test_concurrent_callers_share_fetch_and_progress(stores: Any, net: Any
     here = await stores.open("here")
     fetches = ObjectFetcher(ME, here, net.open_stream)
     seen: tuple[list[TransferProgress], list[TransferProgress]] = ([], [])
-    one, two = await asyncio.gather(
+    first, second = await asyncio.gather(
         fetches.fetch(stored.object, [ME, HOLDER], seen[0].append),
         fetches.fetch(stored.object, [HOLDER], seen[1].append),
     )
-    assert one == two
+    assert first == second
     assert net.opened == [HOLDER]
     assert seen[0] == seen[1] != []
     assert here.has(stored.object)
-    assert one.received_bytes < 21_000_000
+    assert first.received_bytes < 21_000_000
 
 
 @pytest.mark.extended
@@ -503,14 +503,14 @@ async def test_shared_fetch_fails_for_all_waiters_and_can_be_retried(
 
 async def test_server_responds_in_request_order(stores: Any, streams: Any) -> None:
     store = await stores.open()
-    one = await put_bytes(store, b"one")
-    two = await put_bytes(store, b"two")
+    first = await put_bytes(store, b"one")
+    second = await put_bytes(store, b"two")
     near, far = streams()
     serving = asyncio.create_task(serve_objects(far, store))
     unknown = ChunkId(bytes(32))
     await near.write(
         encode_frame(ChunkRequest((ChunkId(digest(b"two")), unknown)))
-        + encode_frame(ChunkRequest((ChunkId(one.object),)))
+        + encode_frame(ChunkRequest((ChunkId(first.object),)))
     )
     reader = FrameReader(near, 5)
     assert await read_response(reader) == ChunkFound(ChunkId(digest(b"two")), 3)
@@ -518,7 +518,7 @@ async def test_server_responds_in_request_order(stores: Any, streams: Any) -> No
     assert await read_response(reader) == ChunkNotFound(unknown)
     found = await read_response(reader)
     assert isinstance(found, ChunkFound)
-    assert digest(await reader.read_exactly(found.size)) == one.object != two.object
+    assert digest(await reader.read_exactly(found.size)) == first.object != second.object
     await near.finish()
     assert not await reader.has_more(5)
     served = await serving

@@ -58,7 +58,7 @@ async def imports(tmp_path: Path) -> AsyncIterator[ImportFixture]:
 
 
 def list_omitted(progress: DirectoryImportProgress) -> dict[str, int]:
-    return {one.reason: one.count for one in progress.omitted}
+    return {omission.reason: omission.count for omission in progress.omitted}
 
 
 @pytest.mark.parametrize("target", ["new/library", "thumbs"])
@@ -72,7 +72,7 @@ async def test_import_is_batched_and_replicated_when_it_ends(imports: ImportFixt
     os.mkfifo(imports.source / "pipe")
     done = await imports.run(f"data/{target}".encode())
     assert await imports.read_standby() == {
-        f"data/{target}/{name}".encode(): one for name, one in files.items()
+        f"data/{target}/{name}".encode(): content for name, content in files.items()
     }
     assert (done.copied_files, list_omitted(done)) == (63, {"special": 1}) and imports.batches <= 4
     assert (imports.data / target / "link").readlink() == Path("/etc/passwd")
@@ -86,7 +86,7 @@ async def test_interrupted_import_leaves_only_whole_files_and_resumes(imports: I
     (imports.source / "b").write_bytes(FILM)
     with pytest.raises(ZeroDivisionError):
         await imports.run(after_batch=lambda: 1 / 0)
-    assert [one.name for one in imports.data.iterdir()] == ["a"]
+    assert [path.name for path in imports.data.iterdir()] == ["a"]
     await eventually(lambda: not (imports.data.parent / TEMPORARY_NAME.decode()).exists())
     done = await imports.run()
     assert (done.copied_files, done.same_files) == (1, 1)

@@ -69,7 +69,8 @@ class RestartableVolume:
             materializer.apply(change)
         materializer.finish({}, None)
         self._view = self._closing.enter_context(serve_volume(self.live, self.method))
-        self.root, self.data = self._view.root, self._view.root / "data"
+        self.root = self._view.root
+        self.data = self._view.root / "data"
         self._capture(materializer.ledger)
 
     def reconnect(self) -> None:
@@ -89,7 +90,8 @@ class RestartableVolume:
             self.batch.append(message)
         else:
             self.node.apply(self.batch)
-            self.batch, self.batches = [], self.batches + 1
+            self.batch = []
+            self.batches = self.batches + 1
 
     def commit(self) -> str:
         """Reach a consistency point, and return the report."""
@@ -111,16 +113,16 @@ def describe(top: Path) -> dict[str, Any]:
     found = {path: path.lstat() for path in [top, *top.rglob("*")]}
     return {
         str(path.relative_to(top)): (
-            one.st_mode,
-            one.st_mtime_ns,
+            status.st_mode,
+            status.st_mtime_ns,
             path.readlink() if path.is_symlink() else path.is_file() and path.read_bytes(),
             {
                 name: os.getxattr(path, name, follow_symlinks=False)
                 for name in os.listxattr(path, follow_symlinks=False)
             },
-            sorted(str(other.relative_to(top)) for other in found if found[other].st_ino == one.st_ino),
+            sorted(str(other.relative_to(top)) for other in found if found[other].st_ino == status.st_ino),
         )
-        for path, one in found.items()
+        for path, status in found.items()
     }
 
 
@@ -167,7 +169,9 @@ EVERYTHING = [
 def perform(top: Path, operations: list[Any]) -> None:
     for name, *arguments in operations:
         with contextlib.suppress(OSError):  # Many generated operations do not fit the tree.
-            ACTIONS[name](*(top / one if isinstance(one, Path) else one for one in arguments))
+            ACTIONS[name](
+                *(top / argument if isinstance(argument, Path) else argument for argument in arguments)
+            )
 
 
 def check_rounds(base: Path, rounds: list[list[Any]], events: list[str], method: str = "freeze") -> None:
@@ -305,8 +309,8 @@ UNREPLICATED = [
 @pytest.mark.parametrize(
     ("method", "make", "text"),
     [
-        *(pytest.param("tracking", *one, marks=TRACKING.marks) for one in UNREPLICATED),
-        *(("freeze", *one) for one in UNREPLICATED),
+        *(pytest.param("tracking", *case, marks=TRACKING.marks) for case in UNREPLICATED),
+        *(("freeze", *case) for case in UNREPLICATED),
         # The tracking file system refuses these.
         ("freeze", make_file(lambda path: os.setxattr(path, "system.posix_acl_access", ACL)), "has an ACL"),
         ("freeze", make_long_path, "its path is too long"),
@@ -373,7 +377,7 @@ def test_an_upgrade_keeps_and_replicates_the_attributes_on_disk(service):
     perform(service.data, [*START, *EVERYTHING[0]])
     service.commit()
     service.node.apply(
-        [protocol.PathDeletion(one) for one in filter(is_attribute_file, service.node.entries)]
+        [protocol.PathDeletion(path) for path in filter(is_attribute_file, service.node.entries)]
     )
     service.restart()
     service.fail_over()
@@ -403,7 +407,7 @@ def test_a_program_that_deletes_the_attribute_files_loses_nothing(service):
     shutil.rmtree(service.root / ".colla")
     service.commit()
     service.fail_over()
-    assert describe(service.data) == before and any(one.startswith(PREFIX) for one in service.node.entries)
+    assert describe(service.data) == before and any(path.startswith(PREFIX) for path in service.node.entries)
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ class ImportGroup:
     ) -> DirectoryImportProgress:
         """Import `sources`, or else `self.source`. Await `midway` within the third large file."""
         sources = sources or (InitialImportSource("/data", str(self.source)),)
-        targets = [one.target for one in sources]
+        targets = [source.target for source in sources]
         async with open_initial_import(self.primary.data, SERVICE, VOLUME, targets) as perform:
             async for progress in InitialImport(sources, VOLUME, keep_owners=True).run(perform):
                 if midway and progress.sent_bytes > 2 * FILE_BYTES:
@@ -101,17 +101,19 @@ async def test_files_arrive_with_metadata(group: ImportGroup, tmp_path: Path, is
         with tarfile.open(path := tmp_path / "source.tar", "w") as archive:
             archive.add(source, ".")
     done = await group.run(InitialImportSource("/data", str(path), is_archive, (33, 34)))
-    assert {one.reason: one.example for one in done.omitted} == {
+    assert {omission.reason: omission.example for omission in done.omitted} == {
         "excluded": "data/cache",
         "special": "data/pipe",
     }
     tree = await group.standby.tree()
-    assert {(one.uid, one.gid) for one, _ in tree.values() if one.path.startswith(b"data")} == {(33, 34)}
+    assert {(entry.uid, entry.gid) for entry, _ in tree.values() if entry.path.startswith(b"data")} == {
+        (33, 34)
+    }
     await group.materialize(tmp_path)
     live = tmp_path / "live/data"
     assert (live / "same").samefile(live / ".git/HEAD") and (live / "same").stat().st_mtime == 5
     assert (live / "tls/server.key").read_text() == "tls/server.key"
-    assert [(live / one).stat().st_mode & 0o777 for one in ("tls", "tls/server.key")] == [0o710, 0o400]
+    assert [(live / path).stat().st_mode & 0o777 for path in ("tls", "tls/server.key")] == [0o710, 0o400]
     assert tree[b"data/link"][0].target == b"./../outside/"
 
 
@@ -149,7 +151,7 @@ async def test_existing_data_is_never_replaced(group: ImportGroup, tmp_path: Pat
         (tmp_path / name).write_text(name)
     database = InitialImportSource("/app/notes.db", str(tmp_path / "notes.db"))
     done = await group.run(InitialImportSource("/data", str(group.source)), database)
-    assert [(one.reason, one.example) for one in done.omitted] == [("different", "data/a")]
+    assert [(omission.reason, omission.example) for omission in done.omitted] == [("different", "data/a")]
     expected = {"data/a": b"first", "app/notes.db": b"notes.db", "app/notes.db-wal": b"notes.db-wal"}
     assert await group.read_files() == expected
 

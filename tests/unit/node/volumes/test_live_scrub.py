@@ -114,7 +114,7 @@ async def test_flipped_bit_is_not_replicated_with_metadata_and_is_repaired(
         intact = await b.volume_replica.build_inventory(b.volume_replica.head, invalidate_corrupt=False)
         stamps = {path: make_stamp(found) for path, found in tree.walk() if path in intact.hashes}
         await eventually(
-            lambda: all(stat_cache.is_past(one, time.time_ns() - 10**8) for one in stamps.values())
+            lambda: all(stat_cache.is_past(stamp, time.time_ns() - 10**8) for stamp in stamps.values())
         )
         records = [(stamp, intact.hashes[path]) for path, stamp in stamps.items()]
         stat_cache.write_stat_cache(tree, stat_cache.ANY_BOOT, records)
@@ -227,7 +227,7 @@ async def test_only_a_lasting_difference_is_corruption(
     start_scrub()
     await eventually(lambda: has_passed(a) or a.requests == RESTART)
     assert has_passed(a) != is_corrupt
-    assert a.notices == ["volume_file_corrupt"] * is_corrupt
+    assert a.notices == (["volume_file_corrupt"] if is_corrupt else [])
 
 
 async def test_program_with_unsaved_writes_is_not_restarted(hosts, start_scrub) -> None:

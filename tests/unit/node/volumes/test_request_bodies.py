@@ -357,7 +357,7 @@ async def test_volume_lags_until_a_standby_has_stored_a_renamed_directory(
     await eventually(lambda: a.acked[a.node].number == 2)
     for number, count in (3, 1), (4, 300):  # A single small file is a small write.
         assert program.ingest.lag_since_s == math.inf
-        for path in (b"moved%d" % one for one in range(count)):
+        for path in (b"moved%d" % number for number in range(count)):
             await program.sidecar.send(FileEntry(path, FILE, size=9), FileCopy(path, b"photo"))
         await program.sidecar.send(ConsistencyPoint())
         await eventually(lambda number=number: a.acked[a.node].number == number)

@@ -62,7 +62,7 @@ class SnapshotGroup:
 
     async def commit(self, *batch) -> None:
         await self.program.commit(*batch)
-        await self.current[0].wait_replicated_to(*(one for one in self.current if one not in self.offline))
+        await self.current[0].wait_replicated_to(*(node for node in self.current if node not in self.offline))
 
     async def take_snapshot(self) -> bytes:
         """Return the digest of the new snapshot."""
@@ -247,7 +247,8 @@ async def test_offers_from_strangers_and_with_wrong_content_are_refused(group: S
     first, second = b.volume_replica.snapshots
     snapshots_of(c).named = set(group.named)
     assert not await snapshots_of(b).offer(c.node, first)
-    snapshots_of(c).allowed_nodes, send = [b.node], snapshots_of(b)._send
+    snapshots_of(c).allowed_nodes = [b.node]
+    send = snapshots_of(b)._send
     snapshots_of(b)._send = lambda channel, receiver, _: send(channel, receiver, second)
     assert not await snapshots_of(b).offer(c.node, first)
     assert not snapshots_of(c).digests

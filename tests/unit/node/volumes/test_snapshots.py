@@ -70,7 +70,7 @@ def file(path: bytes, content: bytes) -> list:
         PageWrite(path, at // PAGE_BYTES, content[at : at + step]) for at in range(0, len(content), step)
     ]
     entry = FileEntry(path, FILE, 0o640, 999, 70, 1_700_000_000_123_456_789, len(content))
-    return [entry, *(one for one in pages if one.data.strip(b"\0"))]
+    return [entry, *(page for page in pages if page.data.strip(b"\0"))]
 
 
 EDGE_CASE_TREE = [
@@ -227,14 +227,14 @@ def add_hourly_snapshots(snapshots: list[VolumeSnapshot], first_s: int, count: i
     for at_s in range(first_s, first_s + count * HOUR_S, HOUR_S):
         snapshots = [make_snapshot(at_s), *snapshots]
         expired = select_expired(snapshots)
-        snapshots = [one for one in snapshots if one not in expired]
+        snapshots = [snapshot for snapshot in snapshots if snapshot not in expired]
     return snapshots
 
 
 def test_retention_keeps_hourly_daily_and_weekly_snapshots():
     snapshots = add_hourly_snapshots([], 30, 6 * 7 * 24)
     now_s = snapshots[0].metadata.at_s
-    ages = [now_s - one.metadata.at_s for one in snapshots]
+    ages = [now_s - snapshot.metadata.at_s for snapshot in snapshots]
     for step, count in ((HOUR_S, 24), (DAY_S, 7), (WEEK_S, 4)):
         assert all(any(0 <= age - back * step <= step for age in ages) for back in range(count + 1))
     assert len(snapshots) < 40 and max(ages) <= 5 * WEEK_S + HOUR_S
@@ -274,22 +274,27 @@ def test_snapshots_are_ordered_by_sequence_across_clock_jumps_failovers_and_new_
         binding = replace(snapshot.binding, note=msgspec.msgpack.encode(taken[-1].metadata))
         entries.append(Mock(current=Mock(binding=binding), conflicts=()))
     listed = list_snapshots(Mock(entries=lambda _: entries), b"wiki")
-    assert [one.metadata.at_s for one in listed] == [50, 100, 800, 500, 900]
+    assert [snapshot.metadata.at_s for snapshot in listed] == [50, 100, 800, 500, 900]
 
 
 @pytest.mark.parametrize("jump_s", [52 * WEEK_S, -52 * WEEK_S])
 async def test_after_a_clock_jump_maintenance_takes_a_snapshot_and_deletes_none(tmp_path, jump_s):
     taken = [make_snapshot(100 * WEEK_S - hours * HOUR_S) for hours in range(20)]
-    bindings = [replace(one.binding, note=msgspec.msgpack.encode(one.metadata)) for one in taken]
+    bindings = [
+        replace(snapshot.binding, note=msgspec.msgpack.encode(snapshot.metadata)) for snapshot in taken
+    ]
     service = Mock(id=b"wiki", trashed_ms=0, specification=Mock(volume=Mock(max_size_bytes=10**6)))
     core = Mock(catalog=Mock(services=lambda: [service]), context=Mock(online_peers=list))
-    core.names.entries.return_value = [Mock(current=Mock(binding=one), conflicts=()) for one in bindings]
+    core.names.entries.return_value = [
+        Mock(current=Mock(binding=binding), conflicts=()) for binding in bindings
+    ]
     core.clocks.find_skewed.return_value = {}
     data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
     objects = AsyncMock()
     requests = AsyncMock()
     snapshots = SnapshotService(tmp_path, lambda: core, data, None, objects, Mock(), requests, print, print)
-    snapshots._take_snapshot, snapshots.start_reconciling = AsyncMock(), Mock()
+    snapshots._take_snapshot = AsyncMock()
+    snapshots.start_reconciling = Mock()
     await snapshots.run_maintenance(100 * WEEK_S + jump_s, 0)
     snapshots._take_snapshot.assert_awaited_once()
     objects.remove.assert_not_awaited()
@@ -312,17 +317,15 @@ async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
     )
     for awake_s in (0, 60 if hindrance == "just woke" else HOUR_S):
         await snapshot_service.run_maintenance((29 if hindrance == "early" else 31) * DAY_S, awake_s)
-    assert (RemoveService(b"wiki") in [one.args[0] for one in ask.call_args_list]) == (hindrance is None)
+    assert (RemoveService(b"wiki") in [call.args[0] for call in ask.call_args_list]) == (hindrance is None)
 
 
 async def test_prune_failure_does_not_block_new_snapshot(tmp_path):
     core = Mock(catalog=Mock(services=lambda: [Mock(id=b"wiki", trashed_ms=0)]))
     data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
     snapshot_service = SnapshotService(tmp_path, lambda: core, data, None, None, Mock(), Mock(), print, print)
-    snapshot_service._prune, snapshot_service._snapshot_if_due = (
-        AsyncMock(side_effect=CollaError("busy", "No.")),
-        AsyncMock(),
-    )
+    snapshot_service._prune = AsyncMock(side_effect=CollaError("busy", "No."))
+    snapshot_service._snapshot_if_due = AsyncMock()
     await snapshot_service.run_maintenance(DAY_S, 0)
     snapshot_service._snapshot_if_due.assert_awaited_once()
 
@@ -335,7 +338,7 @@ def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
         "wiki", "process", runs_on=runs_on, owner=b"anna", version=1, object=b"", object_bytes=0
     )
     core.catalog.service.return_value = Service(b"wiki", wiki, True, 1)
-    core.membership = Mock(owner_of=lambda node: node, member=lambda one: MemberInfo(one, "", role, 0))
+    core.membership = Mock(owner_of=lambda node: node, member=lambda member: MemberInfo(member, "", role, 0))
     data.services.return_value = [b"wiki"]
     rpc = (network := RpcNetwork()).add(core)
     SnapshotService(None, lambda: core, data, None, None, rpc, Mock(), print, print)

@@ -49,7 +49,9 @@ class CapturedDirectory:
     def start(self, boot: str = "first") -> None:
         """Start like a sidecar, and check that the files then equal the committed state."""
         self.close()
-        self.tree, scope, self.read_blocks = FileTree(str(self.root)), VolumeScope(["data"], []), 0
+        self.tree = FileTree(str(self.root))
+        scope = VolumeScope(["data"], [])
+        self.read_blocks = 0
         materializer = VolumeMaterializer(self.tree, scope, boot)
         found = protocol.VolumeInventory()
         for message in materializer.scan():
@@ -57,7 +59,8 @@ class CapturedDirectory:
         for change in protocol.diff_inventories(found, self.node._inventory(), self.node._read):
             materializer.apply(change)
         materializer.finish({}, None)
-        self.ledger, self.writer = materializer.ledger, stat_cache.StatCacheWriter(self.tree, boot)
+        self.ledger = materializer.ledger
+        self.writer = stat_cache.StatCacheWriter(self.tree, boot)
         view = self._closing.enter_context(serve_volume(self.root, self.method))
         self.photo = view.root / "data/photo"
         self.capture = view.create_engine(self.tree, scope, self.ledger, 1 << 40, self._send)
@@ -301,7 +304,9 @@ async def restart(host: VolumeHost) -> None:
 
 
 def measure_sidecar_reads() -> int:
-    (sidecar,) = [one for one in psutil.Process().children() if "capture.sidecar" in " ".join(one.cmdline())]
+    (sidecar,) = [
+        process for process in psutil.Process().children() if "capture.sidecar" in " ".join(process.cmdline())
+    ]
     return int(sidecar.io_counters().read_chars)
 
 
@@ -337,7 +342,7 @@ async def test_forged_cache_does_not_survive_a_restore(hosts: list[VolumeHost]) 
         await confirmed()
     found = (directory / "photo").stat()
     with closing(FileTree(str(directory.parent))) as tree:
-        hashes = b"".join(protocol.hash_block(one.data) for one in file(b"", PHOTO)[1:])
+        hashes = b"".join(protocol.hash_block(page.data) for page in file(b"", PHOTO)[1:])
         stat_cache.write_stat_cache(tree, stat_cache.ANY_BOOT, [(make_stamp(found), hashes)])
         await eventually(lambda: stat_cache.is_past(make_stamp(found), time.time_ns() - 10**8))
 
@@ -364,7 +369,7 @@ async def test_warm_cache_survives_a_restart_unread_and_is_scrubbed(hosts, monke
     await eventually(
         lambda: (root / STAT_CACHE.decode()).exists() and (root / STAT_CACHE.decode()).stat().st_size > 100
     )
-    assert {one.name for one in root.iterdir()} == {"photo", STAT_CACHE.decode()}
+    assert {path.name for path in root.iterdir()} == {"photo", STAT_CACHE.decode()}
     monkeypatch.setattr(file_tree, "hash_block", lambda block: read.append(1) or protocol.hash_block(block))
     await restart(b)
     await a.feed(b)

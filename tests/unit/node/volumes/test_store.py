@@ -103,7 +103,7 @@ def test_retained_versions_are_readable_and_diffable(
         if rng.random() < 0.2:
             store.discard()
             continue
-        wanted = {version: one for version, one in wanted.items() if rng.random() < 0.8}
+        wanted = {version: retained for version, retained in wanted.items() if rng.random() < 0.8}
         wanted |= {EMPTY_VERSION: {}, store.commit(NO_POSITION): tree}
         old, new = sorted(rng.choices(list(wanted), k=2), key=lambda version: version.number)
         assert (

@@ -101,7 +101,7 @@ async def test_ack_waits_for_sync_and_syncs_are_batched(group: Group) -> None:
     try:
         held = [await program.answer(*file(b"note", b"%d" % number)) for number in range(9)]
         await eventually(lambda: a.acked[c.node].number == b.volume_replica.head.position.number == 10)
-        assert a.acked[a.node].number == a.acked[b.node].number == 1 and not any(one.done() for one in held)
+        assert a.acked[a.node].number == a.acked[b.node].number == 1 and not any(task.done() for task in held)
         assert c.volume_replica.committed.position.number <= 1
     finally:
         go.set()
@@ -222,8 +222,8 @@ async def test_only_nodes_authorized_by_core_may_read_or_write(group: Group) -> 
     await a.feed()
     assert not await answered(a, wire.StartReplication(SERVICE, VolumeBallot(9, 9, a.node)))
     for named, other, allowed in ((a, c, [True, True, False]), (c, a, [True, False, True])):
-        assert [await answered(named, one) for one in (page, feeding, fetching)] == allowed
-        assert not any([await answered(other, one) for one in (page, feeding, fetching)])
+        assert [await answered(named, request) for request in (page, feeding, fetching)] == allowed
+        assert not any([await answered(other, request) for request in (page, feeding, fetching)])
         await b.do(FenceVolume, c.node)
 
 
@@ -372,7 +372,7 @@ async def test_writes_during_a_commit_share_the_next_barrier(
     a._confirm()
     await first
     barrier = await program.line.receive()
-    assert not program.line.pending and not any(one.done() for one in later)
+    assert not program.line.pending and not any(task.done() for task in later)
     await program.send(
         *file(b"later", b"notes"), ConsistencyPoint(), protocol.FlushBarrierAck(barrier.number)
     )
@@ -385,7 +385,7 @@ async def test_writes_are_captured_while_the_previous_commit_stalls(group: Group
     a.quorum_size = 4
     held = [await program.answer(*file(name, b"note")) for name in (b"first", b"second")]
     await eventually(lambda: a.volume_replica.head.position.number == 3)
-    assert not any(one.done() for one in held)
+    assert not any(task.done() for task in held)
     a.quorum_size = 2
     a._confirm()
     await asyncio.gather(*held)
@@ -413,8 +413,8 @@ async def test_waiting_for_replication_fails_when_commit_is_impossible(
         await a.data.on_replica_ended(program.replica)
     elif how == "lost":
         gate = a.volume_replica.gate
-        for one in (GateState(lost=True), gate):
-            a.data.perform(SetOutputGate(SERVICE, one))
+        for state in (GateState(lost=True), gate):
+            a.data.perform(SetOutputGate(SERVICE, state))
     elif how == "its disk fails":
         await program.send(protocol.CaptureStatus("freeze", error="no space"))
         monkeypatch.setattr(ingest, "GATE_CLOSED_S_MAX", 0.05)
@@ -480,7 +480,7 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
             )
         )
         await b.volume_replica.collect_garbage()
-        assert apply_changes({}, [one async for one in snapshot.changes()]) == before
+        assert apply_changes({}, [change async for change in snapshot.changes()]) == before
         program.die()
         await a.data.on_replica_ended(program.replica)
         name = await a.data.replace(SERVICE, snapshot.changes(), "a restore")
@@ -507,7 +507,7 @@ async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
                 (directory / name).write_bytes(PHOTO)
             (directory / "link").symlink_to("/etc")
             await eventually(
-                lambda: all(photo(one).exists() and photo(one).read_bytes() == PHOTO for one in (b, c))
+                lambda: all(photo(node).exists() and photo(node).read_bytes() == PHOTO for node in (b, c))
             )
             c.contributed_bytes = 1_000_000
             await eventually(lambda: not photo(c).exists())
