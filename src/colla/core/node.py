@@ -276,7 +276,8 @@ class Core:
         config = self.config
         outbox = self.outbox
         writes = self.writes
-        self.releases, self.upgrade_lock = ReleaseRegistry(context, writes), UpgradeLock(context)
+        self.releases = ReleaseRegistry(context, writes)
+        self.upgrade_lock = UpgradeLock(context)
         released = self.releases.list_objects
         references = ObjectReferences(self.record_set, self.membership, self.catalog, self.names, released)
         self.holdings = holdings
@@ -546,8 +547,8 @@ class Core:
             self._dispatch_internal(method(*arguments), arguments[-1])
 
     def _dispatch_internal(self, internal_events: Sequence[InternalEvent] | None, now: Instant) -> None:
-        for one in internal_events or ():
-            self._dispatch(type(one), *astuple(one), now)
+        for internal_event in internal_events or ():
+            self._dispatch(type(internal_event), *astuple(internal_event), now)
 
     def _message(self, peer: NodeId, message: PeerMessage, proof: LivenessProof, now: Instant) -> None:
         if not isinstance(message, ADMISSION_MESSAGES):

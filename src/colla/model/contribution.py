@@ -22,8 +22,10 @@ from colla.model.text import escape_controls
 
 SITE_LABEL = "site"
 """The label that names a node's failure domain: the nodes that share its power and its uplink."""
-PORT_25_LABEL, PORT_25_VALUE = "colla.port-25", "yes"
+PORT_25_LABEL = "colla.port-25"
 """A node announces this label while its port 25 is open, so that a service can require that."""
+PORT_25_VALUE = "yes"
+"""The value of that label."""
 UNTRUSTED_PROCESSES_MAX = 1024
 """The highest process limit for an untrusted member's service.
 
@@ -175,8 +177,8 @@ class Contribution(msgspec.Struct, frozen=True):
         """
         return msgspec.structs.replace(
             self,
-            allowed_members=tuple(mapping.get(one, one) for one in self.allowed_members),
-            denied_members=tuple(mapping.get(one, one) for one in self.denied_members),
+            allowed_members=tuple(mapping.get(member, member) for member in self.allowed_members),
+            denied_members=tuple(mapping.get(member, member) for member in self.denied_members),
         )
 
     @property
@@ -185,7 +187,9 @@ class Contribution(msgspec.Struct, frozen=True):
 
         They are recognized by their length, because no name is as long as an id.
         """
-        return [one for one in (*self.allowed_members, *self.denied_members) if len(one) != 2 * KEY_BYTES]
+        return [
+            member for member in (*self.allowed_members, *self.denied_members) if len(member) != 2 * KEY_BYTES
+        ]
 
     @property
     def allows_egress(self) -> bool:
@@ -273,10 +277,10 @@ def check_contribution(contribution: Contribution) -> Contribution:
             f"{ENCODED_BYTES_MAX}.",
             "Use fewer or shorter labels, members and environments.",
         )
-    for one in contribution.trusted_proxies or ():
-        check_trusted_proxy(one)
-    for one in contribution.vpn_addresses or ():
-        check_vpn_address(one)
+    for proxy in contribution.trusted_proxies or ():
+        check_trusted_proxy(proxy)
+    for address in contribution.vpn_addresses or ():
+        check_vpn_address(address)
     return contribution
 
 

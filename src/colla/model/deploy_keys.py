@@ -128,9 +128,11 @@ def list_fixed_settings(specification: Specification, flags: Collection[str]) ->
     return found | {"name": specification.name, "runs_on": specification.runs_on, "pod": is_pod}
 
 
-def list_fixed_differences(one: Specification, other: Specification, flags: Collection[str]) -> list[str]:
+def list_fixed_differences(
+    specification: Specification, other: Specification, flags: Collection[str]
+) -> list[str]:
     """Return the paths of the fixed settings in which two specifications differ."""
-    first = list_fixed_settings(one, flags)
+    first = list_fixed_settings(specification, flags)
     second = list_fixed_settings(other, flags)
     return [path for path in first | second if first.get(path) != second.get(path)]
 

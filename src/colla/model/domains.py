@@ -26,8 +26,13 @@ PUBLIC_PORTS_MAX: Final = 64
 LOGIN_LABEL: Final = "login"
 """`login.DOMAIN` is the sign-in page. No service can have that name."""
 LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
-DNS_MANUAL, DNS_PROVIDER, DNS_OWN_ZONE = DNS_MODES = ("manual", "provider", "zone")
-DYNDNS2, RFC2136 = PROVIDER_KINDS = ("dyndns2", "rfc2136")
+DNS_MANUAL = "manual"
+DNS_PROVIDER = "provider"
+DNS_OWN_ZONE = "zone"
+DNS_MODES = (DNS_MANUAL, DNS_PROVIDER, DNS_OWN_ZONE)
+DYNDNS2 = "dyndns2"
+RFC2136 = "rfc2136"
+PROVIDER_KINDS = (DYNDNS2, RFC2136)
 SECRET_HOLDERS_MAX: Final = 16
 _LABEL: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 _IDNA_DEVIATIONS: Final = re.compile("[ßẞς\u200c\u200d]")

@@ -29,9 +29,14 @@ HISTORIES_MAX: Final = 2 * JOBS_MAX
 """Removed jobs are remembered too, so that adding one again cannot repeat a run."""
 SPENT_RANGES_MAX: Final = 4
 DETAIL_CHARS_MAX: Final = 120
-RUN_RENEW_S, RUN_LEASE_S, RUN_TAKEOVER_S = 10.0, 30.0, 40.0
-"""A node renews a run every 10 s and kills it after 30 s without a renewal. Others wait 40 s, by their own
-monotonic clocks, before they declare it lost. The difference is the time that killing the command may take.
+RUN_RENEW_S = 10.0
+"""How often a node renews a run."""
+RUN_LEASE_S = 30.0
+"""A node kills a run after this long without a renewal."""
+RUN_TAKEOVER_S = 40.0
+"""How long other nodes wait, by their own monotonic clocks, before they declare a run lost.
+
+The difference from `RUN_LEASE_S` is the time that killing the command may take.
 """
 LOST_DETAIL: Final = "its node went offline or restarted, so it may have run in part"
 
@@ -79,7 +84,7 @@ class JobHistory(msgspec.Struct, frozen=True, array_like=True):
     @property
     def running(self) -> JobRun | None:
         """The run that is in progress, if there is one."""
-        return next((one for one in self.runs if one.state == "running"), None)
+        return next((run for run in self.runs if run.state == "running"), None)
 
     def is_spent(self, scheduled_s: int) -> bool:
         """Return whether this scheduled time must not run, because it or times around it were claimed."""
@@ -87,7 +92,7 @@ class JobHistory(msgspec.Struct, frozen=True, array_like=True):
 
     def find(self, token: int) -> JobRun | None:
         """Return the run with this token, or None if it was never recorded or is too old."""
-        return next((one for one in self.runs if one.token == token), None)
+        return next((run for run in self.runs if run.token == token), None)
 
 
 class JobLedger(msgspec.Struct, frozen=True, array_like=True):
@@ -107,14 +112,14 @@ class JobLedger(msgspec.Struct, frozen=True, array_like=True):
 
     def get_history(self, job: str) -> JobHistory:
         """Return the history of a job, which is empty if it has never run."""
-        return next((one for one in self.jobs if one.name == job), JobHistory(job))
+        return next((history for history in self.jobs if history.name == job), JobHistory(job))
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:
         """Return whether `nodes` includes most voters, or exactly half of them with the first one.
 
         Source: dynamic-linear voting (Jajodia and Mutchler, 1990).
         """
-        twice = 2 * sum(one in nodes for one in self.voters)
+        twice = 2 * sum(voter in nodes for voter in self.voters)
         return twice > len(self.voters) or (twice == len(self.voters) and self.voters[0] in nodes)
 
 
@@ -131,19 +136,28 @@ def record_run(ledger: JobLedger, job: str, run: JobRun) -> JobLedger:
         is_result = run.state != "running" and known.state in ("running", "lost") and run != known
         if not (is_result or (known.state == "running" and run.renewals > known.renewals)):
             return ledger
-        runs = [run if one is known else one for one in history.runs]
+        runs = [run if recorded_run is known else recorded_run for recorded_run in history.runs]
     elif run.scheduled_s and history.is_spent(run.scheduled_s):
         return ledger
     elif run.state == "running" and not run.renewals and history.running is None:
         spent = _add_spent_time(spent, run.scheduled_s) if run.scheduled_s else spent
-        runs = [*(one for one in history.runs if not 0 < one.scheduled_s == run.scheduled_s), run]
-    elif run.state == "skipped" and all(one.scheduled_s != run.scheduled_s for one in history.runs):
+        runs = [
+            *(
+                recorded_run
+                for recorded_run in history.runs
+                if not 0 < recorded_run.scheduled_s == run.scheduled_s
+            ),
+            run,
+        ]
+    elif run.state == "skipped" and all(
+        recorded_run.scheduled_s != run.scheduled_s for recorded_run in history.runs
+    ):
         runs = [*history.runs, run]
     else:
         return ledger
     if len(runs) > RUNS_KEPT:
         del runs[runs[0].state == "running"]
-    others = (one for one in ledger.jobs if one.name != job)
+    others = (other_history for other_history in ledger.jobs if other_history.name != job)
     return replace(ledger, jobs=(*others, JobHistory(job, spent, tuple(runs)))[-HISTORIES_MAX:])
 
 
@@ -158,4 +172,4 @@ def _add_spent_time(spent: tuple[tuple[int, int], ...], at_s: int) -> tuple[tupl
 
 def to_detail(text: str) -> str:
     """Return `text` in the form that `JobRun.detail` allows: short, and printable ASCII."""
-    return "".join(one if " " <= one <= "~" else "?" for one in text[:DETAIL_CHARS_MAX])
+    return "".join(character if " " <= character <= "~" else "?" for character in text[:DETAIL_CHARS_MAX])

@@ -39,10 +39,10 @@ def find_kubernetes_obstacle(specification: Specification) -> str:
             not PINNED_IMAGE.fullmatch(specification.image)
         ),
         "containers that mount the project's files": any(
-            mount.kind == "content" for one in containers for mount in one.mounts
+            mount.kind == "content" for container in containers for mount in container.mounts
         ),
         "services with several ports or a UDP port": (
-            len(ports) > (1 if containers else 0) or any(one.protocol == "udp" for one in ports)
+            len(ports) > (1 if containers else 0) or any(port.protocol == "udp" for port in ports)
         ),
         "scheduled jobs, workers or a release command": bool(
             specification.jobs or specification.workers or specification.release_command

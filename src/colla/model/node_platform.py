@@ -49,7 +49,7 @@ class NodePlatform(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     def is_listed(self, platforms: Sequence[str]) -> bool:
         """Return whether a service's `platforms` confirm that its files run here."""
-        return any(one in platforms for one in (ANY_PLATFORM, self.name, self.python_entry) if one)
+        return any(entry in platforms for entry in (ANY_PLATFORM, self.name, self.python_entry) if entry)
 
     def describe(self, platforms: Sequence[str]) -> str:
         """Return this platform in words, with the Python version if a service's `platforms` name one."""
@@ -69,5 +69,5 @@ UNKNOWN_PLATFORM: Final = NodePlatform()
 
 def format_platforms(platforms: Sequence[str]) -> str:
     """Return entries of `Specification.platforms` in words, such as "Python 3.11 on linux-x86_64"."""
-    matches = ((one, _PYTHON_ENTRY.fullmatch(one)) for one in platforms)
-    return " or ".join(f"Python {found[1]} on {found[2]}" if found else one for one, found in matches)
+    matches = ((entry, _PYTHON_ENTRY.fullmatch(entry)) for entry in platforms)
+    return " or ".join(f"Python {found[1]} on {found[2]}" if found else entry for entry, found in matches)

@@ -96,7 +96,7 @@ def _find_job_fault(specification: Specification) -> tuple[str, str] | None:
         return message, "Add the job to a service that runs a program or container."
     if len(specification.jobs) > JOBS_MAX:
         return f"A service can have at most {JOBS_MAX} jobs.", "Combine some of them."
-    containers = [one.name for one in specification.containers]
+    containers = [container.name for container in specification.containers]
     for name, job in specification.jobs.items():
         if not PROCESS_NAME_PATTERN.fullmatch(name):
             return f"{name[:80]!r} is not a valid name for a job.", NAME_HINT

@@ -47,7 +47,7 @@ def parse_range(text: str) -> list[list[tuple[str, _Numbers]]] | None:
         matches = [_COMPARISON.fullmatch(word) for word in words if word != ANY_VERSION]
         if None in matches:
             return None
-        alternatives.append([(one[1], tuple(map(int, one[2].split(".")))) for one in matches if one])
+        alternatives.append([(match[1], tuple(map(int, match[2].split(".")))) for match in matches if match])
     return alternatives
 
 
@@ -61,13 +61,20 @@ def is_in_range(runtime: str, version: str, wanted: str) -> bool:
             bound = (*bound, 0, 0)[:3]
         own = numbers[: len(bound)]
         if operator in ("^", "~", "~="):
-            fixed = 1 if operator == "^" else 2 if operator == "~" and is_npm else max(1, len(bound) - 1)
+            if operator == "^":
+                fixed = 1
+            elif operator == "~" and is_npm:
+                fixed = 2
+            else:
+                fixed = max(1, len(bound) - 1)
             return own >= bound and own[:fixed] == bound[:fixed]
         if own == bound:
             return operator not in ("<", ">", "!=")
         return operator.startswith(("!", "<" if own < bound else ">"))
 
-    return any(all(holds(*one) for one in alternative) for alternative in parse_range(wanted) or [[]])
+    return any(
+        all(holds(*comparison) for comparison in alternative) for alternative in parse_range(wanted) or [[]]
+    )
 
 
 def describe_missing_runtimes(installed: InstalledRuntimes | UnsetType, required: Mapping[str, str]) -> str:

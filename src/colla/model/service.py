@@ -38,8 +38,10 @@ UNPACKED_BYTES_PER_S = 200_000
 BUSY_START_S_MAX = 1800.0
 """The most time that a starting program gains by working, so that one in an endless loop is ended too."""
 DRAIN_TIMEOUT_S = 30.0
-RELEASE_TIMEOUT_S, RELEASE_TIMEOUT_S_MAX = 900.0, 3600.0
-"""The default and the highest time limit of a release command."""
+RELEASE_TIMEOUT_S = 900.0
+"""The default time limit of a release command."""
+RELEASE_TIMEOUT_S_MAX = 3600.0
+"""The highest time limit of a release command."""
 EGRESS_USE = "network:internet"
 """The entry in `uses` by which a service requests Internet access."""
 SERVICES_USED_MAX = 16
@@ -700,16 +702,16 @@ def is_disputed(rivals: Sequence[Service]) -> bool:
     Args:
         rivals: The services that want the name, in the order in which they asked for it.
     """
-    others = (one for one in rivals if one.specification.owner != rivals[0].specification.owner)
-    return any(not one.specification.runs_on.allows_any for one in others)
+    others = (rival for rival in rivals if rival.specification.owner != rivals[0].specification.owner)
+    return any(not rival.specification.runs_on.allows_any for rival in others)
 
 
 def unset_secrets_message(service: Service) -> str:
     """Return a message that names the service's unset secrets and the command that sets them."""
-    one = len(service.unset_secrets) == 1
+    is_single = len(service.unset_secrets) == 1
     names = ", ".join(service.unset_secrets)
     return (
-        f"its secret{'' if one else 's'} {names} {'is' if one else 'are'} not set: run "
+        f"its secret{'' if is_single else 's'} {names} {'is' if is_single else 'are'} not set: run "
         f"`colla secret set {service.name} {' '.join(service.unset_secrets)}`"
     )
 

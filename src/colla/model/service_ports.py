@@ -52,12 +52,14 @@ def list_extra_ports(specification: Specification) -> tuple[ContainerPort, ...]:
             ContainerPort(SINGLE_CONTAINER_NAME, number, "udp" if protocol == "udp" else "tcp")
             for number, protocol in declared
         )
-    main = next((one for one in specification.ports if one.protocol != "udp"), None)
+    main = next((port for port in specification.ports if port.protocol != "udp"), None)
     return tuple(
-        replace(one, protocol="tcp")
-        if one.protocol == "http" and one != main and any(matches_port(one, *each) for each in public)
-        else one
-        for one in specification.ports
+        replace(port, protocol="tcp")
+        if port.protocol == "http"
+        and port != main
+        and any(matches_port(port, *public_port) for public_port in public)
+        else port
+        for port in specification.ports
     )
 
 
@@ -65,9 +67,9 @@ def list_public_ports(specification: Specification) -> list[ContainerPort]:
     """Return those of `list_extra_ports` that the service's owner has opened to anonymous clients."""
     public = _parse_ports(specification.public_ports)
     return [
-        one
-        for one in list_extra_ports(specification)
-        if one.protocol != "http" and any(matches_port(one, *each) for each in public)
+        port
+        for port in list_extra_ports(specification)
+        if port.protocol != "http" and any(matches_port(port, *public_port) for public_port in public)
     ]
 
 
@@ -92,8 +94,8 @@ def _find_fault(specification: Specification, text: str) -> tuple[str, str] | No
         return None
     if specification.expose:
         return "The ports of a Compose app come from its file.", f"Add {text} under `ports` there."
-    if not any(matches_port(one, *port) for one in specification.ports):
+    if not any(matches_port(declared, *port) for declared in specification.ports):
         return f"The Compose file has no port {text}.", "Add it under `ports`."
-    if not any(matches_port(one, *port) for one in list_public_ports(specification)):
+    if not any(matches_port(declared, *port) for declared in list_public_ports(specification)):
         return f"Port {text} receives the app's HTTP requests.", "Publish it with --public and --domain."
     return None

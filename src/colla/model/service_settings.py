@@ -121,7 +121,7 @@ def list_settings(specification: Specification) -> dict[str, Any]:
         else:
             found[name] = value
     found.pop("volume.imports", None)  # That is the state of the volume, and nobody can set it.
-    found["uses"] = tuple(one for one in specification.uses if one != EGRESS_USE)
+    found["uses"] = tuple(use for use in specification.uses if use != EGRESS_USE)
     return found | {"internet": specification.needs_egress}
 
 
@@ -133,7 +133,7 @@ def with_setting(specification: SpecificationT, path: str, value: Any) -> Specif
     if path == "internet":
         if value == specification.needs_egress:
             return specification
-        others = tuple(one for one in specification.uses if one != EGRESS_USE)
+        others = tuple(use for use in specification.uses if use != EGRESS_USE)
         return replace(specification, uses=(*others, EGRESS_USE) if value else others)
     name, nested, key = path.partition(".")
     if nested:
@@ -159,9 +159,9 @@ def parse_unset(names: Collection[str]) -> tuple[str, ...]:
         CollaError: `bad_option` for an unknown name, or for the volume, which would lose its data.
     """
     known = [*DEFAULT_SETTINGS, *OWN_RECORD_SETTINGS]
-    paths = {one: one for one in known} | {format_setting(one): one for one in known}
+    paths = {path: path for path in known} | {format_setting(path): path for path in known}
     found = []
-    for name in (one.removeprefix("--") for one in names):
+    for name in (argument.removeprefix("--") for argument in names):
         if paths.get(name) == VOLUME_PATHS:
             hint = (
                 "To start without it, save the data with `colla volume export SERVICE`, then run "
@@ -194,7 +194,7 @@ def list_kept(
         default = DEFAULT_SETTINGS.get(path)
         return asked.get(path, default) != default and path not in requested_origins.defaults
 
-    kept = [one for one in origins.flags if requested_origins.source != API or not is_specified(one)]
+    kept = [flag for flag in origins.flags if requested_origins.source != API or not is_specified(flag)]
     if origins.source not in (FILES, requested_origins.source):
         kept += [
             path
@@ -285,8 +285,8 @@ def revert_update(
             return False
         return not path.startswith("volume.") or path.removeprefix("volume.") in reverted
 
-    flags = [one for one in origins.flags if is_reverted(one)]
-    flags += [one for one in current.origins.flags if not is_reverted(one)]
+    flags = [flag for flag in origins.flags if is_reverted(flag)]
+    flags += [flag for flag in current.origins.flags if not is_reverted(flag)]
     earlier_jobs = before.specification.jobs
     earlier_flags = before.origins.flags
     jobs = {name: job for name, job in earlier_jobs.items() if JOB_PREFIX + name not in earlier_flags}
@@ -321,26 +321,34 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
     for path in old | new:
         if old.get(path) == new.get(path):
             continue
-        action: ChangeAction = "added" if path not in old else "removed" if path not in new else "changed"
-        container = next((one for one in _list_container_paths(before, after) if path.startswith(one)), "")
+        action: ChangeAction
+        if path not in old:
+            action = "added"
+        elif path not in new:
+            action = "removed"
+        else:
+            action = "changed"
+        container = next(
+            (prefix for prefix in _list_container_paths(before, after) if path.startswith(prefix)), ""
+        )
         if container:
             changes.append(SettingChange(container.removesuffix("."), action))
         elif path in ("files", "ports") or path.startswith((ENV_PREFIX, JOB_PREFIX, "containers.")):
             changes.append(SettingChange(path, action))
         else:
-            was, becomes = (_format_value(path, one.get(path)) for one in (old, new))
+            was, becomes = (_format_value(path, settings.get(path)) for settings in (old, new))
             # A new volume brings all its settings along, most of which nobody chose.
             is_implied = path == "volume.consistency_source" or new.get(path) == DEFAULT_SETTINGS.get(
                 path, ...
             )
             if action == "changed" or path == "volume.paths" or (was != becomes and not is_implied):
                 changes.append(SettingChange(format_setting(path), values=f"{was} -> {becomes}"))
-    return list({one.setting: one for one in changes}.values())
+    return list({change.setting: change for change in changes}.values())
 
 
 def _list_container_paths(before: ServiceSettings, after: ServiceSettings) -> list[str]:
     """Return the path prefixes of the containers that only one of the two versions has."""
-    old, new = ({one.name for one in side.specification.containers} for side in (before, after))
+    old, new = ({container.name for container in side.specification.containers} for side in (before, after))
     return [f"containers.{name}." for name in sorted(old ^ new)]
 
 

@@ -40,19 +40,23 @@ class VariableKey(NamedTuple):
     @property
     def secret_name(self) -> str:
         """The name of the secret that holds the value which `colla env set` gave to a pod's variable."""
-        readable = "".join(one if one.isascii() and one.isalnum() else "_" for one in self.name[:30])
+        readable = "".join(
+            character if character.isascii() and character.isalnum() else "_" for character in self.name[:30]
+        )
         return f"{POD_SECRET_PREFIX}{readable}_{digest(self.path.encode()).hex()[:8]}"
 
 
 def list_variables(specification: Specification) -> dict[VariableKey, str]:
     """Return the variables that the service's programs get, apart from secrets and those of images."""
-    tables = {one.name: one.env for one in specification.containers} or {"": specification.env}
+    tables = {container.name: container.env for container in specification.containers} or {
+        "": specification.env
+    }
     return {VariableKey(where, name): value for where, env in tables.items() for name, value in env.items()}
 
 
 def parse_variable_path(specification: Specification, path: str) -> VariableKey | None:
     """Return the variable of `specification` that a flag names, or None if it names something else."""
-    for container in [one.name for one in specification.containers] or [""]:
+    for container in [declared.name for declared in specification.containers] or [""]:
         if path.startswith(prefix := VariableKey(container, "").path):
             return VariableKey(container, path.removeprefix(prefix))
     return None
@@ -67,16 +71,16 @@ def with_variable(specification: SpecificationT, key: VariableKey, value: str | 
 
     def change(env: dict[str, str]) -> dict[str, str]:
         if value is None:
-            return {name: one for name, one in env.items() if name != key.name}
+            return {name: variable for name, variable in env.items() if name != key.name}
         return env | {key.name: value}
 
     if not key.container:
         return replace(specification, env=change(specification.env))
-    if all(one.name != key.container for one in specification.containers):
+    if all(container.name != key.container for container in specification.containers):
         return specification
     containers = tuple(
-        replace(one, env=change(one.env)) if one.name == key.container else one
-        for one in specification.containers
+        replace(container, env=change(container.env)) if container.name == key.container else container
+        for container in specification.containers
     )
     secrets = {*specification.secrets} - {key.secret_name} | {*SECRET_PLACEHOLDER.findall(value or "")}
     return replace(specification, containers=containers, secrets=tuple(sorted(secrets)))

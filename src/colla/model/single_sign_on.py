@@ -23,8 +23,9 @@ LABEL_CHARACTERS_MAX: Final = 20
 OIDC_PATH: Final = "/.colla/oidc"
 """The path of a service's OpenID Connect provider on the service's own origin."""
 OIDC_CLIENT_ID: Final = "colla"
-OIDC_CLIENT_SECRET, OIDC_SIGNING_KEY = "OIDC_CLIENT_SECRET", "OIDC_SIGNING_KEY"
-"""The names of the service's secrets that the provider uses. A deploy generates those that are not set."""
+# The names of the service's secrets that the provider uses. A deploy generates those that are not set.
+OIDC_CLIENT_SECRET = "OIDC_CLIENT_SECRET"
+OIDC_SIGNING_KEY = "OIDC_SIGNING_KEY"
 OIDC_DESTINATION: Final = "colla:oidc"
 """What a replica names on the egress socket to reach its provider."""
 OIDC_URL_VARIABLE: Final = "COLLA_OIDC_URL"
@@ -84,7 +85,7 @@ def make_token_user(member: MemberId, member_name: str, token_name: str) -> Sign
 def list_related_headers(name: str) -> list[str]:
     """Return a trusted header and those that apps trust with it, such as `remote-groups`, in lowercase."""
     prefix, hyphen, _ = name.lower().rpartition("-")
-    return [name.lower(), *(f"{prefix}-{one}" for one in _RELATED_SUFFIXES if hyphen)]
+    return [name.lower(), *(f"{prefix}-{suffix}" for suffix in _RELATED_SUFFIXES if hyphen)]
 
 
 def uses_single_sign_on(specification: Specification) -> bool:

@@ -235,5 +235,5 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     @property
     def size_bytes(self) -> int:
         """The size of the newest contents that an online node has, or 0."""
-        contents = [one.contents for one in self.replicas if one.contents]
-        return max(contents, key=lambda one: one.position).size_bytes if contents else 0
+        contents = [volume_replica.contents for volume_replica in self.replicas if volume_replica.contents]
+        return max(contents, key=lambda stored: stored.position).size_bytes if contents else 0

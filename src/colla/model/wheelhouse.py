@@ -86,7 +86,10 @@ class LockedWheel(msgspec.Struct, frozen=True, order=True):
 
 def write_lock(wheels: list[LockedWheel]) -> str:
     """Return the text of a lock file for the wheels, in the requirements format that pip and uv read."""
-    lines = [f"{one.name}=={one.version} --hash=sha256:{one.sha256} # {one.file}\n" for one in sorted(wheels)]
+    lines = [
+        f"{wheel.name}=={wheel.version} --hash=sha256:{wheel.sha256} # {wheel.file}\n"
+        for wheel in sorted(wheels)
+    ]
     return "".join(lines)
 
 

@@ -37,16 +37,20 @@ from colla.model.volume import VolumeStatus, unsent_writes_warning
 NODES_NAMED_MAX = 4
 RECENT_INCIDENT_MS = 60_000
 """A master reports a lasting outage only every 30 s, and a service in a crash loop is up at times."""
-UNATTENDED_SHARE, OVERDUE_SHARE = 0.75, 0.92
-"""The shares of its lifetime from which a certificate is a cause: if none of its gateways works, and in any
-case. A renewal is due at two thirds, and the authority can put it off until nine tenths."""
+UNATTENDED_SHARE = 0.75
+"""The share of its lifetime from which a certificate is a cause if none of its gateways works.
+
+A renewal is due at two thirds.
+"""
+OVERDUE_SHARE = 0.92
+"""The share from which it is a cause in any case. The authority can put a renewal off until nine tenths."""
 HOUR_S = 3600
 DAY_S = 86400
 
 
 def find_incident_cause(timeline: Sequence[AvailabilitySpan], now_ms: int) -> str:
     """Return the cause of the incident that is under way or has just ended at `now_ms` (Unix time), or ""."""
-    latest = next((one for one in reversed(timeline) if one.state == "down" and one.is_trusted), None)
+    latest = next((span for span in reversed(timeline) if span.state == "down" and span.is_trusted), None)
     if latest is None or now_ms - latest.end_ms >= RECENT_INCIDENT_MS:
         return ""
     return latest.description.removesuffix(".")
@@ -59,17 +63,17 @@ def is_first_start_under_way(
 
     The node itself fails a start that makes no progress (`colla.core.services.deadlines`).
     """
-    spans = takewhile(lambda one: one.state != "inactive", reversed(timeline))
-    if any(one.is_trusted and (one.state == "up" or one.failures) for one in spans):
+    spans = takewhile(lambda span: span.state != "inactive", reversed(timeline))
+    if any(span.is_trusted and (span.state == "up" or span.failures) for span in spans):
         return False
     if service.volume_replicas and not (
         service.id in observed.volumes and observed.volumes[service.id].primary
     ):
         return False
     return is_release_running(context, service) or any(
-        one.service == service.id and one.has_replica
+        readiness.service == service.id and readiness.has_replica
         for report in observed.reports.values()
-        for one in report.services
+        for readiness in report.services
     )
 
 
@@ -86,7 +90,12 @@ def _measure_age(certificate: IssuedCertificate, now_s: float) -> float:
 
 def _format_period(seconds: float) -> str:
     unit, size = next(
-        (one for one in (("days", DAY_S), ("hours", HOUR_S)) if seconds >= 2 * one[1]), ("minutes", 60)
+        (
+            period_unit
+            for period_unit in (("days", DAY_S), ("hours", HOUR_S))
+            if seconds >= 2 * period_unit[1]
+        ),
+        ("minutes", 60),
     )
     return f"{max(int(seconds // size), 2)} {unit}"
 
@@ -159,7 +168,7 @@ class ConditionEvaluator:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        if not all(self._context.presence.is_present(one.node) for one in changes):
+        if not all(self._context.presence.is_present(change.node) for change in changes):
             self._departed_s = now.boot_s
 
     def may_have_been_tolerant(self, service: ServiceId, now: Instant) -> bool:
@@ -175,18 +184,22 @@ class ConditionEvaluator:
         """Return the conditions of all active services and all nodes, and the open problems."""
         context = self._context
         config = self._config
-        active = [one for one in context.catalog.services() if one.active and one.replicas]
+        active = [service for service in context.catalog.services() if service.active and service.replicas]
         was_watching = now.boot_s - self._evaluated_s <= 2 * config.check_interval_s
         self._starting = {
-            one.id: None
-            for one in active
-            if (one.id in self._starting or (was_watching and one.id not in self._first_seen_s))
-            and not self._user.locations(one.id)
+            service.id: None
+            for service in active
+            if (service.id in self._starting or (was_watching and service.id not in self._first_seen_s))
+            and not self._user.locations(service.id)
         }
         self._seen_ready = {
-            one.id: None for one in active if one.id in self._seen_ready or self._user.locations(one.id)
+            service.id: None
+            for service in active
+            if service.id in self._seen_ready or self._user.locations(service.id)
         }
-        self._first_seen_s = {one.id: self._first_seen_s.get(one.id, now.boot_s) for one in active}
+        self._first_seen_s = {
+            service.id: self._first_seen_s.get(service.id, now.boot_s) for service in active
+        }
         self._evaluated_s = now.boot_s
         was_cut_off = self._is_cut_off
         self._is_cut_off = self._may_be_cut_off()
@@ -199,15 +212,15 @@ class ConditionEvaluator:
         if active and is_due and not self._is_surveying:
             self._is_surveying = True
             context.outbox.put(SurveyServices(context.outbox.new_id(self._on_surveyed)))
-        conditions = [one for service in active for one in self._evaluate_service(service, now)]
+        conditions = [condition for service in active for condition in self._evaluate_service(service, now)]
         conditions += self._evaluate_offline_nodes(active, now)
         problems = self._problems.list_open()
         conditions += self._evaluate_backups(problems, now)
-        conditions += (self._evaluate_renewal(one, now) for one in self._domains.list_all())
-        conditions = [self._discount_if_cut_off(one, now) for one in conditions]
+        conditions += (self._evaluate_renewal(domain, now) for domain in self._domains.list_all())
+        conditions = [self._discount_if_cut_off(condition, now) for condition in conditions]
         conditions += self._evaluate_disks()
         conditions += filter(None, map(self._evaluate_problem, problems))
-        return list({one.key: one for one in conditions}.values())
+        return list({condition.key: condition for condition in conditions}.values())
 
     def _discount_if_cut_off(self, condition: AlertCondition, now: Instant) -> AlertCondition:
         """Qualify a condition that this node infers from the silence of others."""
@@ -221,9 +234,9 @@ class ConditionEvaluator:
         context = self._context
         presence = self._context.presence
         usual = [
-            one.id
-            for one in context.membership.nodes()
-            if (entry := presence.entry(one.id)) is None or entry.announcement.stable
+            node.id
+            for node in context.membership.nodes()
+            if (entry := presence.entry(node.id)) is None or entry.announcement.stable
         ]
         sees_half = context.me in usual and 2 * sum(map(presence.is_present, usual)) >= len(usual)
         return not (sees_half or has_majority(context))
@@ -232,7 +245,7 @@ class ConditionEvaluator:
         assert isinstance(outcome, ServicesSurveyed)
         self._is_surveying = False
         self._surveyed_s = now.boot_s
-        self._risks = {one.service: one for one in outcome.risks}
+        self._risks = {risk.service: risk for risk in outcome.risks}
         self._tolerant_s = {
             service: now.boot_s if risk.tolerance == "tolerant" else self._tolerant_s.get(service, NEVER)
             for service, risk in self._risks.items()
@@ -245,7 +258,7 @@ class ConditionEvaluator:
         """
         before_s = self._tolerant_s.get(risk.service, NEVER) - self._config.survey_interval_s
         entries = map(self._context.presence.entry, risk.missed_nodes)
-        return any((one.since_s if one else NEVER) >= before_s for one in entries)
+        return any((entry.since_s if entry else NEVER) >= before_s for entry in entries)
 
     def _label(self, service: Service) -> str:
         owner = self._context.membership.member(service.owner)
@@ -269,7 +282,8 @@ class ConditionEvaluator:
         hold_s = config.slow_hold_s if service.id in self._starting else config.hold_s
         is_starting = is_down and risk.is_starting and service.id not in self._seen_ready
         starting_s = now.boot_s - self._first_seen_s[service.id]
-        reason = reason or (f"it has been starting for {_format_period(starting_s)}" * is_starting)
+        if is_starting and not reason:
+            reason = f"it has been starting for {_format_period(starting_s)}"
         is_failing = (
             None if is_starting and starting_s < find_start_limit_s(self._context, service) else is_down
         )
@@ -303,21 +317,21 @@ class ConditionEvaluator:
         """Yield for each node whether it is offline while a running service has no spare without it."""
         context = self._context
         hold_s = self._config.hold_s
-        risks = [(one, self._risks.get(one.id, ServiceRisk(one.id))) for one in active]
+        risks = [(service, self._risks.get(service.id, ServiceRisk(service.id))) for service in active]
         assessed = [
-            (one, risk)
-            for one, risk in risks
+            (service, risk)
+            for service, risk in risks
             if risk.tolerance in ("tolerant", "intolerant") and not risk.volume_trouble
         ]
         # Whoever was told of the failure must be told of its end.
-        everyone = tuple(one.id for one in context.membership.members())
+        everyone = tuple(member.id for member in context.membership.members())
         for node in context.membership.nodes():
             key = make_alert_key("offline", node.id)
             condition = AlertCondition(key, "offline", ServiceId(b""), node.name, everyone, False, hold_s)
             if context.presence.is_present(node.id):
                 yield condition
-            elif affected := [(one, risk) for one, risk in assessed if node.id in risk.missed_nodes]:
-                owners = (member for one, _ in affected for member in (one.owner, *one.delegates))
+            elif affected := [(service, risk) for service, risk in assessed if node.id in risk.missed_nodes]:
+                owners = (member for service, _ in affected for member in (service.owner, *service.delegates))
                 yield replace(
                     condition,
                     members=(node.member, *owners),
@@ -337,20 +351,22 @@ class ConditionEvaluator:
         presence = self._context.presence
         hold_s = self._config.hold_s
         entries = [presence.entry(node) for node in missed if not presence.is_present(node)]
-        absent_s = min((now.boot_s - one.since_s for one in entries if one), default=0.0)
+        absent_s = min((now.boot_s - entry.since_s for entry in entries if entry), default=0.0)
         return 0.0 if hold_s <= absent_s < hold_s + self._config.survey_interval_s else hold_s
 
     def _name_nodes(self, nodes: Iterable[NodeId]) -> str:
         names = sorted(map(self._context.node_name, nodes))
-        more = f" and {len(names) - NODES_NAMED_MAX} more" * (len(names) > NODES_NAMED_MAX)
+        more = f" and {len(names) - NODES_NAMED_MAX} more" if len(names) > NODES_NAMED_MAX else ""
         return ", ".join(names[:NODES_NAMED_MAX]) + more
 
     def _name_offline_nodes(self, nodes: Iterable[NodeId]) -> str:
-        return self._name_nodes(one for one in nodes if not self._context.presence.is_present(one))
+        return self._name_nodes(node for node in nodes if not self._context.presence.is_present(node))
 
     def _describe_offline_nodes(self, service: Service) -> str:
         nodes = self._context.membership.nodes()
-        names = self._name_offline_nodes(one.id for one in nodes if service.allows_node(one.id, one.member))
+        names = self._name_offline_nodes(
+            node.id for node in nodes if service.allows_node(node.id, node.member)
+        )
         return f"Offline nodes: {names}. " if names else ""
 
     def has_stopped_backups(self, service: Service, now: Instant) -> bool:
@@ -359,7 +375,7 @@ class ConditionEvaluator:
 
     def _evaluate_backups(self, problems: Sequence[ProblemBody], now: Instant) -> Iterator[AlertCondition]:
         """Yield whether each enabled backup is overdue. A deactivated service is backed up too."""
-        failed = {one.subject for one in problems if one.cause == "backup"}
+        failed = {problem.subject for problem in problems if problem.cause == "backup"}
         for service in self._context.catalog.services():
             stopped = self._problems.find_stopped_backups(service, now)
             deadline = stopped or self._problems.find_backup_deadline(service, now)
@@ -376,10 +392,10 @@ class ConditionEvaluator:
                 )
             elif is_overdue:
                 nodes = self._context.membership.nodes()
-                offline = self._name_offline_nodes(one.id for one in nodes if one.member == service.owner)
+                offline = self._name_offline_nodes(node.id for node in nodes if node.member == service.owner)
                 text = (
                     f"It was due {_format_period(late_s)} ago, and only its owner's nodes can make it. "
-                    + f"Offline nodes of its owner: {offline}. " * bool(offline)
+                    + (f"Offline nodes of its owner: {offline}. " if offline else "")
                     + "The service's owner can see more with `colla backup ls`."
                 )
                 is_overdue = None if service.id in failed else True  # The failure has an alert of its own.
@@ -394,13 +410,15 @@ class ConditionEvaluator:
         registry = self._domains
         gateways = domain.settings.gateways
         issued = [
-            (_measure_age(one, now.wall_s), body.name, one.expires_s)
+            (_measure_age(certificate, now.wall_s), body.name, certificate.expires_s)
             for node in gateways
             for body in registry.list_certificates(node)
-            for one in body.issued[-1:]
+            for certificate in body.issued[-1:]
         ]
         hosts = (
-            registry.list_certified_hosts(domain) if any(one[0] >= UNATTENDED_SHARE for one in issued) else []
+            registry.list_certified_hosts(domain)
+            if any(certificate[0] >= UNATTENDED_SHARE for certificate in issued)
+            else []
         )
         newest = [
             (*min(found), host)
@@ -411,14 +429,16 @@ class ConditionEvaluator:
         is_failing: bool | None = age >= UNATTENDED_SHARE
         text = ""
         if is_failing:
-            is_attended = any(one.is_online and one.is_listening for one in registry.list_gateways(domain))
+            is_attended = any(
+                gateway.is_online and gateway.is_listening for gateway in registry.list_gateways(domain)
+            )
             is_failing = None if is_attended and age < OVERDUE_SHARE else True
             left_s = expires_s - now.wall_s
             offline = self._name_offline_nodes(gateways)
             state = f"expires in {_format_period(left_s)}" if left_s > 0 else "has expired"
             text = (
                 f"The certificate for {host} {state}. "
-                + f"Offline gateways: {offline}. " * bool(offline)
+                + (f"Offline gateways: {offline}. " if offline else "")
                 + f"Run `colla domain check {domain.name}` for details."
             )
         members = (domain.owner, *filter(None, map(self._context.membership.owner_of, gateways)))
@@ -438,7 +458,8 @@ class ConditionEvaluator:
         self, problem: ProblemBody, node: str, member: MemberId
     ) -> AlertCondition | None:
         service = next(
-            (one for one in self._context.catalog.services() if one.id.hex() == problem.name), None
+            (service for service in self._context.catalog.services() if service.id.hex() == problem.name),
+            None,
         )
         if service is None:
             return None

@@ -27,8 +27,9 @@ FIRING_MAX = 200
 OTHERS_SHARE = 0.75
 """The share of `FIRING_MAX` that the services and nodes of other members can take."""
 LABEL_CHARS_MAX = 80
-EXEMPT_MS, TOLERANT_MS = 1, 2
-"""The times of entries for which no message was sent. They lose against the entry of any message."""
+# The times of entries for which no message was sent. They lose against the entry of any message.
+EXEMPT_MS = 1
+TOLERANT_MS = 2
 
 TITLES = {
     "down": ("{} is down", "{} is up again"),
@@ -110,13 +111,13 @@ class AlertChange(NamedTuple):
 
 def clip_label(label: str) -> str:
     """Return `label` in the printable ASCII and the length that an entry allows."""
-    return "".join(one if " " <= one <= "~" else "?" for one in label[:LABEL_CHARS_MAX])
+    return "".join(character if " " <= character <= "~" else "?" for character in label[:LABEL_CHARS_MAX])
 
 
 def merge_entries(entries: Iterable[NotificationEntry]) -> dict[bytes, NotificationEntry]:
     """Return the latest entry of each alert, by key."""
-    ordered = sorted(entries, key=lambda one: (one.at_ms, one.node, one.state, one.queued_ms))
-    return {one.key: one for one in ordered}
+    ordered = sorted(entries, key=lambda entry: (entry.at_ms, entry.node, entry.state, entry.queued_ms))
+    return {entry.key: entry for entry in ordered}
 
 
 def trim_entries(
@@ -124,9 +125,9 @@ def trim_entries(
 ) -> tuple[NotificationEntry, ...]:
     """Return the `ENTRIES_MAX` entries that matter most, because later decisions depend on them."""
 
-    def rank(one: NotificationEntry) -> tuple[bool, bool, int, bytes]:
-        is_open = one.is_firing or one.is_queued
-        return is_open, one.cause == "tolerance" and not is_removed(one.service), one.at_ms, one.key
+    def rank(entry: NotificationEntry) -> tuple[bool, bool, int, bytes]:
+        is_open = entry.is_firing or entry.is_queued
+        return is_open, entry.cause == "tolerance" and not is_removed(entry.service), entry.at_ms, entry.key
 
     return tuple(sorted(entries, key=rank, reverse=True)[:ENTRIES_MAX])
 
@@ -137,9 +138,9 @@ def format_message(group: str, sender: str, changes: Sequence[AlertChange]) -> t
     Each change is one paragraph that starts with `Alert:` or `Resolved:`. A cause that several of them share
     is explained once.
     """
-    changes = sorted(changes, key=lambda one: not one.entry.is_firing)
+    changes = sorted(changes, key=lambda change: not change.entry.is_firing)
     first = changes[0].entry
-    more = f" (and {len(changes) - 1} more)" * (len(changes) > 1)
+    more = f" (and {len(changes) - 1} more)" if len(changes) > 1 else ""
     lines = []
     said = list[str]()
     for entry, text in changes:

@@ -244,7 +244,7 @@ class AlertNotifier:
     def _read_stored_log(self, subscription: AlertSubscription) -> dict[bytes, NotificationEntry]:
         records = undominated(self._subscriptions.list_sender_records(subscription, logs.KIND_LOG))
         bodies = decode_bodies(records, logs.NotificationLogBody)
-        return logs.merge_entries(one for body in bodies for one in body.entries)
+        return logs.merge_entries(entry for body in bodies for entry in body.entries)
 
     def _find_refusal(self, subscription: AlertSubscription) -> PolicyRefusal | None:
         """Return why this node does not use the URL, or None. The rules are those for a member's services."""
@@ -281,12 +281,12 @@ class AlertNotifier:
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
         kinds = (KIND_SUBSCRIPTION, KIND_KEYS, KIND_PROBLEM)
-        if any(one.topic == TOPIC_ALERTS and one.key.kind in kinds for one in changes):
+        if any(change.topic == TOPIC_ALERTS and change.key.kind in kinds for change in changes):
             self._check_soon(now)
 
     @handles(MembershipChanged)
     def _check_soon(self, now: Instant) -> None:
-        if any(self._context.me in one.allowed for one in self._subscriptions.list_all()):
+        if any(self._context.me in subscription.allowed for subscription in self._subscriptions.list_all()):
             self._timer.set(max(now.boot_s, self._checked_s + CHECK_PAUSE_S_MIN), now)
 
     @handles(AlertCheckDue)
@@ -298,10 +298,13 @@ class AlertNotifier:
         config = self._config
         passed_s = min(now.boot_s - self._checked_s, 2 * config.check_interval_s)
         self._checked_s = now.boot_s
-        allowing = [one for one in self._subscriptions.list_all() if me in one.allowed]
+        allowing = [
+            subscription for subscription in self._subscriptions.list_all() if me in subscription.allowed
+        ]
         self._states = {
-            one.id: self._states.get(one.id) or _SenderState(one.statuses.get(me, SenderStatusBody()))
-            for one in allowing
+            subscription.id: self._states.get(subscription.id)
+            or _SenderState(subscription.statuses.get(me, SenderStatusBody()))
+            for subscription in allowing
         }
         conditions: list[AlertCondition] | None = None
         for subscription in allowing:
@@ -340,10 +343,16 @@ class AlertNotifier:
             self._finish_claim_if_ready(subscription, now)
         # Only a node's owner can accept an upgrade.
         is_own_only = subscription.options.is_own_only
-        own = {one.key: one for one in conditions if subscription.member in one.members}
-        others = {one.key: one for one in conditions if not (is_own_only or one.cause == "upgrade")}
+        own = {
+            condition.key: condition for condition in conditions if subscription.member in condition.members
+        }
+        others = {
+            condition.key: condition
+            for condition in conditions
+            if not (is_own_only or condition.cause == "upgrade")
+        }
         relevant = own | others
-        existing = {one.key for one in conditions}
+        existing = {condition.key for condition in conditions}
         self._note_tolerance(subscription, list(relevant.values()), now)
         self._queue_forgotten(subscription, now)
         log = self.read_log(subscription)
@@ -353,7 +362,7 @@ class AlertNotifier:
         statuses = self.get_statuses(subscription)
         due = []
         working = [node for node in watchers if node != context.me and not statuses[node].failure]
-        taken = sum(one.is_firing or one.is_queued for one in log.values())
+        taken = sum(entry.is_firing or entry.is_queued for entry in log.values())
         for key in dict.fromkeys((*relevant, *log)):
             entry = log.get(key)
             condition = relevant.get(key)
@@ -416,7 +425,10 @@ class AlertNotifier:
             part = 0.0 if is_firing or not hold_s else part - passed_s / hold_s / 2
         if not differs:
             return _HoldProgress(at_ms, part, None) if known_ms == at_ms and part > 0 else None
-        complete_s = None if part < 1 else now.boot_s if complete_s is None else complete_s
+        if part < 1:
+            complete_s = None
+        elif complete_s is None:
+            complete_s = now.boot_s
         return _HoldProgress(at_ms, part, complete_s)
 
     def _differs(self, entry: NotificationEntry | None, condition: AlertCondition | None) -> bool | None:
@@ -439,19 +451,25 @@ class AlertNotifier:
     ) -> None:
         """Log which services have tolerated a failure, because only those can cause that alert."""
         log = self.read_log(subscription)
-        for one in conditions:
-            if one.cause != "tolerance" or one.is_failing is None:
+        for condition in conditions:
+            if condition.cause != "tolerance" or condition.is_failing is None:
                 continue
-            entry = log.get(one.key)
-            is_tolerant = not one.is_failing or (
-                entry is None and self._conditions.may_have_been_tolerant(one.service, now)
+            entry = log.get(condition.key)
+            is_tolerant = not condition.is_failing or (
+                entry is None and self._conditions.may_have_been_tolerant(condition.service, now)
             )
             at_ms = logs.TOLERANT_MS if is_tolerant else logs.EXEMPT_MS
             if entry is None or entry.at_ms < at_ms:
-                label = logs.clip_label(one.label)
+                label = logs.clip_label(condition.label)
                 node = NodeId(b"")
-                self._states[subscription.id].unwritten[one.key] = NotificationEntry(
-                    one.key, one.cause, one.service, label, "ok" if is_tolerant else "exempt", at_ms, node
+                self._states[subscription.id].unwritten[condition.key] = NotificationEntry(
+                    condition.key,
+                    condition.cause,
+                    condition.service,
+                    label,
+                    "ok" if is_tolerant else "exempt",
+                    at_ms,
+                    node,
                 )
 
     def _queue(
@@ -520,7 +538,7 @@ class AlertNotifier:
             self._writes.submit(TOPIC_ALERTS, items, now)
         except CollaError:  # The node has just started, is busy or has a full disk.
             kept = logs.trim_entries(state.unwritten.values(), self._context.catalog.is_removed)
-            state.unwritten = {one.key: one for one in kept}
+            state.unwritten = {entry.key: entry for entry in kept}
         else:
             state.unwritten = {}
 
@@ -536,7 +554,7 @@ class AlertNotifier:
         context = self._context
         state = self._states[subscription.id]
         others = [node for node in subscription.statuses if node != context.me and context.can_reach(node)]
-        keys = tuple(one.entry.key for one in changes)
+        keys = tuple(change.entry.key for change in changes)
         known_ms = {key: log[key].at_ms if key in log else 0 for key in keys}
         until_s = now.boot_s + self._config.claim_timeout_s
         state.claim = _OpenClaim(context.outbox.new_id(), changes, others, until_s, known_ms)
@@ -559,9 +577,9 @@ class AlertNotifier:
             return
         state.claim = None
         changes = [
-            one
-            for one in claim.changes
-            if one.entry.key not in log or log[one.entry.key].at_ms <= claim.known_ms[one.entry.key]
+            change
+            for change in claim.changes
+            if change.entry.key not in log or log[change.entry.key].at_ms <= claim.known_ms[change.entry.key]
         ]
         if changes:
             self._deliver(subscription, changes, now)
@@ -594,7 +612,7 @@ class AlertNotifier:
         state = self._states[subscription.id]
         if state.claim is None or state.claim.nonce != reply.nonce or peer not in state.claim.waiting:
             return
-        asked = [one for one in reply.entries if one.key in state.claim.known_ms]
+        asked = [entry for entry in reply.entries if entry.key in state.claim.known_ms]
         state.unwritten = logs.merge_entries([*state.unwritten.values(), *asked])
         state.claim.waiting.remove(peer)
         if reply.is_busy:
@@ -656,8 +674,14 @@ class AlertNotifier:
         group = context.membership.group_name
         name = context.node_name(context.me)
         title, text = logs.format_message(group, name, changes) if changes else ("", "")
-        firing = [one.entry.cause for one in changes if one.entry.is_firing]
-        kind: AlertSeverity = "failure" if "down" in firing else "warning" if firing else "success"
+        firing = [change.entry.cause for change in changes if change.entry.is_firing]
+        kind: AlertSeverity
+        if "down" in firing:
+            kind = "failure"
+        elif firing:
+            kind = "warning"
+        else:
+            kind = "success"
         self._emit(
             subscription, title, text, kind, partial(self._on_delivered, subscription.id, state, changes)
         )
@@ -676,9 +700,9 @@ class AlertNotifier:
         if outcome.error:
             pause_s = RETRY_DELAYS_S[min(state.failures, len(RETRY_DELAYS_S) - 1)]
         else:
-            state.unwritten |= {one.entry.key: one.entry for one in changes}
-            for one in changes:
-                self._context.outbox.notify("alert_sent", f"Sent an alert: {one.entry.title}.")
+            state.unwritten |= {change.entry.key: change.entry for change in changes}
+            for change in changes:
+                self._context.outbox.notify("alert_sent", f"Sent an alert: {change.entry.title}.")
         state.failures = state.failures + 1 if outcome.error else 0
         state.next_s = now.boot_s + pause_s
         self._set_error(subscription_id, state, outcome.error, now)

@@ -138,11 +138,14 @@ class ProblemRegistry:
         context = self._context
         key = RecordKey(KIND_BACKUP_DEADLINE, service.id)
         records = [
-            one
-            for one in context.records.versions(TOPIC_ALERTS, key)
-            if (author := context.membership.author_of(one)) and (author.member == service.owner) == by_owner
+            record
+            for record in context.records.versions(TOPIC_ALERTS, key)
+            if (author := context.membership.author_of(record))
+            and (author.member == service.owner) == by_owner
         ]
-        return max(decode_bodies(records, BackupDeadlineBody), key=lambda one: one.rank(now), default=None)
+        return max(
+            decode_bodies(records, BackupDeadlineBody), key=lambda deadline: deadline.rank(now), default=None
+        )
 
     def _list_failure_keys(self) -> list[bytes]:
         """Return the keys under which any node reports a failure, which are few among all that ever did."""
@@ -151,7 +154,10 @@ class ProblemRegistry:
             self._cached_failures = [
                 key.subject
                 for key in records.keys(TOPIC_ALERTS, KIND_PROBLEM)
-                if any(one.text for one in decode_bodies(records.versions(TOPIC_ALERTS, key), ProblemBody))
+                if any(
+                    problem.text
+                    for problem in decode_bodies(records.versions(TOPIC_ALERTS, key), ProblemBody)
+                )
             ]
         return self._cached_failures
 
@@ -181,7 +187,7 @@ class ProblemRegistry:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        if any(one.topic == TOPIC_ALERTS and one.key.kind == KIND_PROBLEM for one in changes):
+        if any(change.topic == TOPIC_ALERTS and change.key.kind == KIND_PROBLEM for change in changes):
             self._cached_failures = None
 
     @handles(JobOutcomeReported)
@@ -219,8 +225,10 @@ class ProblemRegistry:
     def on_node_inspected(self, problems: Sequence[tuple[str, str, str]], now: Instant) -> None:
         """Publish the problems of this node, and resolve its earlier ones that are not among them."""
         me = self._context.me
-        earlier = [one for one in (*self.list_open(), *self._unwritten.values()) if one.subject == me]
-        resolved = [ProblemBody(one.cause, me, one.name) for one in earlier]
+        earlier = [
+            problem for problem in (*self.list_open(), *self._unwritten.values()) if problem.subject == me
+        ]
+        resolved = [ProblemBody(problem.cause, me, problem.name) for problem in earlier]
         current = [ProblemBody(cause, me, name, text) for cause, name, text in problems]
         self._publish([*resolved, *current[:PROBLEMS_PER_NODE_MAX]], now)
 
@@ -230,9 +238,9 @@ class ProblemRegistry:
             self._publish([], now)
 
     def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:
-        for one in problems:
+        for problem in problems:
             body = msgspec.structs.replace(
-                one, name=one.name[:NAME_CHARS_MAX], text=one.text[:REASON_CHARS_MAX]
+                problem, name=problem.name[:NAME_CHARS_MAX], text=problem.text[:REASON_CHARS_MAX]
             )
             if body.key in self._unwritten or len(self._unwritten) < UNWRITTEN_MAX:
                 self._unwritten[body.key] = body

@@ -192,11 +192,16 @@ class SubscriptionRegistry:
     def list_own(self) -> list[AlertSubscription]:
         """Return the subscriptions of this node's owner, sorted by name."""
         member = self._membership.owner_of(self._context.me)
-        return sorted((one for one in self.list_all() if one.member == member), key=lambda s: s.options.name)
+        return sorted(
+            (subscription for subscription in self.list_all() if subscription.member == member),
+            key=lambda s: s.options.name,
+        )
 
     def require_own(self, name: str) -> AlertSubscription:
         """Return the owner's subscription with this name, or raise `CollaError` with the code `not_found`."""
-        found = next((one for one in self.list_own() if one.options.name == name), None)
+        found = next(
+            (subscription for subscription in self.list_own() if subscription.options.name == name), None
+        )
         if found is None:
             # The name is not quoted, because a user may have passed the secret URL by mistake.
             hint = "Run `colla alert ls` to see their names."
@@ -205,11 +210,15 @@ class SubscriptionRegistry:
 
     def _by_id(self) -> dict[bytes, AlertSubscription]:
         if self._cached is None:
-            self._cached, counts = {}, dict[MemberId, int]()
+            self._cached = {}
+            counts: dict[MemberId, int] = {}
             for key in self._context.records.keys(TOPIC_ALERTS, KIND_SUBSCRIPTION):
                 member = MemberId(key.subject[:KEY_BYTES])
-                if counts.get(member, 0) < SUBSCRIPTIONS_PER_MEMBER_MAX and (one := self._read(key.subject)):
-                    self._cached[one.id], counts[member] = one, counts.get(member, 0) + 1
+                if counts.get(member, 0) < SUBSCRIPTIONS_PER_MEMBER_MAX and (
+                    subscription := self._read(key.subject)
+                ):
+                    self._cached[subscription.id] = subscription
+                    counts[member] = counts.get(member, 0) + 1
         return self._cached
 
     def _read(self, subject: bytes) -> AlertSubscription | None:
@@ -217,7 +226,11 @@ class SubscriptionRegistry:
 
         def list_by_subscriber(kind: str) -> list[Record]:
             records = self._context.records.versions(TOPIC_ALERTS, RecordKey(kind, subject))
-            return [one for one in records if (by := self._membership.author_of(one)) and by.member == member]
+            return [
+                record
+                for record in records
+                if (by := self._membership.author_of(record)) and by.member == member
+            ]
 
         if self._membership.member(member) is None or list_by_subscriber(KIND_REMOVAL):
             return None
@@ -230,16 +243,20 @@ class SubscriptionRegistry:
             node: status
             for node in allowed
             for status in decode_bodies(
-                undominated([one for one in records if one.log.node == node])[:1], SenderStatusBody
+                undominated([record for record in records if record.log.node == node])[:1], SenderStatusBody
             )
         }
         return AlertSubscription(subject, bodies[0], allowed, statuses)
 
     def _list_allowed(self, member: MemberId, options: SubscriptionOptions) -> tuple[NodeId, ...]:
         nodes = [
-            one for one in self._membership.nodes() if self._is_allowed(member, options, one.id, one.member)
+            node
+            for node in self._membership.nodes()
+            if self._is_allowed(member, options, node.id, node.member)
         ]
-        return tuple(one.id for one in sorted(nodes, key=lambda one: one.member != member))[:SENDERS_MAX]
+        return tuple(sender.id for sender in sorted(nodes, key=lambda node: node.member != member))[
+            :SENDERS_MAX
+        ]
 
     def _is_allowed(
         self, member: MemberId, options: SubscriptionOptions, node: NodeId, owner: MemberId
@@ -250,16 +267,16 @@ class SubscriptionRegistry:
         infos = map(self._membership.member, (member, owner))
         is_named = node.hex() in options.senders.nodes or owner.hex() in options.senders.members
         return (is_named or options.allows_any_node) and all(
-            one is not None and one.has_permission(Permission.OFFER) for one in infos
+            info is not None and info.has_permission(Permission.OFFER) for info in infos
         )
 
     def list_sender_records(self, subscription: AlertSubscription, kind: str) -> list[Record]:
         """Return the subscription's records of one kind that allowed nodes wrote, even if they have left."""
         return [
-            one
-            for one in self._context.records.versions(TOPIC_ALERTS, RecordKey(kind, subscription.id))
-            if (author := self._membership.author_of(one))
-            and self._is_allowed(subscription.member, subscription.options, one.log.node, author.member)
+            record
+            for record in self._context.records.versions(TOPIC_ALERTS, RecordKey(kind, subscription.id))
+            if (author := self._membership.author_of(record))
+            and self._is_allowed(subscription.member, subscription.options, record.log.node, author.member)
         ]
 
     # The URL.
@@ -280,9 +297,11 @@ class SubscriptionRegistry:
         if subscription.id not in self._content_keys:
             self._content_keys[subscription.id] = None
             private = DecryptionKey(self._context.identity.secret.seed)
-            for one in [one for one in self._list_keys(subscription) if one.node == me][:SENDERS_MAX]:
+            for own_key in [
+                wrapped_key for wrapped_key in self._list_keys(subscription) if wrapped_key.node == me
+            ][:SENDERS_MAX]:
                 with contextlib.suppress(ValueError):  # Another node has wrapped a wrong key.
-                    key = private.unwrap(one.wrapped, self._make_info(subscription.id))
+                    key = private.unwrap(own_key.wrapped, self._make_info(subscription.id))
                     if _decrypt(subscription.body, key) is not None:
                         self._content_keys[subscription.id] = key
                         break
@@ -302,13 +321,15 @@ class SubscriptionRegistry:
 
     def build_key_records(self, subscription: AlertSubscription) -> list[tuple[RecordKey, bytes]]:
         """Return the record that passes the URL's key to the allowed nodes that lack it, if there are any."""
-        have = {one.node for one in self._list_keys(subscription)}
+        have = {wrapped_key.node for wrapped_key in self._list_keys(subscription)}
         missing = [node for node in subscription.allowed if node not in have]
         key = self._find_content_key(subscription)
         if key is None or not self._wrap(subscription.id, key, missing):
             return []
-        original = {one.node for one in subscription.body.keys}
-        keys = self._wrap(subscription.id, key, [one for one in subscription.allowed if one not in original])
+        original = {wrapped_key.node for wrapped_key in subscription.body.keys}
+        keys = self._wrap(
+            subscription.id, key, [node for node in subscription.allowed if node not in original]
+        )
         return [(RecordKey(KIND_KEYS, subscription.id), encode_body(SubscriptionKeysBody(keys)))]
 
     # Changes.
@@ -316,7 +337,7 @@ class SubscriptionRegistry:
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
         """Forget what was derived from the records that have changed."""
-        kinds = [one.key.kind for one in changes if one.topic == TOPIC_ALERTS]
+        kinds = [change.key.kind for change in changes if change.topic == TOPIC_ALERTS]
         if KIND_SUBSCRIPTION in kinds or KIND_REMOVAL in kinds or KIND_KEYS in kinds:
             self._cached = None
             self._content_keys = {}
@@ -342,11 +363,13 @@ class SubscriptionRegistry:
         if len(request.url.text.encode()) > URL_BYTES_MAX:
             message = f"The URL is longer than {URL_BYTES_MAX} bytes."
             raise CollaError("bad_alert_url", message, "Check that you pasted only the URL.")
-        before = next((one for one in own if self.decrypt_url(one) == request.url), None)
+        before = next(
+            (subscription for subscription in own if self.decrypt_url(subscription) == request.url), None
+        )
         if before is None and len(own) >= SUBSCRIPTIONS_PER_MEMBER_MAX:
             message = f"A member can have at most {SUBSCRIPTIONS_PER_MEMBER_MAX} subscriptions."
             raise CollaError("too_many_subscriptions", message, "Remove one with `colla alert rm NAME`.")
-        taken = [one.options.name for one in own if one is not before]
+        taken = [subscription.options.name for subscription in own if subscription is not before]
         names = [request.default_name, *(f"{request.default_name}-{n + 2}" for n in range(len(taken)))]
         unused = before.options.name if before else next(name for name in names if name not in taken)
         options = replace(request.options, name=check_name("subscription", request.options.name or unused))

@@ -23,8 +23,10 @@ from colla.model.rendezvous import rank_nodes_by_hash
 
 SETTLE_S: Final = 20.0
 """How long a change that no failure has caused must last before a provider is told."""
-DYNDNS_UPDATES_MAX, DYNDNS_WINDOW_S = 2, 120.0
-"""The limit of deSEC, which is the strictest that we know."""
+DYNDNS_UPDATES_MAX = 2
+"""The updates per window that deSEC allows. Its limit is the strictest that we know."""
+DYNDNS_WINDOW_S = 120.0
+"""The window in which `DYNDNS_UPDATES_MAX` applies."""
 RETRY_FIRST_S = 5.0
 RETRY_MAX_S = 300.0
 REFUSED_RETRY_S = 3600.0
@@ -46,29 +48,37 @@ def choose_addresses(
         now_s: The Unix time.
     """
     alive = [
-        replace(one, is_online=True, addresses=addresses)
-        for one in gateways
-        if one.consents
-        and one.is_listening
-        and (addresses := tuple(each for each in one.addresses if one.is_online or each in answering))
+        replace(gateway, is_online=True, addresses=addresses)
+        for gateway in gateways
+        if gateway.consents
+        and gateway.is_listening
+        and (
+            addresses := tuple(
+                address for address in gateway.addresses if gateway.is_online or address in answering
+            )
+        )
     ]
     reached = [
-        replace(one, addresses=addresses)
-        for one in alive
-        if (addresses := tuple(each for each in one.addresses if each not in one.unreached))
+        replace(gateway, addresses=addresses)
+        for gateway in alive
+        if (addresses := tuple(address for address in gateway.addresses if address not in gateway.unreached))
     ]
     # A gateway that nobody reaches still obtains certificates through the others. If it displaced them, no
     # validation could succeed again.
     found = choose_serving(reached, hosts, now_s) or [*reached, *choose_serving(alive, hosts, now_s)] or alive
-    found = [one for one in found if not one.is_draining] or found
-    return tuple(sorted(dict.fromkeys(each for one in found for each in one.addresses)))
+    found = [gateway for gateway in found if not gateway.is_draining] or found
+    return tuple(sorted(dict.fromkeys(address for gateway in found for address in gateway.addresses)))
 
 
 def list_writers(domain: GroupDomain, gateways: Sequence[GatewayState]) -> list[NodeId]:
     """Return the online gateways that can update the domain's provider. The first one does."""
     provider = domain.settings.provider
     holders = [node for node, _ in provider.secrets] if provider else []
-    able = [one.node for one in gateways if one.is_online and one.consents and one.node in holders]
+    able = [
+        gateway.node
+        for gateway in gateways
+        if gateway.is_online and gateway.consents and gateway.node in holders
+    ]
     return rank_nodes_by_hash(domain.name.encode(), able)
 
 
@@ -100,7 +110,7 @@ class ProviderSchedule:
         if not wanted or now_s < self._retry_s or (self.is_limited and len(recent) >= DYNDNS_UPDATES_MAX):
             return False
         if self.written is None or (
-            wanted != self.written and any(one not in working for one in self.written)
+            wanted != self.written and any(address not in working for address in self.written)
         ):
             return True
         if wanted == self.written:

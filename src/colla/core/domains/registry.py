@@ -158,10 +158,12 @@ def choose_serving(
     no working gateway has any certificate.
     """
     working = [
-        one for one in gateways if one.is_online and one.consents and one.is_listening and one.addresses
+        gateway
+        for gateway in gateways
+        if gateway.is_online and gateway.consents and gateway.is_listening and gateway.addresses
     ]
-    counts = [sum(one.has_certificate(host, now_s) for host in hosts) for one in working]
-    return [one for one, count in zip(working, counts, strict=True) if 0 < count == max(counts)]
+    counts = [sum(gateway.has_certificate(host, now_s) for host in hosts) for gateway in working]
+    return [gateway for gateway, count in zip(working, counts, strict=True) if 0 < count == max(counts)]
 
 
 class SetDomain(WriteRequest, frozen=True):
@@ -257,17 +259,20 @@ class DomainRegistry:
 
     def list_hosts(self, domain: GroupDomain) -> dict[str, Service]:
         """Return the host names of `domain` that lead to a service, sorted. The sign-in page is not one."""
-        names = {**dict.fromkeys(one.host for one in domain.settings.hosts), **self._catalog.list_claims()}
+        names = {
+            **dict.fromkeys(binding.host for binding in domain.settings.hosts),
+            **self._catalog.list_claims(),
+        }
         found = {name: self.find_service(name) for name in sorted(names) if self.find(name) == domain}
         return {name: service for name, service in found.items() if service is not None}
 
     def list_hosts_of(self, service: Service) -> list[str]:
         """Return the sorted names in the group's domains that lead to a service."""
         bound = [
-            one.host
+            binding.host
             for domain in self.list_all()
-            for one in domain.settings.hosts
-            if one.service == service.id
+            for binding in domain.settings.hosts
+            if binding.service == service.id
         ]
         names = sorted(dict.fromkeys((*bound, *list_valid_domains(service.specification.domains))))
         found = {name: self.find_service(name) for name in names if self.find(name) is not None}
@@ -294,14 +299,14 @@ class DomainRegistry:
                 raise CollaError("domain_taken", f"{host} is bound to the service {bound.name}.", hint)
 
     def _find_bound(self, domain: GroupDomain, host: str) -> Service | None:
-        bound = next((one.service for one in domain.settings.hosts if one.host == host), None)
+        bound = next((binding.service for binding in domain.settings.hosts if binding.host == host), None)
         return None if bound is None else self._catalog.service(bound)
 
     def _by_name(self) -> dict[str, GroupDomain]:
         if self._cached_domains is None:
             found = [self._read(key.subject) for key in self._records.keys(TOPIC_DOMAINS, KIND_OWNER)]
             self._cached_domains = {
-                one.name: one for one in sorted(filter(None, found), key=lambda d: d.name)
+                domain.name: domain for domain in sorted(filter(None, found), key=lambda d: d.name)
             }
         return self._cached_domains
 
@@ -312,7 +317,9 @@ class DomainRegistry:
         if hash_name(body.name) != subject:
             return None
         settings = self._read_settings(subject, body.owner)
-        hosts = tuple(one for one in settings.hosts if canonicalize_domain(one.host) == one.host)
+        hosts = tuple(
+            binding for binding in settings.hosts if canonicalize_domain(binding.host) == binding.host
+        )
         return GroupDomain(body.name, body.owner, replace(settings, hosts=hosts))
 
     def _read_settings(self, subject: bytes, owner: MemberId | None) -> DomainSettings:
@@ -342,7 +349,7 @@ class DomainRegistry:
         """Return the domains for which this node terminates TLS."""
         if not self._context.own.contribution.allows_https:
             return []
-        return [one for one in self.list_all() if self.is_gateway(one, self._context.me)]
+        return [domain for domain in self.list_all() if self.is_gateway(domain, self._context.me)]
 
     def list_gateways(self, domain: GroupDomain) -> list[GatewayState]:
         """Return the state of each of the domain's gateways, online or not."""
@@ -368,7 +375,11 @@ class DomainRegistry:
             entry is not None and entry.announcement.contribution.allows_https,
             body.is_listening,
             tuple(filter(_is_public_ip, body.addresses)),
-            {one.name: one.expires_s for one in self.list_certificates(node) if one.expires_s},
+            {
+                certificate.name: certificate.expires_s
+                for certificate in self.list_certificates(node)
+                if certificate.expires_s
+            },
             body.unreached,
             body.is_name_server,
             entry is not None and entry.announcement.contribution.draining,
@@ -381,19 +392,21 @@ class DomainRegistry:
             found = [(key, _decode(self._list_by(node, key), CertificateBody)) for key in keys]
             # Copies under other subjects would all count against the authority's weekly limit for the name.
             self._cached_certificates[node] = [
-                one for key, one in found if one is not None and hash_name(one.name) == key.subject
+                certificate
+                for key, certificate in found
+                if certificate is not None and hash_name(certificate.name) == key.subject
             ]
         return self._cached_certificates[node]
 
     def _list_by(self, node: NodeId, key: RecordKey) -> list[Record]:
-        return [one for one in self._records.versions(TOPIC_DOMAINS, key) if one.log.node == node]
+        return [record for record in self._records.versions(TOPIC_DOMAINS, key) if record.log.node == node]
 
     # Changes.
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
         """Forget what was derived from the records, if any record about domains has changed."""
-        if any(one.topic == TOPIC_DOMAINS for one in changes):
+        if any(change.topic == TOPIC_DOMAINS for change in changes):
             self._cached_domains = None
             self._cached_certificates = {}
 
@@ -477,13 +490,13 @@ class DomainRegistry:
     def list_unpublished(self, request: PublishGateway) -> list[tuple[RecordKey, bytes]]:
         """Return the records that `request` would write. A certificate that it omits is withdrawn."""
         me = self._context.me
-        published = {one.name: one for one in self.list_certificates(me)}
-        wanted = {name: replace(one, expires_s=0) for name, one in published.items()}
-        wanted |= {one.name: one for one in request.certificates}
+        published = {certificate.name: certificate for certificate in self.list_certificates(me)}
+        wanted = {name: replace(certificate, expires_s=0) for name, certificate in published.items()}
+        wanted |= {certificate.name: certificate for certificate in request.certificates}
         items = [
-            (RecordKey(KIND_CERTIFICATE, hash_name(name)), encode_body(one))
-            for name, one in wanted.items()
-            if published.get(name) != one
+            (RecordKey(KIND_CERTIFICATE, hash_name(name)), encode_body(certificate))
+            for name, certificate in wanted.items()
+            if published.get(name) != certificate
         ]
         key = RecordKey(KIND_GATEWAY, me)
         if (_decode(self._list_by(me, key), GatewayBody) or GatewayBody()) != request.gateway:

@@ -28,10 +28,16 @@ RETRY_DELAYS_S = (60, 300, 900, 2700, 2 * HOUR_S, 4 * HOUR_S, 6 * HOUR_S)
 """The delays after consecutive attempts. They allow four in an hour, and five validations may fail."""
 DUPLICATES_PER_WEEK_MAX = 5
 NEW_NAMES_PER_WEEK_MAX = 50
-ORDERS_MAX, ORDERS_PERIOD_S = 250, 3 * HOUR_S
+ORDERS_MAX = 250
 """An account may place 300 orders in three hours. The rest is left for revocations."""
-RENEW_AT, RENEW_SPREAD, RENEW_AT_LATEST = 2 / 3, 0.02, 0.9
-"""Fractions of a certificate's lifetime: the default renewal, its random delay, and the limit for ARI."""
+ORDERS_PERIOD_S = 3 * HOUR_S
+"""The period in which `ORDERS_MAX` applies."""
+RENEW_AT = 2 / 3
+"""The fraction of a certificate's lifetime at which it is renewed by default."""
+RENEW_SPREAD = 0.02
+"""The longest random delay of that renewal, as a fraction of the lifetime."""
+RENEW_AT_LATEST = 0.9
+"""The fraction of the lifetime until which ARI can put a renewal off."""
 REFUSAL_WAIT_S_MAX = WEEK_S
 ARI_INTERVAL_S = 6 * HOUR_S
 
@@ -115,7 +121,7 @@ class IssuanceHistory(msgspec.Struct, frozen=True):
     def list_times(self, node: NodeId, name: str) -> list[int]:
         """Return when `node` obtained its unexpired certificates for `name`."""
         bodies = self.certificates.get(node, ())
-        return [one.issued_s for body in bodies if body.name == name for one in body.issued]
+        return [certificate.issued_s for body in bodies if body.name == name for certificate in body.issued]
 
 
 def find_order_time(
@@ -129,13 +135,13 @@ def find_order_time(
     schedule = schedules.get(name, RenewalSchedule())
     # A time further ahead than any that is ever stored stems from a clock that has been corrected since.
     retry_s = schedule.retry_s if schedule.retry_s <= now_s + REFUSAL_WAIT_S_MAX else 0.0
-    attempts = [at_s for one in schedules.values() for at_s in one.attempts]
+    attempts = [at_s for other_schedule in schedules.values() for at_s in other_schedule.attempts]
     limits = [_find_free_time(attempts, ORDERS_MAX, ORDERS_PERIOD_S, now_s)]
     if not (schedule.is_suggested and now_s < schedule.expires_s):
         limits.append(_find_duplicate_time(name, history, now_s))
     if not schedule.expires_s and not history.list_times(history.me, name):
         own = history.certificates.get(history.me, ())
-        firsts = [min(one.issued_s for one in body.issued) for body in own if body.issued]
+        firsts = [min(certificate.issued_s for certificate in body.issued) for body in own if body.issued]
         share = NEW_NAMES_PER_WEEK_MAX // max(1, len(history.gateways))
         limits.append(_find_free_time(firsts, share, WEEK_S, now_s))
     return max(schedule.renew_s, retry_s, *limits)

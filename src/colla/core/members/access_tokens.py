@@ -220,12 +220,12 @@ class AccessTokens:
     def list_all(self, now: Instant) -> list[AccessToken]:
         """Return all access tokens, including expired and revoked ones, oldest first."""
         keys = self._records.keys(TOPIC_ACCESS_TOKENS, KIND_ISSUED)
-        found = [one for key in keys for one in self._find_by_id(key.subject, now)]
-        return sorted(found, key=lambda one: one.record.stamp)
+        found = [token for key in keys for token in self._find_by_id(key.subject, now)]
+        return sorted(found, key=lambda token: token.record.stamp)
 
     def find_valid(self, token_id: bytes, now: Instant) -> AccessToken | None:
         """Return the access token whose public key is `token_id`, or None if there is no valid one."""
-        return next((one for one in self._find_by_id(token_id, now) if one.state == "valid"), None)
+        return next((token for token in self._find_by_id(token_id, now) if token.state == "valid"), None)
 
     def verify_gateway_proof(
         self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant
@@ -248,8 +248,8 @@ class AccessTokens:
     def _find_by_id(self, token_id: bytes, now: Instant) -> list[AccessToken]:
         """Return one token for each node that claims to have issued this key."""
         records = {
-            one.log.node: one
-            for one in self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_ISSUED, token_id))
+            record.log.node: record
+            for record in self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_ISSUED, token_id))
         }
         revocations = self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_REVOKED, token_id))
         found = []
@@ -259,7 +259,12 @@ class AccessTokens:
                 continue
             grant = _decode(record.body)
             revocation = next(
-                (one for one in revocations if self._is_valid_revocation(one, writer.member)), None
+                (
+                    revocation
+                    for revocation in revocations
+                    if self._is_valid_revocation(revocation, writer.member)
+                ),
+                None,
             )
             state: AccessTokenState = "valid" if now.wall_s < grant.expires_s else "expired"
             if revocation is not None:
@@ -327,7 +332,7 @@ class AccessTokens:
         member = self._context.require_member()
         role = self._membership.role_of(self._context.me)
         is_admin = role is not None and role.has_permission(Permission.ADMINISTER)
-        if not any(is_admin or one.member == member for one in self._find_by_id(request.id, now)):
+        if not any(is_admin or token.member == member for token in self._find_by_id(request.id, now)):
             raise CollaError(
                 "not_allowed",
                 "You have no such access token.",

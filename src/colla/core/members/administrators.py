@@ -27,7 +27,7 @@ def find_irreplaceable_node(membership: Membership, wall_s: float) -> NodeInfo |
     Args:
         wall_s: The current Unix time.
     """
-    nodes = [one for one in membership.nodes() if membership.role(one.member) is Role.ADMINISTRATOR]
+    nodes = [node for node in membership.nodes() if membership.role(node.member) is Role.ADMINISTRATOR]
     if len(nodes) != 1 or len(membership.nodes()) == 1:
         return None
     is_recoverable = any(

@@ -433,7 +433,9 @@ class AdmissionController:
         number = (self._attempt.number if self._attempt else 0) + 1
         received = ProofCollector(self._identity.group, self._config)
         until_s = now.boot_s + self._config.join_timeout_s
-        self._attempt = JoinAttempt(number, claim, until_s, received, tuple(one.node for one in contacts))
+        self._attempt = JoinAttempt(
+            number, claim, until_s, received, tuple(contact.node for contact in contacts)
+        )
         for contact in contacts:
             if contact.node in self._links:
                 self._send_hello(contact.node, now, wants_reply=True)
@@ -902,7 +904,7 @@ class JoinAttempt:
             for rank, address in enumerate(contact.addresses)
         ]
         followed: dict[NodeId, tuple[str, ...]] = {}
-        for _, node, address in sorted(ranked, key=lambda one: one[0]):
+        for _, node, address in sorted(ranked, key=lambda referral: referral[0]):
             if (node, address) in self.referred or len(self.referred) < addresses_max:
                 self.referred[node, address] = None
                 followed[node] = (*followed.get(node, ()), address)

@@ -586,7 +586,7 @@ class CausalGraph:
         digests are ignored.
         """
         known: ActionSet = 0
-        for index in [self._indexes[one] for one in heads if one in self._indexes]:
+        for index in [self._indexes[head] for head in heads if head in self._indexes]:
             known |= self.past_of(index) | 1 << index
         return known
 
@@ -599,7 +599,7 @@ class CausalGraph:
         covered: ActionSet = 0
         for index in self._indexes.values():
             covered |= self.past_of(index)
-        return tuple(sorted(one for one, index in self._indexes.items() if not covered >> index & 1))
+        return tuple(sorted(digest for digest, index in self._indexes.items() if not covered >> index & 1))
 
     def _compute_past(self, start: int) -> None:
         # The depth-first search is iterative because a chain of actions may exceed Python's recursion limit.
@@ -609,14 +609,14 @@ class CausalGraph:
             if self._known[index] is not None:
                 stack.pop()
                 continue
-            parents = [self._indexes[one] for one in self._facts[index].past if one in self._indexes]
-            unresolved = [one for one in parents if self._known[one] is None]
+            parents = [self._indexes[digest] for digest in self._facts[index].past if digest in self._indexes]
+            unresolved = [parent for parent in parents if self._known[parent] is None]
             if unresolved:
                 stack += unresolved
                 continue
             known: ActionSet = 0
-            for one in parents:
-                known |= self.past_of(one) | 1 << one
+            for parent in parents:
+                known |= self.past_of(parent) | 1 << parent
             self._known[index] = known
             stack.pop()
 

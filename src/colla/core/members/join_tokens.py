@@ -265,8 +265,11 @@ def encode_join_token(join_token: JoinTokenPayload) -> str:
         CollaError: `invite_too_long` if the payload exceeds `PAYLOAD_BYTES_MAX`.
     """
     contacts = [
-        (None if one.node == join_token.author else one.node, [_pack_address(text) for text in one.addresses])
-        for one in join_token.contacts
+        (
+            None if contact.node == join_token.author else contact.node,
+            [_pack_address(text) for text in contact.addresses],
+        )
+        for contact in join_token.contacts
     ]
     fields = msgspec.structs.asdict(join_token) | {"contacts": contacts}
     payload = msgspec.msgpack.encode(list(fields.values()))
@@ -311,7 +314,7 @@ def decode_join_token(text: str) -> JoinTokenPayload:
         values = msgspec.msgpack.decode(payload, type=list)
         fields = dict(zip(JoinTokenPayload.__struct_fields__, values, strict=True))
         fields["contacts"] = [
-            (fields["author"] if node is None else node, [_unpack_address(one) for one in addresses])
+            (fields["author"] if node is None else node, [_unpack_address(address) for address in addresses])
             for node, addresses in msgspec.convert(fields["contacts"], _PackedContacts, builtin_types=[bytes])
         ]
         return msgspec.convert(list(fields.values()), JoinTokenPayload, builtin_types=[bytes])

@@ -221,21 +221,27 @@ class Membership:
         if ownership is None:
             return (node,)
         member = ownership[1]
-        trusted = [one.id for one in self._members if one.has_permission(Permission.ADMINISTER)]
+        trusted = [
+            candidate.id for candidate in self._members if candidate.has_permission(Permission.ADMINISTER)
+        ]
         inviter = self.charged_member(member, *trusted)
         if member in (inviter, *trusted):
             return self.nodes_of(member)
-        removed = {one for one, former in self._roster.former_members.items() if former.code == "removed"}
+        removed = {
+            former_member
+            for former_member, former in self._roster.former_members.items()
+            if former.code == "removed"
+        }
         sharing = [
-            one
-            for one in self.new_member_inviters
-            if one != inviter and (one == member or one not in removed)
+            invitee
+            for invitee in self.new_member_inviters
+            if invitee != inviter and (invitee == member or invitee not in removed)
         ]
         return tuple(
-            each
-            for one in sharing
-            if self.charged_member(one, *trusted) == inviter
-            for each in self.nodes_of(one)
+            invitee_node
+            for invitee in sharing
+            if self.charged_member(invitee, *trusted) == inviter
+            for invitee_node in self.nodes_of(invitee)
         )
 
     # Invitations.
@@ -651,7 +657,7 @@ class MembershipAdmin:
         info = self._require_member(member)
         if self._own_member().id != member:
             self._require_admin("rename other members")
-        others = [one.name for one in self._membership.members()]
+        others = [member.name for member in self._membership.members()]
         return self._build_rename(member, True, info.name, check_name("member", name), others)
 
     def rename_node(self, node: NodeId, name: str) -> RenameBody:
@@ -663,7 +669,7 @@ class MembershipAdmin:
         info = self._require_node(node)
         if self._own_member().id != info.member:
             self._require_admin("rename other members' nodes")
-        others = [one.name for one in self._membership.nodes()]
+        others = [node.name for node in self._membership.nodes()]
         return self._build_rename(node, False, info.name, check_name("node", name), others)
 
     def appoint_acting_admin(self) -> RoleChangeBody | None:
@@ -793,7 +799,7 @@ class MembershipAdmin:
         if len(admissions) >= PRESERVED_ADMISSIONS_MAX:
             # Copies of one admission must not fill the list, because a full list lets backdated ones count.
             admissions = list(dict(admissions).items())
-        preserved = sorted(one for _, one in admissions)
+        preserved = sorted(digest for _, digest in admissions)
         return tuple(preserved[:PRESERVED_ADMISSIONS_MAX])
 
 

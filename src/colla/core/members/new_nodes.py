@@ -30,7 +30,11 @@ class NewNodeTracker:
         self._is_catching_up = membership.node(context.me) is None
         """Whether this node has just joined, and is still learning of the nodes that came before it."""
         roles = membership.roster.roles
-        self._known = {one: None for one in roles.evidence_by_ownership if roles.ownership_of(one[0]) == one}
+        self._known = {
+            ownership: None
+            for ownership in roles.evidence_by_ownership
+            if roles.ownership_of(ownership[0]) == ownership
+        }
         """The pairs of a node and its owner. A modified node can change its owner, and is then new again."""
         self._seen_s = {
             node: int.from_bytes(stored)
@@ -68,7 +72,7 @@ class NewNodeTracker:
     def list_warnings(self, now: Instant) -> list[Finding]:
         """Return a warning for each node that appeared recently, unless its removal has settled that."""
         recent = (node for node, seen_s in self._seen_s.items() if now.wall_s < seen_s + NOTICE_S)
-        return list(filter(None, (self._describe(one) for one in recent if not self._is_settled(one))))
+        return list(filter(None, (self._describe(node) for node in recent if not self._is_settled(node))))
 
     def _is_settled(self, node: NodeId) -> bool:
         # A node that left by itself may have added others first. The administrator who recovered a member
@@ -92,7 +96,7 @@ class NewNodeTracker:
                 f"{names[member]}."
             )
         elif added_by and node != me and member == self._membership.owner_of(me):
-            origin = " and ".join(names[one] for one in added_by)
+            origin = " and ".join(names[sponsor] for sponsor in added_by)
             code = "own_node_added"
             text = f"The node {names[node]} was added to your nodes by {origin}."
         else:

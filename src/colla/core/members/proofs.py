@@ -54,7 +54,9 @@ def build_proof(
         for fact in evidence.facts:
             waiting |= with_past(indexes[fact.record.digest]) & ~admin_actions
     found: dict[bytes, Record] = {}
-    for ownership in sorted(reached, key=lambda one: (roles.evidence_by_ownership[one].depth, one)):
+    for ownership in sorted(
+        reached, key=lambda candidate: (roles.evidence_by_ownership[candidate].depth, candidate)
+    ):
         for fact in roles.evidence_by_ownership[ownership].facts:
             found.setdefault(fact.record.digest, fact.record)
     for index in iter_indexes(admin_actions):

@@ -149,7 +149,7 @@ class ReleaseRegistry:
         """
         found: dict[tuple[str, str], PublishedRelease] = {}
         records = self._context.records.all_records(TOPIC_RELEASES)
-        for record in sorted(records, key=lambda one: (one.stamp, one.digest)):
+        for record in sorted(records, key=lambda record: (record.stamp, record.digest)):
             publisher = self._find_administrator(record) if record.key.kind == KIND_RELEASE else None
             if publisher and self.is_in_force(body := _decode_release(record.body)):
                 found[body.version, body.platform] = PublishedRelease(body, publisher, record)
@@ -182,7 +182,7 @@ class ReleaseRegistry:
     def is_withdrawn(self, version: str) -> bool:
         """Return whether an administrator has withdrawn the version."""
         records = self._context.records.versions(TOPIC_RELEASES, _withdrawal_key(version))
-        return any(one.body == version.encode() and self._find_administrator(one) for one in records)
+        return any(record.body == version.encode() and self._find_administrator(record) for record in records)
 
     def _find_administrator(self, record: Record) -> MemberId | None:
         """Return the member who wrote the record, if that member was an administrator then."""
@@ -203,8 +203,8 @@ class ReleaseRegistry:
 
     def find(self, platform: str, version: str = "") -> PublishedRelease | None:
         """Return the platform's valid release of this version, or by default its newest one, or None."""
-        matching = (one for one in self.list_valid() if one.body.platform == platform)
-        return next((one for one in matching if version in ("", one.body.version)), None)
+        matching = (release for release in self.list_valid() if release.body.platform == platform)
+        return next((release for release in matching if version in ("", release.body.version)), None)
 
     def list_objects(self) -> list[tuple[ObjectId, int, MemberId]]:
         """Return (object, stored size in bytes, publisher) for each file that the group must keep."""
@@ -258,10 +258,10 @@ class ReleaseRegistry:
         if self.is_withdrawn(version):
             raise CollaError("no_change", f"colla {version} is already withdrawn.", hint)
         # A node can run a release whose record its publisher has overwritten since.
-        entries = filter(None, (context.presence.entry(one.id) for one in context.membership.nodes()))
+        entries = filter(None, (context.presence.entry(node.id) for node in context.membership.nodes()))
         known = [
-            *(one.body.version for one in self.list_valid()),
-            *(one.announcement.version for one in entries),
+            *(release.body.version for release in self.list_valid()),
+            *(entry.announcement.version for entry in entries),
         ]
         if version not in known or not is_version(version):
             raise CollaError("not_found", f"No release and no node has the version {version!r}.", hint)
@@ -273,7 +273,11 @@ class ReleaseRegistry:
 
         def rank(key: RecordKey) -> tuple[bool, tuple[int, ...]]:
             records = self._context.records.versions(TOPIC_RELEASES, key)
-            own = [_decode_release(one.body).version for one in records if one.log.node == self._context.me]
+            own = [
+                _decode_release(record.body).version
+                for record in records
+                if record.log.node == self._context.me
+            ]
             return body.version not in own, max(map(version_key, own), default=())
 
         subjects = [f"{body.platform}/{slot}".encode() for slot in range(VERSIONS_KEPT)]

@@ -61,7 +61,7 @@ def trace_removal(
         invited = [
             member
             for member, nodes in inviters.items()
-            if not all(one in staying for one in nodes) and not any(one in independent for one in nodes)
+            if not all(node in staying for node in nodes) and not any(node in independent for node in nodes)
         ]
         if not (with_invited and invited):
             break
@@ -71,9 +71,9 @@ def trace_removal(
     allowed = nodes if is_admin else [*named, *roles.nodes_of(own_member)]
     return RemovalScope(
         tuple(members),
-        tuple(one for one in nodes if one in allowed),
-        tuple(one for one in invited if one in roster.members),
-        tuple(one for one in nodes if one not in allowed and one in roster.nodes),
+        tuple(node for node in nodes if node in allowed),
+        tuple(member for member in invited if member in roster.members),
+        tuple(node for node in nodes if node not in allowed and node in roster.nodes),
     )
 
 
@@ -91,9 +91,11 @@ def _find_staying_nodes(
     while count < len(justified):
         count = len(justified)
         for ownership, evidence in roles.all_evidence:
-            if (keeps_invited and evidence.role) or all(one in staying for one in evidence.added_by):
+            if (keeps_invited and evidence.role) or all(sponsor in staying for sponsor in evidence.added_by):
                 justified[ownership] = None
                 node = ownership[0]
-                if node not in removed and all(one in justified for one in roles.list_ownerships(node)):
+                if node not in removed and all(
+                    node_ownership in justified for node_ownership in roles.list_ownerships(node)
+                ):
                     staying[node] = None
     return staying

@@ -376,7 +376,7 @@ class MemberRequests:
     @handles(RemoveMember, RemoveNode)
     def remove(self, request_id: int, request: RemoveMember | RemoveNode, now: Instant) -> None:
         """Write all records of a removal at once, so that what the removed nodes add meanwhile is void."""
-        items = [(membership_key(one), encode_body(one)) for one in self.prepare_removal(request, now)[1]]
+        items = [(membership_key(body), encode_body(body)) for body in self.prepare_removal(request, now)[1]]
         self._writes.submit_for_request(request_id, TOPIC_MEMBERSHIP, items, GroupChanged, now)
 
     def prepare_removal(
@@ -402,16 +402,20 @@ class MemberRequests:
         roster = self._membership.roster
         me = self._context.me
         scope = trace_removal(roster, start, me, request.keep, with_invited=request.with_invited)
-        if any(one in scope.nodes for one in request.keep):
+        if any(node in scope.nodes for node in request.keep):
             text = "A node cannot be kept if it is the one to remove, or if its member is removed."
             raise CollaError("bad_request", text, "Keep only nodes of members who stay.")
-        owned = [node for one in scope.members for node in self._membership.nodes_of(one)]
+        owned = [node for member in scope.members for node in self._membership.nodes_of(member)]
         # A node that has joined for several members would return as soon as another of them owned it.
-        covered = [*start.nodes, *(one for one in owned if len(roster.roles.list_ownerships(one)) == 1)]
+        covered = [*start.nodes, *(node for node in owned if len(roster.roles.list_ownerships(node)) == 1)]
         return scope, [
             first,
-            *(admin.remove_member(one, reason, now) for one in scope.members if one not in start.members),
-            *(admin.remove_node(one, reason, now) for one in scope.nodes if one not in covered),
+            *(
+                admin.remove_member(member, reason, now)
+                for member in scope.members
+                if member not in start.members
+            ),
+            *(admin.remove_node(node, reason, now) for node in scope.nodes if node not in covered),
         ]
 
     def _build_body(self, request: CoreRequest, now: Instant) -> MembershipBody:

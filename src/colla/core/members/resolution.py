@@ -167,10 +167,13 @@ class Roster:
         """
         return (
             any(
-                claim.member_name in (self.requested_names[one], self.unique_names[one])
-                for one in self.members
+                claim.member_name in (self.requested_names[member], self.unique_names[member])
+                for member in self.members
             ),
-            any(claim.node_name in (self.requested_names[one], self.unique_names[one]) for one in self.nodes),
+            any(
+                claim.node_name in (self.requested_names[node], self.unique_names[node])
+                for node in self.nodes
+            ),
         )
 
     @property
@@ -199,7 +202,11 @@ class Roster:
         """Return the administrator who added `node` for a member who had no node left, or None."""
         ownership = self.roles.ownership_of(node)
         return next(
-            (one.parents[0][1] for of, one in self.roles.all_evidence if one.is_recovery and of == ownership),
+            (
+                evidence.parents[0][1]
+                for of, evidence in self.roles.all_evidence
+                if evidence.is_recovery and of == ownership
+            ),
             None,
         )
 
@@ -209,10 +216,12 @@ class Roster:
         if ownership is None or ownership[1] not in self.members:
             return None
         removals = (
-            self.facts[one].body for one in iter_indexes(self.roles.node_removals(node, self.roles.valid))
+            self.facts[index].body for index in iter_indexes(self.roles.node_removals(node, self.roles.valid))
         )
         return (
-            ownership[1] if all(isinstance(one, NodeRemovalBody) and one.retire for one in removals) else None
+            ownership[1]
+            if all(isinstance(removal, NodeRemovalBody) and removal.retire for removal in removals)
+            else None
         )
 
     def writer(self, record: Record) -> RecordAuthor | None:
@@ -328,7 +337,8 @@ def _collect_members_and_nodes(roster: Roster, resolver: MembershipResolver) -> 
         name = roster.unique_names[member]
         roster.members[member] = MemberInfo(member, name, role, seniority=len(roster.members))
     for ownership in sorted(
-        roles.evidence_by_ownership, key=lambda one: (roles.evidence_by_ownership[one].seniority, one)
+        roles.evidence_by_ownership,
+        key=lambda ownership: (roles.evidence_by_ownership[ownership].seniority, ownership),
     ):
         node, member = ownership
         if roles.ownership_of(node) != ownership or member not in roster.members:
@@ -353,8 +363,8 @@ def _name_claims(
     """Return the name that each current or former member and node requested last, by rename or admission."""
     roles = resolver.roles
     renamed = _latest_renames(roster, resolver)
-    current = [one for one in roles.members() if not roles.member_removals(one, roles.valid)]
-    trusted = {one for one in current if roles.role_at(one, roles.valid) is Role.ADMINISTRATOR}
+    current = [member for member in roles.members() if not roles.member_removals(member, roles.valid)]
+    trusted = {member for member in current if roles.role_at(member, roles.valid) is Role.ADMINISTRATOR}
     # Any member can write another admission record for the same claim, with different details.
     admissions: dict[JoinClaim | None, list[MembershipFact]] = {}
     for index, fact in enumerate(resolver.facts):
@@ -374,8 +384,10 @@ def _name_claims(
         return _NameClaim(_owner(roles, fact.author) not in trusted, suffixed, fact.record.stamp, name)
 
     def claim(subject: bytes, ownerships: Sequence[NodeOwnership], of_node: bool) -> _NameClaim:
-        evidence_list = [roles.evidence_by_ownership[one] for one in ownerships]
-        facts = [fact for one in evidence_list for fact in admissions.get(one.claim, one.facts[-1:])]
+        evidence_list = [roles.evidence_by_ownership[ownership] for ownership in ownerships]
+        facts = [
+            fact for evidence in evidence_list for fact in admissions.get(evidence.claim, evidence.facts[-1:])
+        ]
         found = [
             claim_from_fact(fact, subject, of_node)
             for fact in ([renamed[subject]] if subject in renamed else facts)
@@ -383,11 +395,11 @@ def _name_claims(
         return min(found, default=_NameClaim(True, False, Stamp(0, 0), Role.MEMBER.value))
 
     return (
-        {one: claim(one, roles.initial_ownership(one), False) for one in roles.members()},
+        {member: claim(member, roles.initial_ownership(member), False) for member in roles.members()},
         {
-            one[0]: claim(one[0], [one], True)
-            for one in roles.evidence_by_ownership
-            if roles.ownership_of(one[0]) == one
+            ownership[0]: claim(ownership[0], [ownership], True)
+            for ownership in roles.evidence_by_ownership
+            if roles.ownership_of(ownership[0]) == ownership
         },
     )
 
@@ -421,7 +433,7 @@ def _assign_names(claims: Mapping[Subject, _NameClaim], gone: Collection[Subject
     competitors = Counter(claim.name for subject, claim in claims.items() if subject not in gone)
     taken: dict[str, None] = {}
     unique_names: dict[bytes, str] = {}
-    for subject in sorted(claims, key=lambda one: (one in gone, claims[one], one)):
+    for subject in sorted(claims, key=lambda claimant: (claimant in gone, claims[claimant], claimant)):
         claim = claims[subject]
         if claim.untrusted and competitors[claim.name] > 1:
             taken[claim.name] = None
@@ -591,7 +603,7 @@ class MembershipResolver:
         """
         while True:
             self._apply_rules()
-            undecided = [index for index, one in enumerate(self.verdicts) if one is None]
+            undecided = [index for index, verdict in enumerate(self.verdicts) if verdict is None]
             if not undecided:
                 return
             waits: dict[int, dict[int, None]] = {}
@@ -813,7 +825,9 @@ class MembershipResolver:
 
     def _ownership_of(self, node: NodeId) -> NodeOwnership:
         """Return the node's effective ownership, even if it has joined for several members."""
-        self._require_decided(one for one in self._admissions.get(node, ()) if self.verdicts[one] is None)
+        self._require_decided(
+            admission for admission in self._admissions.get(node, ()) if self.verdicts[admission] is None
+        )
         found = self.roles.ownership_of(node)
         if found is None:
             raise _InvalidFactError
@@ -878,11 +892,16 @@ class MembershipResolver:
             self._consents[index] = None
             return
         confirmations = self._node_confirmations.get(body.claim.node, ())
-        for one in confirmations:
-            if self.verdicts[one] and _owner(self.roles, self.facts[one].author) == join_token.member:
-                self._consents[index] = one
+        for confirmation in confirmations:
+            if (
+                self.verdicts[confirmation]
+                and _owner(self.roles, self.facts[confirmation].author) == join_token.member
+            ):
+                self._consents[index] = confirmation
                 return
-        self._require_decided(one for one in confirmations if self.verdicts[one] is None)
+        self._require_decided(
+            confirmation for confirmation in confirmations if self.verdicts[confirmation] is None
+        )
         self.unconfirmed[index] = None
         raise _InvalidFactError
 
@@ -895,19 +914,20 @@ class MembershipResolver:
         past = self._past_of_admission(index)
         removals = 0
         for node, actions in self._node_removals.items():
-            known = sum(1 << one for one in actions if past >> one & 1 and self.verdicts[one])
+            known = sum(1 << removal for removal in actions if past >> removal & 1 and self.verdicts[removal])
             if known and _owner(self.roles, node) == member:
                 removals |= known
         earlier = [
-            (node, one)
+            (node, admission)
             for node, admissions in (self._admissions.items() if removals else ())
             if not self.roles.node_removals(node, past)
-            for one in admissions
-            if member in self._list_claimed_members(one) and removals & ~self._past_of_admission(one)
+            for admission in admissions
+            if member in self._list_claimed_members(admission)
+            and removals & ~self._past_of_admission(admission)
         ]
-        self._require_decided(one for _, one in earlier if self.verdicts[one] is None)
+        self._require_decided(admission for _, admission in earlier if self.verdicts[admission] is None)
         return bool(removals) and not any(
-            self.verdicts[one] and self._ownership_of(node)[1] == member for node, one in earlier
+            self.verdicts[admission] and self._ownership_of(node)[1] == member for node, admission in earlier
         )
 
     def _list_token_facts(self, index: int) -> list[int]:
@@ -919,8 +939,8 @@ class MembershipResolver:
 
     def _past_of_admission(self, index: int) -> ActionSet:
         past = self.causal_graph.past_of(index)
-        for one in self._list_token_facts(index):
-            past |= self.causal_graph.past_of(one)
+        for token_index in self._list_token_facts(index):
+            past |= self.causal_graph.past_of(token_index)
         return past
 
     def _list_claimed_members(self, index: int) -> list[MemberId]:
@@ -929,8 +949,8 @@ class MembershipResolver:
         assert isinstance(body, AdmissionBody | BootstrapBody)
         if member := (body.member if isinstance(body, BootstrapBody) else body.claim.member):
             return [member]
-        tokens = (self.facts[one].body for one in self._list_token_facts(index))
-        return [one.member or one.inviter for one in tokens if isinstance(one, JoinTokenBody)]
+        tokens = (self.facts[token_index].body for token_index in self._list_token_facts(index))
+        return [token.member or token.inviter for token in tokens if isinstance(token, JoinTokenBody)]
 
     def _had_seen(self, action: int, index: int) -> bool:
         """Return whether the author of the action had seen the fact."""
@@ -957,7 +977,7 @@ class MembershipResolver:
             isinstance(other.body, AdmissionBody)
             and other.body.claim == claim
             and other.record.digest in preserved
-            for other in (self.facts[one] for one in self._admissions[claim.node])
+            for other in (self.facts[admission] for admission in self._admissions[claim.node])
         )
 
     # Deciding.
@@ -998,12 +1018,12 @@ class MembershipResolver:
         member = (join_token.member or join_token.inviter) if claim.own_node else claim.member
         role = None if claim.own_node else join_token.role
         sponsors = (self.roles.ownership_of(claim.author), self.roles.ownership_of(fact.author))
-        parents = tuple(dict.fromkeys(one for one in sponsors if one is not None))
+        parents = tuple(dict.fromkeys(sponsor for sponsor in sponsors if sponsor is not None))
         depth = 1 + max(self.roles.evidence_by_ownership[parent].depth for parent in parents)
         settled = [
-            self.facts[one]
-            for one in self.join_tokens[claim.author, claim.join_token].confirmations
-            if self.verdicts[one] and isinstance(self.facts[one].body, TokenHolderBody)
+            self.facts[confirmation]
+            for confirmation in self.join_tokens[claim.author, claim.join_token].confirmations
+            if self.verdicts[confirmation] and isinstance(self.facts[confirmation].body, TokenHolderBody)
         ]
         confirmer = None
         if (consent := self._consents.get(index)) is not None:
@@ -1047,8 +1067,12 @@ class MembershipResolver:
         relevant = self.join_tokens[claim.author, claim.join_token].confirmations
         if index in relevant:
             relevant = relevant[: relevant.index(index)]
-        undecided = [one for one in relevant if self.verdicts[one] is None]
-        return [one for one in undecided if _confirmed_node(self.facts[one]) != claim.node]
+        undecided = [confirmation for confirmation in relevant if self.verdicts[confirmation] is None]
+        return [
+            confirmation
+            for confirmation in undecided
+            if _confirmed_node(self.facts[confirmation]) != claim.node
+        ]
 
     def _precedence(self, index: int) -> tuple[Seniority, Seniority, tuple[object, ...]]:
         """Return the sort key of a fact in a cycle. An admission is never more senior than its inviter.
@@ -1124,7 +1148,7 @@ def _find_cycle(waits: Mapping[int, Iterable[int]]) -> list[int]:
     index = min(waits)
     while True:
         cycle = _reachable(waits, index)
-        lower = next((one for one in cycle if index not in _reachable(waits, one)), None)
+        lower = next((candidate for candidate in cycle if index not in _reachable(waits, candidate)), None)
         if lower is None:
             return sorted(cycle)
         index = lower
@@ -1134,10 +1158,10 @@ def _reachable(waits: Mapping[int, Iterable[int]], start: int) -> dict[int, None
     found = {start: None}
     stack = [start]
     while stack:
-        for one in waits[stack.pop()]:
-            if one not in found:
-                found[one] = None
-                stack.append(one)
+        for awaited in waits[stack.pop()]:
+            if awaited not in found:
+                found[awaited] = None
+                stack.append(awaited)
     return found
 
 
@@ -1282,12 +1306,12 @@ class RoleTable:
         the last one.
         """
         claims = self._members[member]
-        return min([self.evidence_by_ownership[one].seniority for one in claims])
+        return min([self.evidence_by_ownership[ownership].seniority for ownership in claims])
 
     def nodes_of(self, member: MemberId) -> list[NodeId]:
         """Return the member's current and former nodes, most senior first."""
         own = sorted(self._members[member], key=self._seniority_key)
-        return [one[0] for one in own if self.ownership_of(one[0]) == one]
+        return [ownership[0] for ownership in own if self.ownership_of(ownership[0]) == ownership]
 
     def is_among_oldest_nodes(self, ownership: NodeOwnership, nodes_max: int) -> bool:
         """Return whether the node of a (node, member) pair is among the member's first `nodes_max` nodes.
@@ -1345,7 +1369,9 @@ class RoleTable:
                 last.append(body.role)
         if last:
             return min(last, key=lambda role: role.rank)
-        initial_roles = [self.evidence_by_ownership[one].role for one in self.initial_ownership(member)]
+        initial_roles = [
+            self.evidence_by_ownership[ownership].role for ownership in self.initial_ownership(member)
+        ]
         return next((role for role in initial_roles if role), Role.GUEST)
 
     def initial_ownership(self, member: MemberId) -> list[NodeOwnership]:
@@ -1354,7 +1380,7 @@ class RoleTable:
         That admission determines the member's initial role, name and inviter. The list is empty if only
         admissions of additional nodes of the member are known.
         """
-        own = [one for one in self._members[member] if self.evidence_by_ownership[one].role]
+        own = [ownership for ownership in self._members[member] if self.evidence_by_ownership[ownership].role]
         return own if len(own) < 2 else sorted(own, key=self._seniority_key)[:1]
 
     def acting_admin(self, past: ActionSet) -> MemberId | None:
@@ -1367,9 +1393,9 @@ class RoleTable:
             past: The point in history, as a bit set of the role changes and removals that had happened.
         """
         current = self._active_members(past)
-        if any(self.role_at(one, past) is Role.ADMINISTRATOR for one in current):
+        if any(self.role_at(member, past) is Role.ADMINISTRATOR for member in current):
             return None
-        return min(current, key=lambda one: self.role_at(one, past) is Role.GUEST, default=None)
+        return min(current, key=lambda member: self.role_at(member, past) is Role.GUEST, default=None)
 
     def is_founder_admin(self, past: ActionSet) -> bool:
         """Return whether the group's founder was still an administrator and still had the group's first node.
@@ -1379,7 +1405,9 @@ class RoleTable:
         Args:
             past: The point in history, as a bit set of the role changes and removals that had happened.
         """
-        founders = [one for one, evidence in self.evidence_by_ownership.items() if evidence.claim is None]
+        founders = [
+            ownership for ownership, evidence in self.evidence_by_ownership.items() if evidence.claim is None
+        ]
         return any(
             not self.member_removals(member, past)
             and not self.node_removals(node, past)

@@ -85,8 +85,9 @@ KIND_GROUP_EVENT = "event"
 GROUP_TOPIC = "group"
 """The topic name under which subscribers receive the group's own events. Applications may not use it."""
 TOPIC_PATTERN = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?")
-NAME_CHARS_MAX, TEXT_CHARS_MAX = 256, 4096
-"""Limits for received events. This version writes shorter ones (`GroupEventsConfig`)."""
+# Limits for received events. This version writes shorter ones (`GroupEventsConfig`).
+NAME_CHARS_MAX = 256
+TEXT_CHARS_MAX = 4096
 GROUP_EVENT_KINDS = {
     "node_joined": "joined",
     "administrator_promoted": "role_changed",
@@ -524,10 +525,12 @@ class GroupEvents:
         """Return this node's audit log, plus the audited events of other nodes that are still retained."""
         found = self._audit_log.all()
         for position, record in self.journal.after(0):
-            one = self._try_decode(position, record)
-            if one is not None and one.kind in AUDITED_KINDS and one.author != self._context.me:
-                event = GroupEvent(one.kind, one.text, one.service, one.about_node, one.about_member)
-                found.append(AuditRecord(one.at_ms, one.author, event))
+            decoded = self._try_decode(position, record)
+            if decoded is not None and decoded.kind in AUDITED_KINDS and decoded.author != self._context.me:
+                event = GroupEvent(
+                    decoded.kind, decoded.text, decoded.service, decoded.about_node, decoded.about_member
+                )
+                found.append(AuditRecord(decoded.at_ms, decoded.author, event))
         return found
 
     def unpersisted_write_warnings(self) -> dict[ServiceId, dict[NodeId, str]]:
@@ -537,15 +540,15 @@ class GroupEvents:
         removing a service clears its warnings.
         """
         for position, record in self.journal.after(self._warnings_position):
-            one = self._try_decode(position, record)
+            event = self._try_decode(position, record)
             if (
-                one is not None
-                and one.kind == "unpersisted_write"
-                and self._context.catalog.service(one.service)
+                event is not None
+                and event.kind == "unpersisted_write"
+                and self._context.catalog.service(event.service)
             ):
-                self._unkept.setdefault(one.service, {})[one.author] = one.text
-            elif one is not None and one.kind in ("updated", "service_removed"):
-                self._unkept.pop(one.service, None)
+                self._unkept.setdefault(event.service, {})[event.author] = event.text
+            elif event is not None and event.kind in ("updated", "service_removed"):
+                self._unkept.pop(event.service, None)
         self._warnings_position = self.journal.last_position
         return self._unkept
 
@@ -568,13 +571,15 @@ class GroupEvents:
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
         """Wait for this node's turn to report the nodes that went offline."""
         context = self._context
-        for node, phase in ((one.node, one.phase) for one in changes if self._config.publish_group_events):
+        for node, phase in (
+            (change.node, change.phase) for change in changes if self._config.publish_group_events
+        ):
             if phase not in (PresencePhase.OFFLINE, PresencePhase.LEFT) or node == context.me:
                 continue
             is_reported = now.boot_s - self._departure_reported_s.get(node, NEVER) < DEPARTURE_FRESH_S
             if self._event_filter.admit(WENT_OFFLINE, node, now) and not is_reported:
                 self._unreported_departures[node] = phase
-                rank = sum(one < context.me for one in context.presence.present())
+                rank = sum(peer < context.me for peer in context.presence.present())
                 context.outbox.wake_in(rank * DEPARTURE_STAGGER_S, DepartureReportDue(node), now)
 
     @handles(DepartureReportDue)
@@ -598,13 +603,15 @@ class GroupEvents:
         context = self._context
         is_reported_offline = False
         for position, record in added:
-            one = self._try_decode(position, record) if record.log.topic == TOPIC_GROUP_EVENTS else None
-            if one is not None and one.kind == RETURNED:
-                self._departure_reported_s.pop(one.author, None)
-            elif one is not None and one.kind == WENT_OFFLINE and context.membership.node(one.about_node):
-                self._unreported_departures.pop(one.about_node, None)
-                self._departure_reported_s[one.about_node] = now.boot_s
-                is_reported_offline |= one.about_node == context.me
+            event = self._try_decode(position, record) if record.log.topic == TOPIC_GROUP_EVENTS else None
+            if event is not None and event.kind == RETURNED:
+                self._departure_reported_s.pop(event.author, None)
+            elif (
+                event is not None and event.kind == WENT_OFFLINE and context.membership.node(event.about_node)
+            ):
+                self._unreported_departures.pop(event.about_node, None)
+                self._departure_reported_s[event.about_node] = now.boot_s
+                is_reported_offline |= event.about_node == context.me
         member = context.membership.owner_of(context.me)
         if is_reported_offline and member is not None and self._event_filter.admit(RETURNED, context.me, now):
             text = f"{context.node_name(context.me)} is online again"
@@ -802,7 +809,7 @@ class LocalAuditLog:
         self._outbox.persist(
             StoreLocalEntry(f"{AUDIT_ENTRY_PREFIX}{number:016x}", msgspec.msgpack.encode(audit_record))
         )
-        same_kind = [at for at, one in self._records.items() if one.event.kind == event.kind]
+        same_kind = [at for at, record in self._records.items() if record.event.kind == event.kind]
         for old in same_kind[: -self._config.audit_entries_kept]:
             del self._records[old]
             self._outbox.persist(DropLocalEntry(f"{AUDIT_ENTRY_PREFIX}{old:016x}"))

@@ -158,7 +158,7 @@ class StreamJournal:
 
     def _find_dropped(self, change: RecordChange) -> list[Record]:
         added = [self._by_position[position] for position in self._keys.get((change.topic, change.key), ())]
-        held = {one.digest: None for one in self._records.versions(change.topic, change.key)}
+        held = {record.digest: None for record in self._records.versions(change.topic, change.key)}
         return [record for record in added if record.digest not in held]
 
     def _assign_position(self, record: Record) -> bool:
@@ -212,12 +212,13 @@ def _in_order(records: Iterable[Record]) -> list[Record]:
     latest: dict[LogName, Stamp] = {}
     ranked: list[tuple[Stamp, LogName, int, bytes, Record]] = []
     by_log = sorted(
-        {one.digest: one for one in records}.values(), key=lambda one: (one.log, one.number, one.digest)
+        {record.digest: record for record in records}.values(),
+        key=lambda record: (record.log, record.number, record.digest),
     )
     for record in by_log:
         stamp = latest[record.log] = max(record.stamp, latest.get(record.log, record.stamp))
         ranked.append((stamp, record.log, record.number, record.digest, record))
-    return [one[-1] for one in sorted(ranked, key=lambda one: one[:4])]
+    return [ranking[-1] for ranking in sorted(ranked, key=lambda ranked_record: ranked_record[:4])]
 
 
 def _parse_position(text: str) -> int | None:

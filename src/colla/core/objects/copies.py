@@ -541,7 +541,9 @@ class CopyCounter:
         """
         nonce = self._outbox.new_id()
         count = _PendingCount(
-            {one: [self._me] if self._local_objects.holds(one) else [] for one in objects}, on_done, {}
+            {object_id: [self._me] if self._local_objects.holds(object_id) else [] for object_id in objects},
+            on_done,
+            {},
         )
         if len(self._open) < self._config.counts_open_max:
             self._send_requests(nonce, count)
@@ -593,7 +595,7 @@ class CopyCounter:
 
     def _finish(self, nonce: int, now: Instant) -> None:
         count = self._open.pop(nonce)
-        count.on_done({one: tuple(holders) for one, holders in count.holders.items()}, now)
+        count.on_done({object_id: tuple(holders) for object_id, holders in count.holders.items()}, now)
 
 
 class _PendingCount(msgspec.Struct):
@@ -672,7 +674,7 @@ class CopyReceiver:
 
     def pending_objects(self) -> tuple[ObjectId, ...]:
         """Return the objects that are queued or being fetched, sorted."""
-        return tuple(sorted([*self._queue, *(one.object for one in self._fetching.values())]))
+        return tuple(sorted([*self._queue, *(fetch.object for fetch in self._fetching.values())]))
 
     @handles(CopyProgressDue)
     def on_timer(self, timer: CopyProgressDue, late_s: float, now: Instant) -> None:
@@ -792,14 +794,25 @@ class CopyRepair:
         Only objects in `referenced` (those still in use) are chosen, whether they are complete here or not.
         Pending repair and deletion delays of all other objects are forgotten.
         """
-        local = [one for one in self._local_objects.object_ids() if one in referenced]
-        local = sorted([*local, *(one for one in self._local_objects.partial_objects() if one in referenced)])
+        local = [object_id for object_id in self._local_objects.object_ids() if object_id in referenced]
+        local = sorted(
+            [
+                *local,
+                *(
+                    object_id
+                    for object_id in self._local_objects.partial_objects()
+                    if object_id in referenced
+                ),
+            ]
+        )
         for since in (self._under_replicated_since_s, self._surplus_since_s):
-            for gone in [one for one in since if one not in local]:
+            for gone in [object_id for object_id in since if object_id not in local]:
                 del since[gone]
         if len(local) <= self._config.objects_counted_max:
             return local
-        rotated = [one for one in local if one > self._cursor] + [one for one in local if one <= self._cursor]
+        rotated = [object_id for object_id in local if object_id > self._cursor] + [
+            object_id for object_id in local if object_id <= self._cursor
+        ]
         chosen = rotated[: self._config.objects_counted_max]
         self._cursor = chosen[-1]
         return chosen
@@ -816,84 +829,91 @@ class CopyRepair:
         """
         to_heal = []
         excess_bytes = self._excess_bytes()
-        for one in sorted(counted, key=lambda one: (len(one.holders), one.object)):
+        for local_copy in sorted(
+            counted, key=lambda copy_count: (len(copy_count.holders), copy_count.object)
+        ):
             if (
-                (excess_bytes > 0 or one.exceeds_share)
-                and not one.in_use
-                and self._local_objects.holds(one.object)
+                (excess_bytes > 0 or local_copy.exceeds_share)
+                and not local_copy.in_use
+                and self._local_objects.holds(local_copy.object)
             ):
-                excess_bytes -= one.size_bytes
-                self._evict(one, now)
+                excess_bytes -= local_copy.size_bytes
+                self._evict(local_copy, now)
                 continue
-            if self._is_surplus(one):
-                self._drop_surplus(one, now)
+            if self._is_surplus(local_copy):
+                self._drop_surplus(local_copy, now)
                 continue
-            self._surplus_since_s.pop(one.object, None)
-            if self._local_objects.holds(one.object):
-                self._replicate(one, now)
-            elif self._me in one.ranked and self._should_complete(one):
-                to_heal.append(one.object)
+            self._surplus_since_s.pop(local_copy.object, None)
+            if self._local_objects.holds(local_copy.object):
+                self._replicate(local_copy, now)
+            elif self._me in local_copy.ranked and self._should_complete(local_copy):
+                to_heal.append(local_copy.object)
         return to_heal
 
-    def _should_complete(self, one: ObjectCopyCount) -> bool:
+    def _should_complete(self, copy_count: ObjectCopyCount) -> bool:
         """Return whether the partial local copy should be completed."""
-        wanted = min(self._config.copies, len(one.ranked))
-        enough = sum(node in one.ranked for node in one.holders) >= wanted
-        return self._me in one.ranked[: self._config.copies] or one.in_use or not enough
+        wanted = min(self._config.copies, len(copy_count.ranked))
+        enough = sum(node in copy_count.ranked for node in copy_count.holders) >= wanted
+        return self._me in copy_count.ranked[: self._config.copies] or copy_count.in_use or not enough
 
-    def _is_surplus(self, one: ObjectCopyCount) -> bool:
-        preferred = one.ranked[: self._config.copies]
-        all_do = len(preferred) == self._config.copies and all(node in one.holders for node in preferred)
-        return all_do and self._me not in preferred and not one.in_use
+    def _is_surplus(self, copy_count: ObjectCopyCount) -> bool:
+        preferred = copy_count.ranked[: self._config.copies]
+        all_do = len(preferred) == self._config.copies and all(
+            node in copy_count.holders for node in preferred
+        )
+        return all_do and self._me not in preferred and not copy_count.in_use
 
-    def _drop_surplus(self, one: ObjectCopyCount, now: Instant) -> None:
-        self._under_replicated_since_s.pop(one.object, None)
-        since_s = self._surplus_since_s.setdefault(one.object, now.boot_s)
+    def _drop_surplus(self, copy_count: ObjectCopyCount, now: Instant) -> None:
+        self._under_replicated_since_s.pop(copy_count.object, None)
+        since_s = self._surplus_since_s.setdefault(copy_count.object, now.boot_s)
         if now.boot_s - since_s >= self._config.surplus_kept_s:
             # The object may be in use, so it is counted until it is actually deleted.
-            self._surplus_since_s[one.object] = now.boot_s
-            self._outbox.put(ForgetObject(self._outbox.new_id(), one.object))
+            self._surplus_since_s[copy_count.object] = now.boot_s
+            self._outbox.put(ForgetObject(self._outbox.new_id(), copy_count.object))
 
-    def _evict(self, one: ObjectCopyCount, now: Instant) -> None:
+    def _evict(self, copy_count: ObjectCopyCount, now: Instant) -> None:
         """Free contributed space: delete the local copy if others suffice, or first copy it elsewhere."""
-        others = [node for node in one.ranked if node in one.holders and node != self._me]
-        place = one.ranked.index(self._me) if self._me in one.ranked else len(one.ranked)
-        before = sum(node in one.holders for node in one.ranked[:place])
+        others = [node for node in copy_count.ranked if node in copy_count.holders and node != self._me]
+        place = copy_count.ranked.index(self._me) if self._me in copy_count.ranked else len(copy_count.ranked)
+        before = sum(node in copy_count.holders for node in copy_count.ranked[:place])
         if before >= self._config.urgent_copies or len(others) >= self._config.copies:
-            self._outbox.put(ForgetObject(self._outbox.new_id(), one.object))
-        elif one.object not in self._repairing and len(self._repairing) < self._config.repairs_at_once:
-            candidates = [node for node in one.ranked if node not in one.holders and node != self._me]
+            self._outbox.put(ForgetObject(self._outbox.new_id(), copy_count.object))
+        elif copy_count.object not in self._repairing and len(self._repairing) < self._config.repairs_at_once:
+            candidates = [
+                node for node in copy_count.ranked if node not in copy_count.holders and node != self._me
+            ]
             wanted = min(self._config.copies, len(others) + len(candidates))
             sources = (*others, self._me)
-            self._place(one, wanted, candidates, others, sources, now)
+            self._place(copy_count, wanted, candidates, others, sources, now)
 
-    def _replicate(self, one: ObjectCopyCount, now: Instant) -> None:
-        holders = [node for node in one.ranked if node in one.holders]
-        wanted = min(self._config.copies, len(one.ranked))
-        candidates = [node for node in one.ranked if node not in holders]
-        if is_spreading := len(holders) >= wanted and bool(one.at_other_sites):
+    def _replicate(self, copy_count: ObjectCopyCount, now: Instant) -> None:
+        holders = [node for node in copy_count.ranked if node in copy_count.holders]
+        wanted = min(self._config.copies, len(copy_count.ranked))
+        candidates = [node for node in copy_count.ranked if node not in holders]
+        if is_spreading := len(holders) >= wanted and bool(copy_count.at_other_sites):
             wanted = len(holders) + 1
-            candidates = list(one.at_other_sites)
+            candidates = list(copy_count.at_other_sites)
         if len(holders) >= wanted or (holders and holders[0] != self._me):
-            self._under_replicated_since_s.pop(one.object, None)
+            self._under_replicated_since_s.pop(copy_count.object, None)
             return
-        since_s = self._under_replicated_since_s.setdefault(one.object, now.boot_s)
-        if one.object in self._repairing or len(self._repairing) >= self._config.repairs_at_once:
+        since_s = self._under_replicated_since_s.setdefault(copy_count.object, now.boot_s)
+        if copy_count.object in self._repairing or len(self._repairing) >= self._config.repairs_at_once:
             return
         missing = wanted - len(holders)
-        if len(holders) >= min(self._config.urgent_copies, len(one.ranked)):
-            late = now.boot_s - since_s >= self._config.repair_after_s or (is_spreading and one.in_use)
-            if not late or not self._take_budget(missing * one.size_bytes, now):
+        if len(holders) >= min(self._config.urgent_copies, len(copy_count.ranked)):
+            late = now.boot_s - since_s >= self._config.repair_after_s or (is_spreading and copy_count.in_use)
+            if not late or not self._take_budget(missing * copy_count.size_bytes, now):
                 return
         sources = tuple(holders) or (self._me,)
-        self._place(one, wanted, candidates, holders, sources, now)
+        self._place(copy_count, wanted, candidates, holders, sources, now)
         self._outbox.notify(
-            "object_repair_started", f"object {short_id(one.object)} had {len(holders)} of {wanted} copies"
+            "object_repair_started",
+            f"object {short_id(copy_count.object)} had {len(holders)} of {wanted} copies",
         )
 
     def _place(
         self,
-        one: ObjectCopyCount,
+        copy_count: ObjectCopyCount,
         wanted: int,
         candidates: list[NodeId],
         holders: list[NodeId],
@@ -901,9 +921,16 @@ class CopyRepair:
         now: Instant,
     ) -> None:
         """Start a placement. The next count detects copies that are still missing."""
-        self._repairing[one.object] = None
+        self._repairing[copy_count.object] = None
         self._placer.begin(
-            one.object, one.size_bytes, wanted, candidates, holders, sources, self._on_placed, now
+            copy_count.object,
+            copy_count.size_bytes,
+            wanted,
+            candidates,
+            holders,
+            sources,
+            self._on_placed,
+            now,
         )
 
     def _on_placed(self, placed: CopyPlacementResult) -> None:

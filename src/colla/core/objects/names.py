@@ -47,11 +47,11 @@ from colla.model.record import TOPIC_OBJECTS, TOPIC_PROGRAMS, Record, RecordKey,
 from colla.model.service import WrappedKey
 
 KIND_NAME = "name"
-KIND_KEY, KIND_CLOSED, KIND_ENDED = "key", "closed", "ended"
-"""Other record kinds in the services' topic.
-
-Each subject starts with the service id; that of the `ended` tombstone is just the id.
-"""
+# Other record kinds in the services' topic. Each subject starts with the service id.
+KIND_KEY = "key"
+KIND_CLOSED = "closed"
+KIND_ENDED = "ended"
+"""A tombstone, whose subject is just the service id."""
 SERVICES_DIRECTORY = ".services/"
 SERVICE_PATTERN = re.compile(re.escape(SERVICES_DIRECTORY) + "([0-9a-f]{32})/")
 SNAPSHOTS_DIRECTORY = ".history/"
@@ -215,9 +215,12 @@ class ObjectNames:
         """
         for key, entry in self._entries.items():
             service = self._catalog.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
-            for one in (entry.current, *entry.conflicts):
-                if one.binding is not None:
-                    yield one.binding.object, one.member if service is None else service.specification.owner
+            for version in (entry.current, *entry.conflicts):
+                if version.binding is not None:
+                    yield (
+                        version.binding.object,
+                        version.member if service is None else service.specification.owner,
+                    )
 
     # Reading the names of a service.
 
@@ -232,9 +235,13 @@ class ObjectNames:
     def keys_used(self, service: ServiceId) -> list[bytes]:
         """Return the sorted ids of the service keys that the service's objects are encrypted with."""
         entries = [self._entries[key] for key in self.service_name_keys(service) if key in self._entries]
-        binding = [one.binding for entry in entries for one in (entry.current, *entry.conflicts)]
+        binding = [version.binding for entry in entries for version in (entry.current, *entry.conflicts)]
         return sorted(
-            {one.service_key.key_id for one in binding if one is not None and one.service_key is not None}
+            {
+                name_binding.service_key.key_id
+                for name_binding in binding
+                if name_binding is not None and name_binding.service_key is not None
+            }
         )
 
     def current_frontiers(self, service: ServiceId) -> Frontiers:
@@ -244,7 +251,7 @@ class ObjectNames:
         may run the service changes, so that the earlier writes of an excluded node stay valid.
         """
         records = [record for key in self.service_name_keys(service) for record in self._valid_records(key)]
-        last = {record.log: record.number for record in sorted(records, key=lambda one: one.number)}
+        last = {record.log: record.number for record in sorted(records, key=lambda record: record.number)}
         return tuple(sorted((log_name(log), number) for log, number in last.items()))[:FRONTIERS_MAX]
 
     def open_frontiers(self, service: ServiceId) -> dict[bytes, int]:
@@ -469,7 +476,7 @@ class ObjectNames:
             return None
         versions = [self._version(record) for record in concurrent]
         others = [version for version in versions[1:] if version.object != versions[0].object]
-        path = next((one.binding.path for one in versions if one.binding is not None), None)
+        path = next((version.binding.path for version in versions if version.binding is not None), None)
         if path is None or (not service and path.startswith(SERVICES_DIRECTORY)):
             return None
         earlier = [self._version(record) for record in records if record not in concurrent]

@@ -99,15 +99,15 @@ class RepositoryAgent:
         The result reflects the latest search, and omits objects that this node has obtained since.
         """
         return [
-            one
-            for one in self._lost
-            if not self._local_objects.holds(one) and self._references.describe_uses(one)
+            object_id
+            for object_id in self._lost
+            if not self._local_objects.holds(object_id) and self._references.describe_uses(object_id)
         ]
 
     def list_members_objects(self) -> dict[ObjectId, int]:
         """Return the complete local objects that a service or a name uses, with their sizes in bytes."""
         sizes = self._references.members_objects()
-        return {one: size for one, size in sizes.items() if self._local_objects.holds(one)}
+        return {object_id: size for object_id, size in sizes.items() if self._local_objects.holds(object_id)}
 
     def is_program(self, object_id: ObjectId) -> bool:
         """Return whether an object holds the files of a service."""
@@ -185,7 +185,7 @@ class RepositoryAgent:
         asked = query.objects[: self._config.objects_per_query_max]
         for object_id in asked:
             self._garbage_collector.touch(object_id, now)
-        held = tuple(one for one in asked if self._local_objects.holds(one))
+        held = tuple(object_id for object_id in asked if self._local_objects.holds(object_id))
         self._context.outbox.send(peer, CopyQueryResponse(held, query.nonce), unbarriered=True)
 
     @handles(CopyCheckDue)
@@ -260,23 +260,23 @@ class RepositoryAgent:
         """Repair copies according to a finished count, unless a newer count has started."""
         if count != self._count_serial:
             return
-        self._lost = {one: None for one in self.lost_objects() if not holders.get(one)}
+        self._lost = {object_id: None for object_id in self.lost_objects() if not holders.get(object_id)}
         services = self._references.service_objects()
         sizes = self._references.objects()
         beyond = self._shares.over_share()
         copy_counts = [
             ObjectCopyCount(
-                one,
-                sizes[one],
+                object_id,
+                sizes[object_id],
                 ranked,
                 nodes,
-                one in services,
-                one in beyond,
+                object_id in services,
+                object_id in beyond,
                 self._list_other_sites(ranked, nodes),
             )
-            for one, nodes in holders.items()
-            for ranked in (tuple(self._counter.ranked(one)),)
-            if one in sizes
+            for object_id, nodes in holders.items()
+            for ranked in (tuple(self._counter.ranked(object_id)),)
+            if object_id in sizes
         ]
         for object_id in self._repair.reconcile(copy_counts, now):
             self._heal(object_id, sizes[object_id], now)
@@ -324,7 +324,8 @@ class ObjectReferences:
         # The result depends only on the records of two topics, which rarely change.
         contents = (self._records.content_hash(TOPIC_CATALOG), self._records.content_hash(TOPIC_MEMBERSHIP))
         if contents != self._contents:
-            self._contents, self._of_services = contents, self._collect_service_objects()
+            self._of_services = self._collect_service_objects()
+            self._contents = contents
         return self._of_services
 
     def describe_uses(self, object_id: ObjectId) -> list[str]:
@@ -333,11 +334,14 @@ class ObjectReferences:
         The phrases are for messages to users. Earlier versions do not count, so the list may be empty for an
         object that is still retained.
         """
-        services = [one for one in self._catalog.services() if one.specification.object == object_id]
+        services = [
+            service for service in self._catalog.services() if service.specification.object == object_id
+        ]
         named = (entry.current.binding for entry in self._names.entries())
-        paths = [one.path for one in named if one is not None and object_id == one.object]
-        uses = [f"the service {one.name}" for one in services]
-        uses += ["a release of colla"] * any(one == object_id for one, _, _ in self._release_objects())
+        paths = [binding.path for binding in named if binding is not None and object_id == binding.object]
+        uses = [f"the service {service.name}" for service in services]
+        if any(released == object_id for released, _, _ in self._release_objects()):
+            uses.append("a release of colla")
         return uses + list(dict.fromkeys(map(self._describe_path, paths)))
 
     def _describe_path(self, path: str) -> str:
@@ -346,7 +350,7 @@ class ObjectReferences:
         return f"part of a snapshot of {known.name}" if known else repr(path)
 
     def _collect_service_objects(self) -> dict[ObjectId, int]:
-        return {one.object: one.object_bytes for one in self._specifications()}
+        return {specification.object: specification.object_bytes for specification in self._specifications()}
 
     def _specifications(self) -> Iterator[SignedSpecification]:
         for service in self._catalog.services():
@@ -362,9 +366,9 @@ class ObjectReferences:
 
         That is the creator of a service that uses it, or the member who gave it a name. Pairs may repeat.
         """
-        yield from ((one.object, one.owner) for one in self._specifications())
+        yield from ((specification.object, specification.owner) for specification in self._specifications())
         yield from self._names.object_owners()
-        yield from ((one, publisher) for one, _, publisher in self._release_objects())
+        yield from ((object_id, publisher) for object_id, _, publisher in self._release_objects())
 
     def members_objects(self) -> dict[ObjectId, int]:
         """Like `objects`, but only what members have stored, and so without the files of releases."""
@@ -372,7 +376,7 @@ class ObjectReferences:
 
     def objects(self) -> dict[ObjectId, int]:
         """Return every stored object that a service, a name or a release uses, with its size in bytes."""
-        released = {one: size_bytes for one, size_bytes, _ in self._release_objects()}
+        released = {object_id: size_bytes for object_id, size_bytes, _ in self._release_objects()}
         return self._names.referenced() | self.service_objects() | released
 
 
@@ -410,13 +414,14 @@ class DiskShares:
             return True
         accounts = self._accounts_by_object()
         sizes = {
-            one: size for one, (_, size) in self._granted.items()
+            counted_id: size for counted_id, (_, size) in self._granted.items()
         } | self._local_objects.contributed_objects()
         sizes.pop(wanted, None)
         available_bytes = share.disk_bytes - size_bytes
         return any(
             account is None
-            or sum(size for one, size in sizes.items() if account in accounts.get(one, ())) <= available_bytes
+            or sum(size for counted_id, size in sizes.items() if account in accounts.get(counted_id, ()))
+            <= available_bytes
             for account in accounts.get(wanted, [self._context.quota_member(member)])
         )
 
@@ -453,7 +458,11 @@ class DiskShares:
 
         `incoming` lists the objects that are being fetched or are queued for it.
         """
-        self._granted = {one: to for one, to in self._granted.items() if self.holds(one) or one in incoming}
+        self._granted = {
+            object_id: to
+            for object_id, to in self._granted.items()
+            if self.holds(object_id) or object_id in incoming
+        }
 
     def over_share(self) -> dict[ObjectId, None]:
         """Return the local objects that exceed the per-member disk quota and should move to other nodes.
@@ -468,7 +477,7 @@ class DiskShares:
         taken: dict[MemberId | None, int] = {}
         found: dict[ObjectId, None] = {}
         for held, size in self._local_objects.contributed_objects().items():
-            after = {one: taken.get(one, 0) + size for one in accounts.get(held, [None])}
+            after = {account: taken.get(account, 0) + size for account in accounts.get(held, [None])}
             if None in after or min(after.values()) <= share.disk_bytes:
                 taken |= after
             else:
@@ -480,5 +489,6 @@ class DiskShares:
         for object_id, member in self._references.object_owners():
             found.setdefault(object_id, []).append(self._context.quota_member(member))
         return {
-            one: [self._context.quota_member(member)] for one, (member, _) in self._granted.items()
+            object_id: [self._context.quota_member(member)]
+            for object_id, (member, _) in self._granted.items()
         } | found

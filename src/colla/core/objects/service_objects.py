@@ -105,7 +105,7 @@ class ServiceObjects:
             text = f"{known.name} has reached its limit of {self._config.names} keys, including removed ones."
             raise CollaError("quota_reached", text, "Reuse existing keys, or store more data under each key.")
         versions = self._record_set.versions(TOPIC_PROGRAMS, name_key(path))
-        if all(one.log.node != context.me for one in versions) and self._is_over_quota(known):
+        if all(record.log.node != context.me for record in versions) and self._is_over_quota(known):
             text = (
                 f"The services of the member who created {known.name} have reached their key quota "
                 "on this node."
@@ -120,13 +120,13 @@ class ServiceObjects:
         sharer = context.quota_member(service.specification.owner)
         member = context.require_member()
         theirs = [
-            one.id
-            for one in context.catalog.services()
-            if context.quota_member(one.specification.owner) == sharer
+            service.id
+            for service in context.catalog.services()
+            if context.quota_member(service.specification.owner) == sharer
         ]
-        mine = [one.id for one in context.membership.nodes() if one.member == member]
+        mine = [node.id for node in context.membership.nodes() if node.member == member]
         filled = self._record_set.family_sizes(TOPIC_PROGRAMS, mine)
-        return sum(filled.get(one, 0) for one in theirs) >= self._config.programs_bytes
+        return sum(filled.get(service_id, 0) for service_id in theirs) >= self._config.programs_bytes
 
     def encrypt_content_key(
         self, service: ServiceId, binding: ObjectNameBody, content_key: bytes
@@ -265,11 +265,15 @@ class ServiceObjects:
         self._share_keys(service, now)
         already_reissued = self._reissued.setdefault(service, {})
         remaining = [
-            one for one in self._names.records_to_reissue(service) if one.digest not in already_reissued
+            record
+            for record in self._names.records_to_reissue(service)
+            if record.digest not in already_reissued
         ]
-        batch = sorted(remaining, key=lambda one: one.stamp)[-self._config.names_adopted_per_step :]
-        items = [(one.key, one.body) for one in batch]
-        held = {one.log: one.number for one in self._record_set.summary((TOPIC_PROGRAMS,))}
+        batch = sorted(remaining, key=lambda record: record.stamp)[-self._config.names_adopted_per_step :]
+        items = [(record.key, record.body) for record in batch]
+        held = {
+            log_summary.log: log_summary.number for log_summary in self._record_set.summary((TOPIC_PROGRAMS,))
+        }
         complete_logs = [
             log
             for log, number in frontiers.items()
@@ -280,7 +284,7 @@ class ServiceObjects:
             for log in complete_logs
         ]
         self._writes.submit(TOPIC_PROGRAMS, items, now, reissued=batch)
-        already_reissued.update((one.digest, None) for one in batch)
+        already_reissued.update((record.digest, None) for record in batch)
         if len(complete_logs) == len(frontiers):
             del self._reissued[service]
         elif batch:
@@ -313,9 +317,9 @@ class ServiceObjects:
 
     def _allowed_nodes(self, service: Service) -> list[NodeId]:
         """Return the nodes that may run the service: this node first, then those of the service's owner."""
-        found = [one for one in self._context.membership.nodes() if self._may_run(service, one.id)]
-        found.sort(key=lambda one: (one.id != self._context.me, one.member != service.owner))
-        return [one.id for one in found]
+        found = [node for node in self._context.membership.nodes() if self._may_run(service, node.id)]
+        found.sort(key=lambda node: (node.id != self._context.me, node.member != service.owner))
+        return [node.id for node in found]
 
     def _key_grants(
         self, service: Service, record_key: RecordKey
@@ -327,7 +331,7 @@ class ServiceObjects:
             own = record.log.node == self._context.me
             if own or self._may_run(service, record.log.node):
                 grant = decode_key_grant(record.body)
-                key_holders.update((one.node, None) for one in grant.keys)
+                key_holders.update((wrapped_key.node, None) for wrapped_key in grant.keys)
                 mine = grant if own and len(grant.keys) > len(mine.keys) else mine
         return mine, key_holders
 
@@ -345,7 +349,11 @@ class ServiceObjects:
         Return None on failure.
         """
         for record in self._record_set.versions(TOPIC_PROGRAMS, record_key):
-            mine = [one for one in decode_key_grant(record.body).keys if one.node == self._context.me]
+            mine = [
+                wrapped_key
+                for wrapped_key in decode_key_grant(record.body).keys
+                if wrapped_key.node == self._context.me
+            ]
             try:
                 key = self._own_key.unwrap(mine[0].wrapped, self._wrap_context(service)) if mine else None
             except DecryptionError:

@@ -144,7 +144,9 @@ class ClockSkewDetector:
 
 def _describe_skew(ahead_s: float) -> str:
     units = (("days", 86400), ("hours", 3600))
-    unit, unit_s = next((one for one in units if abs(ahead_s) >= 2 * one[1]), ("minutes", 60))
+    unit, unit_s = next(
+        (candidate for candidate in units if abs(ahead_s) >= 2 * candidate[1]), ("minutes", 60)
+    )
     return f"{abs(ahead_s) / unit_s:.0f} {unit} {'ahead of' if ahead_s > 0 else 'behind'}"
 
 
@@ -196,7 +198,7 @@ class DuplicateKeyDetector:
             runs.reappeared_s = now.boot_s
             if runs.reappearances == self._config.duplicate_node_flips:
                 self._outbox.notify("duplicate_node_key", str(self._describe(node)), node=node)
-        earlier = [one for one in runs.started_ms if one != started_ms]
+        earlier = [run_started_ms for run_started_ms in runs.started_ms if run_started_ms != started_ms]
         runs.started_ms = [*earlier[-self._config.duplicate_node_flips :], started_ms]
 
     def _describe(self, node: NodeId) -> Finding:

@@ -286,7 +286,9 @@ class FailureDetector:
     def late_nodes(self, now_s: float) -> list[NodeId]:
         """Return the online nodes that this one monitors and that have left several probes unanswered."""
         states = ((node, self._heartbeats.get(node)) for node in self._monitored())
-        return [node for node, one in states if one is not None and one.silence_s(now_s) >= self._late_s()]
+        return [
+            node for node, state in states if state is not None and state.silence_s(now_s) >= self._late_s()
+        ]
 
     def suspects_share(self, now_s: float) -> float:
         """Return the fraction (0 to 1) of the monitored nodes that are suspected of failure or overdue.
@@ -1149,7 +1151,8 @@ class HolePunchCoordinator:
             self._send_request([node], DialBackRequest(node, caller, 0))
         elif message.hops:
             self._send_request(
-                [one for one in self._watchers(node) if one != caller], DialBackRequest(node, caller, 0)
+                [watcher for watcher in self._watchers(node) if watcher != caller],
+                DialBackRequest(node, caller, 0),
             )
 
     def _likely_intermediaries(self, node: NodeId) -> list[NodeId]:
@@ -1159,7 +1162,7 @@ class HolePunchCoordinator:
     def _watchers(self, node: NodeId) -> list[NodeId]:
         """Return the watchers of `node` that are accepted peers."""
         peers = dict.fromkeys(self._links.accepted_peers())
-        return [one for one in self._presence.watchers_of(node) if one in peers]
+        return [watcher for watcher in self._presence.watchers_of(node) if watcher in peers]
 
     def _send_request(self, intermediaries: Sequence[NodeId], request: DialBackRequest) -> None:
         for intermediary in intermediaries[: self._config.introduction_asked_max]:

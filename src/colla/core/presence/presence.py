@@ -168,12 +168,12 @@ class Presence:
     def is_present(self, node: NodeId) -> bool:
         return self._table.is_online(node)
 
-    def has_link(self, one: NodeId, other: NodeId) -> bool:
-        return other not in self.unlinked_from(one)
+    def has_link(self, node: NodeId, other: NodeId) -> bool:
+        return other not in self.unlinked_from(node)
 
     def missing_links(self) -> tuple[tuple[NodeId, NodeId], ...]:
         unlinked = self._table.unlinked()
-        return tuple((one, other) for one, others in unlinked.items() for other in others if one < other)
+        return tuple((node, other) for node, others in unlinked.items() for other in others if node < other)
 
     def unlinked_from(self, node: NodeId) -> tuple[NodeId, ...]:
         return self._table.unlinked().get(node, ())

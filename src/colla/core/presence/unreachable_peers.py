@@ -87,7 +87,9 @@ class ReachabilityTracker:
                 pause_s = config.dial_interval_s if attempt.unreachable else config.link_retry_s
                 attempt.dial_s = now.boot_s + pause_s
                 self._links.dial_all([node], now)
-        self.unreachable = tuple(sorted(node for node, one in self._attempts.items() if one.unreachable))
+        self.unreachable = tuple(
+            sorted(node for node, attempt in self._attempts.items() if attempt.unreachable)
+        )
         peers = dict.fromkeys((*self.kept_peers, *self._links.all_accepted()) if self.unreachable else ())
         usable = [node for node in peers if self._table.is_online(node) and node not in self.unreachable]
         self.kept_peers = tuple(usable[: config.forward_links_max])

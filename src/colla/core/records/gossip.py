@@ -323,7 +323,7 @@ class RecordWriter:
         numbers = message.numbers[: self._config.multicast_batch_records_max]
         for pending in self._pending.values():
             if pending.log == message.log and peer in pending.ack_nodes:
-                pending.ack_pending |= any(one in pending.numbers for one in numbers)
+                pending.ack_pending |= any(number in pending.numbers for number in numbers)
 
     @handles(RecordsAck)
     def on_ack(self, peer: NodeId, ack: RecordsAck, now: Instant) -> None:
@@ -335,7 +335,7 @@ class RecordWriter:
         for number in ack.numbers[: self._config.multicast_batch_records_max]:
             self._record_set.record_ack(ack.log, number)
         for persist_id, pending in list(self._pending.items()):
-            ours = [one for one in ack.numbers if pending.log == ack.log and one in pending.numbers]
+            ours = [number for number in ack.numbers if pending.log == ack.log and number in pending.numbers]
             if ours and peer in pending.ack_nodes:
                 pending.acks.setdefault(peer, {}).update(dict.fromkeys(ours))
                 self._complete_if_ready(persist_id, pending)
@@ -375,8 +375,8 @@ class RecordWriter:
     def _acknowledge(self, signed: Sequence[SignedRecord], now: Instant) -> None:
         """Send each author an acknowledgment for those of the records that are now stored."""
         stored: dict[tuple[NodeId, LogId], list[int]] = {}
-        for one in signed:
-            record = self._record_set.find_stored(one)
+        for signed_record in signed:
+            record = self._record_set.find_stored(signed_record)
             if record is not None and record.log.node != self._node:
                 stored.setdefault((record.log.node, record.log.id), []).append(record.number)
         for (author, log), numbers in stored.items():

@@ -463,8 +463,8 @@ class RecordSet:
         """
         merge = _PendingChanges()
         admitted: list[Record] = []
-        for one in signed:
-            record = self._admit(one, topics, merge)
+        for signed_record in signed:
+            record = self._admit(signed_record, topics, merge)
             if record is not None:
                 admitted.append(record)
         for topic in self._find_forked_topics(admitted):
@@ -760,7 +760,7 @@ class RecordSet:
         held = self._by_name.get(log)
         if held is not None and (held.log.node, held.log.topic) in self._over_quota:
             return []
-        return [one for one in digests if held is None or one not in held]
+        return [digest for digest in digests if held is None or digest not in held]
 
     def read_by_digests(
         self, log: bytes, digests: Sequence[bytes], topics: Sequence[str], bytes_max: int
@@ -775,10 +775,10 @@ class RecordSet:
         """
         held = self._find_log(log, topics)
         records: list[SignedRecord] = []
-        for index, one in enumerate(digests):
-            if held is None or one not in held:
+        for index, record_digest in enumerate(digests):
+            if held is None or record_digest not in held:
                 continue
-            record = held.record(one)
+            record = held.record(record_digest)
             if records and record.size > bytes_max:
                 return index, tuple(records)
             records.append(record.signed)
@@ -1024,11 +1024,15 @@ class RecordByteQuotas:
         The records of all nodes that share the quota are added up over all topics. Topics that group their
         records by id prefix, which hold what programs write, are counted separately from the others.
         """
-        topics = [one for one in self._topics.values() if one.quota.family_bytes == target.quota.family_bytes]
+        topics = [
+            other_topic
+            for other_topic in self._topics.values()
+            if other_topic.quota.family_bytes == target.quota.family_bytes
+        ]
         if sum(topic.bytes_held for topic in topics) + size <= self._member_bytes_max:
             return True
         nodes = self._nodes_of_member(node)
-        held = sum(topic.bytes_of.get(one, 0) for topic in topics for one in nodes)
+        held = sum(topic.bytes_of.get(sharing_node, 0) for topic in topics for sharing_node in nodes)
         return held + size <= self._member_bytes_max
 
     def charge_unknown_author(self, record: Record) -> bool:

@@ -133,7 +133,9 @@ class TopicRecords:
         This is how much a write about them would use of the node's quota of distinct ids.
         """
         logs = self._logs_of.get(node, ())
-        return sum(not any(one in held.subjects(one) for held in logs) for one in dict.fromkeys(subjects))
+        return sum(
+            not any(subject in held.subjects(subject) for held in logs) for subject in dict.fromkeys(subjects)
+        )
 
     def is_family_tombstone(self, log: LogName, key: RecordKey) -> bool:
         """Return whether a record with `key` would delete a whole group of records that `log` still holds.
@@ -372,7 +374,7 @@ class StoredLog:
         if self._tombstone and record.key.kind == self._tombstone:
             subject = record.key.subject
             ended = self.subjects(subject) if self._quota.family_bytes else (subject,)
-            keys = [key for one in ended for key in self._by_subject.get(one, {})]
+            keys = [key for ended_subject in ended for key in self._by_subject.get(ended_subject, {})]
             dropped += [
                 old
                 for key in keys
@@ -406,12 +408,12 @@ class StoredLog:
     def _enforce_quota(self, subject: bytes) -> list[Record]:
         """Drop and return the records that exceed the quota after a record of `subject` was added."""
         subject_keys = self._by_subject[subject]
-        dropped = self._quota.excess_records([one for key in subject_keys for one in self._by_key[key]])
+        dropped = self._quota.excess_records([record for key in subject_keys for record in self._by_key[key]])
         for record in dropped:
             self._remove(record)
         if len(self.subjects(subject)) > self._quota.subjects_max:
             last = max(self.subjects(subject))
-            evicted = [one for key in self._by_subject[last] for one in self._by_key[key]]
+            evicted = [record for key in self._by_subject[last] for record in self._by_key[key]]
             for record in evicted:
                 self._remove(record)
             dropped += evicted
@@ -631,7 +633,7 @@ def undominated(records: Sequence[Record]) -> list[Record]:
     cycle, all are returned.
     """
     if len(records) > 1:
-        concurrent = [one for one in records if not any(dominates(other, one) for other in records)]
+        concurrent = [record for record in records if not any(dominates(other, record) for other in records)]
         records = sorted(concurrent or records, key=_rank, reverse=True)
     return list(records)
 

@@ -77,24 +77,26 @@ class ServiceRecords:
         self._store = store
         records = self.versions(KIND_ADOPTED)
         official = list(filter(self._is_by_administrator, records))
-        replaced = {old for one in official for old in decode_transfer(one.body).confirms or ()}
-        chain = undominated([one for one in official if one.digest not in replaced])[:1]
+        replaced = {old for transfer in official for old in decode_transfer(transfer.body).confirms or ()}
+        chain = undominated([transfer for transfer in official if transfer.digest not in replaced])[:1]
         owners = [decode_transfer(chain[0].body).owner if chain else creator]
         while onward := [
-            one
-            for one in self.written_by(owners[-1], records)
-            if one not in (*chain, *official)
-            and one.digest not in replaced
-            and not (chain and dominates(chain[-1], one))
+            transfer
+            for transfer in self.written_by(owners[-1], records)
+            if transfer not in (*chain, *official)
+            and transfer.digest not in replaced
+            and not (chain and dominates(chain[-1], transfer))
         ]:
             chain.append(undominated(onward)[0])
             owners.append(decode_transfer(chain[-1].body).owner)
         self.transfer = chain[-1] if chain else None
         self.owner = owners[-1]
         self.editors = tuple(owners)
-        self._accepted = frozenset(found for one in chain for found in decode_transfer(one.body).accepted)
+        self._accepted = frozenset(
+            found for transfer in chain for found in decode_transfer(transfer.body).accepted
+        )
         """The digests of further valid records, which former owners and their delegates wrote."""
-        self._spent = frozenset(one.digest for one in chain) | replaced
+        self._spent = frozenset(transfer.digest for transfer in chain) | replaced
         """The digests of the transfers that led to the current owner."""
         delegations = self.valid(KIND_DELEGATES)
         self.delegates = decode_delegates(delegations[0].body).members if delegations else ()
@@ -115,7 +117,9 @@ class ServiceRecords:
     def filter_authorized(self, records: Sequence[Record]) -> list[Record]:
         """Return those of `records` that an editor or an administrator wrote, or that a transfer accepted."""
         found = authorized_records(self.membership, records, *self.editors)
-        return found + [one for one in records if one.digest in self._accepted and one not in found]
+        return found + [
+            record for record in records if record.digest in self._accepted and record not in found
+        ]
 
     def valid(self, kind: str) -> list[Record]:
         """Return the authorized records that no other authorized record supersedes, with the winner first."""
@@ -140,8 +144,8 @@ class ServiceRecords:
         elif key.kind == KIND_RUNS_ON:
             records = self.written_by(self.owner, records)
         elif key.kind in (KIND_ORIGIN, KIND_JOB_ORIGIN):
-            records = sorted(records, key=lambda one: decode_origin(one.body))[-1:]
-        return [one.body for one in undominated(records)[:1]] == [body]
+            records = sorted(records, key=lambda record: decode_origin(record.body))[-1:]
+        return [record.body for record in undominated(records)[:1]] == [body]
 
     def next_secret_revision(self, name: str) -> int:
         """Return the revision number for the next change of the secret, counting only authorized records."""
@@ -172,13 +176,17 @@ class ServiceRecords:
             if not self._is_by_administrator(record) and not self.written_by(self.owner, [record])
         ]
         transfers = self.versions(KIND_ADOPTED)
-        replaced = [one for one in transfers if one.digest in self._spent or self._is_by_administrator(one)]
+        replaced = [
+            transfer
+            for transfer in transfers
+            if transfer.digest in self._spent or self._is_by_administrator(transfer)
+        ]
         body = msgspec.structs.replace(
             decode_transfer(self.transfer.body),
             accepted=self.list_accepted(),
-            confirms=tuple(one.digest for one in replaced),
+            confirms=tuple(transfer.digest for transfer in replaced),
         )
-        items = [(one.key, one.body) for one in originals]
+        items = [(record.key, record.body) for record in originals]
         return [*items, (self.transfer.key, encode_body(body))], [*originals, self.transfer]
 
     def list_accepted(self) -> tuple[bytes, ...]:
@@ -190,7 +198,7 @@ class ServiceRecords:
             if key.subject.startswith(self.service)
         ]
         valid = [self.authorized_at(key) for key in keys]
-        current = [one.digest for records in valid for one in undominated(records)]
-        older = [one.digest for records in valid for one in records]
-        expected = sorted(one for one in self._accepted if len(one) == DIGEST_BYTES)
+        current = [record.digest for records in valid for record in undominated(records)]
+        older = [record.digest for records in valid for record in records]
+        expected = sorted(digest for digest in self._accepted if len(digest) == DIGEST_BYTES)
         return tuple(dict.fromkeys([*current, *older, *expected]))[:ACCEPTED_MAX]

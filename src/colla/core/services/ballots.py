@@ -186,7 +186,7 @@ class ServiceReactivator:
             or not self._is_credible(peer, service, ballot)
         ):
             return
-        self._tried_s = {one: at_s for one, at_s in self._tried_s.items() if at_s > since_s}
+        self._tried_s = {service_id: at_s for service_id, at_s in self._tried_s.items() if at_s > since_s}
         self._tried_s[service.id] = now.boot_s
         text = (
             f"{self._describe_node(ballot.node)} claimed term {ballot.term}, according to "

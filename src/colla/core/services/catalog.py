@@ -108,9 +108,9 @@ class ServiceCatalog:
         plain, separator, member = name.partition("--")
         rivals = [self._entries[service].service for service in self._by_name.get(plain, ())]
         if not separator:
-            return next((one for one in rivals if one.has_short_name and one.name == name), None)
+            return next((rival for rival in rivals if rival.has_short_name and rival.name == name), None)
         # Anyone can transfer a service to a member, so prefer a service that the member created.
-        for found in sorted(rivals, key=lambda one: one.owner != one.specification.owner):
+        for found in sorted(rivals, key=lambda rival: rival.owner != rival.specification.owner):
             owner = self._membership.member(found.owner)
             if owner is not None and owner.name == member and found.name == plain:
                 return found
@@ -123,7 +123,10 @@ class ServiceCatalog:
 
     def list_claims(self) -> dict[str, list[ServiceClaim]]:
         """Return the services that claim each short name and each domain."""
-        return {name: [self._describe_claim(one) for one in found] for name, found in self._by_name.items()}
+        return {
+            name: [self._describe_claim(service) for service in found]
+            for name, found in self._by_name.items()
+        }
 
     def is_removed(self, service: ServiceId) -> bool:
         return service in self._gone
@@ -148,7 +151,7 @@ class ServiceCatalog:
             if bodies[0] and bodies[0].earlier:
                 bodies.append(decode_spec(bodies[0].earlier))
             bodies.append(entry.find_last_passed())
-        return [one.specification for one in bodies if one]
+        return [body.specification for body in bodies if body]
 
     def rollback_settings(self, service: ServiceId, *, with_volume: bool = False) -> ServiceSettings | None:
         """Return the settings that restore `previous_specification`, or None if no update was saved."""
@@ -252,12 +255,14 @@ class ServiceCatalog:
         """
         touched = {
             ServiceId(
-                one.key.subject[:RANDOM_ID_BYTES] if one.key.kind in SUFFIXED_KINDS else one.key.subject
+                change.key.subject[:RANDOM_ID_BYTES]
+                if change.key.kind in SUFFIXED_KINDS
+                else change.key.subject
             ): None
-            for one in changes
-            if one.topic == TOPIC_CATALOG
+            for change in changes
+            if change.topic == TOPIC_CATALOG
         }
-        if any(one.key.kind in (KIND_CONFIRMED, KIND_WITNESSED) for one in changes):
+        if any(change.key.kind in (KIND_CONFIRMED, KIND_WITNESSED) for change in changes):
             touched.update((found[0], None) for found in self._by_name.values() if len(found) > 1)
         return self._changed(list(touched))
 
@@ -335,7 +340,7 @@ class ServiceCatalog:
         for name, found in claims.items():
             if found:
                 rivals = self._by_name[name] = [service for _, service in sorted(found)]
-                described = [self._describe_claim(one) for one in rivals]
+                described = [self._describe_claim(rival) for rival in rivals]
                 self._holders[name] = self.name_evidence.choose_holder(name, described)
             elif self._by_name.pop(name, None):
                 del self._holders[name]
@@ -388,9 +393,9 @@ def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
     return with_program(before, after) != before
 
 
-def has_same_program(one: SignedSpecification, other: SignedSpecification) -> bool:
+def has_same_program(specification: SignedSpecification, other: SignedSpecification) -> bool:
     """Return whether two specifications run the same program, apart from jobs, which need no update."""
-    return not is_update(one, msgspec.structs.replace(other, jobs=one.jobs))
+    return not is_update(specification, msgspec.structs.replace(other, jobs=specification.jobs))
 
 
 def refuse_guests(membership: MembershipView, author: MemberId) -> None:

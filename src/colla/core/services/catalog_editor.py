@@ -155,7 +155,9 @@ class CatalogEditor:
         before = entry.service.specification
         named = not specification.runs_on.allows_any and specification.runs_on != before.runs_on
         allowed_items = self.set_allowed_nodes(service, specification.runs_on, author) if named else []
-        stored = [decode_spec(one.body).specification.version for one in entry.records.authorized(KIND_SPEC)]
+        stored = [
+            decode_spec(record.body).specification.version for record in entry.records.authorized(KIND_SPEC)
+        ]
         version = max([entry.keyed.version, *stored]) + 1
         specification = msgspec.structs.replace(
             specification, owner=before.owner, version=version, runs_on=AllowedNodes()
@@ -226,7 +228,8 @@ class CatalogEditor:
         if remember and (after, wanted.replicas) != (before, existing.replicas):
             outcome = UpdateOutcome(wanted.replicas, after.runs_on, after.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            items.append(self._save_previous(service, saved, after, (release_id or 0) * is_guarded))
+            guarded_id = (release_id or 0) if is_guarded else 0
+            items.append(self._save_previous(service, saved, after, guarded_id))
         after = replace(after, runs_on=before.runs_on)
         if after != before or release_id:
             return items + self.modify(
@@ -291,9 +294,8 @@ class CatalogEditor:
             )
             outcome = UpdateOutcome(existing.replicas, runs_on, body.specification.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            items.append(
-                self._save_previous(service, saved, body.specification, body.release_id * body.is_guarded)
-            )
+            guarded_id = body.release_id if body.is_guarded else 0
+            items.append(self._save_previous(service, saved, body.specification, guarded_id))
             fallback = FallbackBody(body.release_id, previous)
             items.append((RecordKey(KIND_FALLBACK, service), encode_body(fallback)))
         body = replace(body, claimed=entry.claimed, deployment=keyed.mark if as_confirmation else None)
@@ -329,9 +331,15 @@ class CatalogEditor:
         replace = msgspec.structs.replace
         before = entry.service.specification
         origins = entry.service.origins
-        jobs = {key: one for key, one in (before.jobs | {name: job}).items() if one is not None}
+        jobs = {
+            key: listed_job
+            for key, listed_job in (before.jobs | {name: job}).items()
+            if listed_job is not None
+        }
         after = replace(before, jobs=jobs, runs_on=AllowedNodes())
-        flags = [one for one in origins.flags if one != JOB_PREFIX + name] + [JOB_PREFIX + name] * bool(job)
+        flags = [flag for flag in origins.flags if flag != JOB_PREFIX + name]
+        if job:
+            flags.append(JOB_PREFIX + name)
         origins = replace(origins, flags=tuple(sorted(flags)))
         self._check_change(after, author, service)
         body = entry.make_body(replace(after, version=entry.version), origins)
@@ -445,7 +453,7 @@ class CatalogEditor:
                 f"A service can have at most {DELEGATES_MAX} delegates.",
                 f"List fewer than the current {len(delegates)} members.",
             )
-        if any(self._membership.member(one) is None for one in delegates):
+        if any(self._membership.member(delegate) is None for delegate in delegates):
             raise CollaError(
                 "not_found", "There is no such member.", "Run `colla member ls` to list the members."
             )

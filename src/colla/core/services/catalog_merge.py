@@ -186,7 +186,7 @@ def merge_service(
         frontiers=allowed_nodes.frontiers
         + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
         origin=_merge_origin(records, KIND_ORIGIN),
-        preferred_node=next((NodeId(one.body) for one in records.valid(KIND_PREFERRED)), None) or None,
+        preferred_node=next((NodeId(record.body) for record in records.valid(KIND_PREFERRED)), None) or None,
         job_origin=_merge_origin(records, KIND_JOB_ORIGIN),
         origins=msgspec.structs.replace(
             body.origins,
@@ -194,7 +194,7 @@ def merge_service(
             runs_on=allowed_nodes.origin,
             secrets=by_command,
         ),
-        release=msgspec.structs.replace(release, version=release.version + revisions * bool(release.id)),
+        release=msgspec.structs.replace(release, version=release.version + (revisions if release.id else 0)),
     )
     names = (merged.name, *list_valid_domains(body.specification.domains))
     claimed = body.claimed or valid[0].stamp
@@ -219,8 +219,8 @@ def _merge_specification(
     )
     found = deploy_keys.find_deployments(
         target,
-        lambda one: (
-            _is_by_allowed_node(records, one, body, allowed) or bool(records.filter_authorized([one]))
+        lambda record: (
+            _is_by_allowed_node(records, record, body, allowed) or bool(records.filter_authorized([record]))
         ),
     )
     pending = found.latest
@@ -256,9 +256,11 @@ def _merge_release(
         return body, ReleasePhase()
     reports = (*records.versions(KIND_RELEASE), *deploy_keys.list_kept_reports(records.service))
     by_nodes = [
-        decode_release_report(one.body) for one in reports if _is_by_allowed_node(records, one, body, allowed)
+        decode_release_report(report.body)
+        for report in reports
+        if _is_by_allowed_node(records, report, body, allowed)
     ]
-    by_editors = [decode_release_report(one.body) for one in records.filter_authorized(reports)]
+    by_editors = [decode_release_report(report.body) for report in records.filter_authorized(reports)]
     phase = merge_release_reports(
         body.release_id,
         latest.version,
@@ -281,7 +283,7 @@ def _merge_release(
     earlier = previous.specification.volume
     volume = replace(earlier, paths=latest.volume.paths) if earlier and latest.volume else latest.volume
     restored = replace(previous.specification, name=latest.name, volume=volume)
-    phase = replace(phase, reverted=True, applied_id=previous.release_id * previous.is_guarded)
+    phase = replace(phase, reverted=True, applied_id=previous.release_id if previous.is_guarded else 0)
     return replace(previous, claimed=body.claimed, specification=restored), phase
 
 
@@ -299,12 +301,12 @@ def _is_by_allowed_node(
 
 def find_fallback(records: ServiceRecords, release_id: int) -> SpecificationBody | None:
     """Return the version that is in effect if the phase `release_id` fails, or None if none was saved."""
-    bodies = (decode_fallback(one.body) for one in records.authorized(KIND_FALLBACK))
-    return next((one.previous for one in bodies if one.release_id == release_id), None)
+    bodies = (decode_fallback(record.body) for record in records.authorized(KIND_FALLBACK))
+    return next((fallback.previous for fallback in bodies if fallback.release_id == release_id), None)
 
 
 def _merge_origin(records: ServiceRecords, kind: str) -> VolumeOrigin:
-    return max((decode_origin(one.body) for one in records.authorized(kind)), default=VolumeOrigin())
+    return max((decode_origin(record.body) for record in records.authorized(kind)), default=VolumeOrigin())
 
 
 def _merge_secrets(

@@ -85,7 +85,7 @@ class ConfirmationWriter:
         """
         own = self._written_keys
         self._written_keys = []
-        if any(one.topic == TOPIC_CATALOG and one.key not in own for one in changes):
+        if any(change.topic == TOPIC_CATALOG and change.key not in own for change in changes):
             self.review(now)
 
     @handles(RecordSetWritable, RoundBegan)
@@ -121,7 +121,7 @@ class ConfirmationWriter:
         items = self._build_name_records(claims, is_administrator, now)
         if self._write(items, (), now):
             self._known_claims = {
-                (hash_name(name), one.service.id): None for name, found in claims.items() for one in found
+                (hash_name(name), claim.service.id): None for name, found in claims.items() for claim in found
             }
         for service in self._catalog.list_unconfirmed_transfers() if is_administrator else ():
             self._write(*self._catalog.entry(service).records.confirm_transfer(), now)
@@ -154,7 +154,7 @@ class ConfirmationWriter:
         kinds = (KIND_WITNESSED, KIND_CONFIRMED) if is_administrator else (KIND_WITNESSED,)
         keys = [key for kind in kinds for key in self._record_set.keys(TOPIC_CATALOG, kind)]
         live = (
-            {(hash_name(name), one.service.id) for name, found in claims.items() for one in found}
+            {(hash_name(name), claim.service.id) for name, found in claims.items() for claim in found}
             if keys
             else set()
         )
@@ -162,14 +162,16 @@ class ConfirmationWriter:
         for key in dict.fromkeys([*keys, *added]):
             stored = self._read_stored(key)
             bindings: dict[tuple[bytes, ServiceId], NameBinding] = {}
-            for one in stored:
-                if (one.name_hash, one.service) in live or not self._is_released(one):
-                    bindings.setdefault((one.name_hash, one.service), one)
-            for one in added.get(key, ()):
-                bindings.setdefault((one.name_hash, one.service), one)
+            for stored_binding in stored:
+                if (stored_binding.name_hash, stored_binding.service) in live or not self._is_released(
+                    stored_binding
+                ):
+                    bindings.setdefault((stored_binding.name_hash, stored_binding.service), stored_binding)
+            for added_binding in added.get(key, ()):
+                bindings.setdefault((added_binding.name_hash, added_binding.service), added_binding)
             kept = tuple(bindings.values())[:NAMES_PER_MEMBER_MAX]
-            if {(one.name_hash, one.service) for one in stored} != {
-                (one.name_hash, one.service) for one in kept
+            if {(binding.name_hash, binding.service) for binding in stored} != {
+                (binding.name_hash, binding.service) for binding in kept
             }:
                 items.append((key, encode_body(NameBindingsBody(kept))))
         return items
@@ -180,10 +182,10 @@ class ConfirmationWriter:
         """Return the kind of record in which to vouch for a claim to `name` now, and that claim."""
         evidence = self._catalog.name_evidence
         sighting = self._sightings[name]
-        if any(evidence.find_confirmation_ms(name, one) is not None for one in claims):
+        if any(evidence.find_confirmation_ms(name, claim) is not None for claim in claims):
             return None
         waited_s = now.boot_s - sighting.since_s
-        first = next((one for one in claims if one.service.id == sighting.first), None)
+        first = next((claim for claim in claims if claim.service.id == sighting.first), None)
         if is_administrator and len(claims) == 1 and claims[0].is_trusted:
             return KIND_CONFIRMED, claims[0]
         wait_s = self._config.confirm_after_s if is_administrator else self._config.witness_after_s
@@ -192,7 +194,7 @@ class ConfirmationWriter:
             self._context.outbox.wake_in(self._config.confirm_after_s, ConfirmationDue(), now)
         if is_administrator and waited_s >= wait_s:
             holder = evidence.choose_holder(name, claims, use_timestamps=False)
-            chosen = next((one for one in claims if one.service.id == holder), None)
+            chosen = next((claim for claim in claims if claim.service.id == holder), None)
             if chosen := chosen or (first if sighting.is_reliable else None):
                 return KIND_CONFIRMED, chosen
         if first is not None and sighting.is_reliable and (len(claims) > 1 or waited_s >= wait_s):
@@ -204,8 +206,8 @@ class ConfirmationWriter:
         if key.kind == KIND_CONFIRMED:
             return self._catalog.name_evidence.list_confirmed(MemberId(key.subject))
         versions = self._record_set.versions(TOPIC_CATALOG, key)
-        own = [one for one in versions if one.log.node == self._context.me]
-        return read_bindings(sorted(own, key=lambda one: one.stamp)[-1:])
+        own = [record for record in versions if record.log.node == self._context.me]
+        return read_bindings(sorted(own, key=lambda record: record.stamp)[-1:])
 
     def _is_released(self, binding: NameBinding) -> bool:
         """Return whether a claim that this node does not find has ended, and has not merely yet to arrive."""

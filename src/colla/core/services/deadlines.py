@@ -32,7 +32,7 @@ def start_deadline_s(config: SupervisionConfig, specification: SignedSpecificati
 def stop_deadline_s(config: SupervisionConfig, specification: SignedSpecification) -> float:
     """Return for how many seconds a replica may be stopping before another node takes over from it."""
     periods_s = (specification.drain_timeout_s, specification.stop_grace_s)
-    return sum(min(one, config.stop_grace_max_s) for one in periods_s) + config.stop_overdue_s
+    return sum(min(period_s, config.stop_grace_max_s) for period_s in periods_s) + config.stop_overdue_s
 
 
 class FailedStart(msgspec.Struct, frozen=True):

@@ -175,13 +175,13 @@ class DeployKeyReader:
 
     def list_keys(self, target: DeployTarget) -> list[DeployKeyState]:
         """Return the keys that the service's owner has registered, including revoked ones, oldest first."""
-        subjects = (one.subject for one in self._records.keys(TOPIC_CATALOG, KIND_DEPLOY_KEY))
+        subjects = (key.subject for key in self._records.keys(TOPIC_CATALOG, KIND_DEPLOY_KEY))
         found = (
-            self._read_key(target, one.removeprefix(target.service))
-            for one in subjects
-            if one.startswith(target.service)
+            self._read_key(target, subject.removeprefix(target.service))
+            for subject in subjects
+            if subject.startswith(target.service)
         )
-        return sorted(filter(None, found), key=lambda one: (one.created_ms, one.key))
+        return sorted(filter(None, found), key=lambda key: (key.created_ms, key.key))
 
     def require_key(self, target: DeployTarget, key: bytes) -> DeployKeyState:
         """Return the key if it may deploy the service now. Raises `CollaError` (`bad_deploy_key`)."""
@@ -198,8 +198,8 @@ class DeployKeyReader:
             self._records.versions(TOPIC_CATALOG, RecordKey(KIND_REVOKED_KEY, subject)),
         )
         is_revoked = any(
-            one and (one.member == target.owner or one.role.has_permission(Permission.ADMINISTER))
-            for one in writers
+            writer and (writer.member == target.owner or writer.role.has_permission(Permission.ADMINISTER))
+            for writer in writers
         )
         for record in self._records.versions(TOPIC_CATALOG, RecordKey(KIND_DEPLOY_KEY, subject)):
             writer = self._membership.author_of(record)
@@ -228,27 +228,29 @@ class DeployKeyReader:
             may_report: Returns whether a record's author may report the outcome of the service's releases.
         """
         records = [
-            one
+            record
             for kind in _SIGNED_KINDS
-            for one in self._records.versions(TOPIC_CATALOG, deployment_key(kind, target.service))
+            for record in self._records.versions(TOPIC_CATALOG, deployment_key(kind, target.service))
         ]
         found = []
-        for data in dict.fromkeys(one.body for one in records):
+        for data in dict.fromkeys(record.body for record in records):
             try:
                 found.append(self.verify(target, data))
             except CollaError:
                 continue  # Most of these were valid once, and have been confirmed or replaced since.
         if not found:
             return PendingDeployments()
-        found.sort(key=lambda one: (one.content.signed_ms, one.data))
-        copies = [one for one in records if one.key.kind == KIND_PASSED_DEPLOYMENT]
+        found.sort(key=lambda deployment: (deployment.content.signed_ms, deployment.data))
+        copies = [record for record in records if record.key.kind == KIND_PASSED_DEPLOYMENT]
         passed = [
             _with_version_above(target, found[:at], earlier)
             for at, earlier in enumerate(found[:-1])
-            if any(one.body == earlier.data and may_report(one) for one in copies)
+            if any(record.body == earlier.data and may_report(record) for record in copies)
         ]
         latest = _with_version_above(target, found[:-1], found[-1])
-        highest = max(found[:-1], key=lambda one: one.content.specification.version, default=None)
+        highest = max(
+            found[:-1], key=lambda deployment: deployment.content.specification.version, default=None
+        )
         return PendingDeployments(
             latest, passed[-1] if passed else None, highest if latest != found[-1] else None
         )
@@ -287,7 +289,9 @@ class DeployKeyReader:
         self.require_key(target, content.key)
         if not is_signed_by(data, content.key):
             raise _bad_deployment_error("its signature is wrong")
-        changed = list_fixed_differences(stored, wanted, flags) + ["owner"] * (wanted.owner != stored.owner)
+        changed = list_fixed_differences(stored, wanted, flags)
+        if wanted.owner != stored.owner:
+            changed.append("owner")
         if not changed and wanted.labels != with_program_of(stored, flags, wanted).labels:
             changed = ["labels"]
         if changed:
@@ -311,9 +315,11 @@ def _with_version_above(
 
     A replica is replaced only if the version changes, and a volume refuses a version below that of its data.
     """
-    before = [target.specification, *(one.content.specification for one in earlier)]
+    before = [target.specification, *(deployment.content.specification for deployment in earlier)]
     wanted = deployment.content.specification
-    wanted = replace(wanted, version=max(wanted.version, *(one.version + 1 for one in before)))
+    wanted = replace(
+        wanted, version=max(wanted.version, *(specification.version + 1 for specification in before))
+    )
     return replace(deployment, content=replace(deployment.content, specification=wanted))
 
 

@@ -182,7 +182,11 @@ class LocationServer:
                 len(self.locations(mastership, now)),
                 tuple(self._lines(mastership, now)[: self._config.supervision.why_lines_max]),
                 tuple(mastership.history),
-                tuple(one.replica for one in mastership.replicas.values() if one.stop_ordered_s is None),
+                tuple(
+                    reported.replica
+                    for reported in mastership.replicas.values()
+                    if reported.stop_ordered_s is None
+                ),
                 tuple((replica, now.boot_s - at_s) for replica, at_s in mastership.failed.values()),
             )
         self._context.outbox.send(peer, answer, unbarriered=True)
@@ -374,7 +378,9 @@ class UserAgent:
             and context.can_reach(node)
         )
         mastered = self._mastered_locations(service, known)
-        return direct or tuple(one for one in mastered if context.can_reach(one.node)) or mastered
+        return (
+            direct or tuple(location for location in mastered if context.can_reach(location.node)) or mastered
+        )
 
     def _mastered_locations(self, service: ServiceId, known: CachedLocations) -> tuple[ReplicaLocation, ...]:
         matching = (item for item in known.locations if item.service == service)
@@ -554,7 +560,9 @@ class UserAgent:
         known = self._known.get(service)
         if known is not None:
             since_s = now.boot_s - self._config.location_ttl_s
-            known.queried = {one: at_s for one, at_s in known.queried.items() if at_s >= since_s}
+            known.queried = {
+                queried_node: at_s for queried_node, at_s in known.queried.items() if at_s >= since_s
+            }
             known.queried[node] = now.boot_s
         self._context.outbox.send(node, LocateQuery(service, True), unbarriered=True)
 
@@ -563,7 +571,9 @@ class UserAgent:
         stale = now.boot_s - known.refreshed_s > 2 * self._config.refresh_interval_s
         if stale and self._context.presence.unlinked_from(self._context.me):
             return False
-        return any(self._context.can_reach(one.node) for one in self._mastered_locations(service, known))
+        return any(
+            self._context.can_reach(location.node) for location in self._mastered_locations(service, known)
+        )
 
     def _query_stranded(self, service: ServiceId, now: Instant) -> None:
         """If no usable replica is known, query the executors whose replicas may serve unknown to a master.

@@ -614,7 +614,9 @@ class Dispatcher:
             self._supervisor.tracker.flush(now)
             self._protocol.flush(now)
             self._location_server.flush(now)
-            partners = {node: None for one in mine for node in (*one.replicas, *one.secondaries)}
+            partners = {
+                node: None for mastership in mine for node in (*mastership.replicas, *mastership.secondaries)
+            }
             partners.pop(self._context.me, None)
             self._set_partners(MASTERING, partners, now)
         self._set_partners(SECONDARY, self._masterships.partners(), now)

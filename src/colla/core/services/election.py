@@ -528,10 +528,8 @@ class MasterCandidacies:
         wait_s = self._rule().wait_s()
         if wait_s is None:
             return
-        mastership.phase, mastership.contending = (
-            MastershipPhase.CONTENDING,
-            ContentionState(wait_s, now.boot_s + wait_s),
-        )
+        mastership.phase = MastershipPhase.CONTENDING
+        mastership.contending = ContentionState(wait_s, now.boot_s + wait_s)
         present = self._context.dispatchers_for(mastership.service)
         knowledge = mastership.master_state
         among = knowledge.secondaries if vacancy.secondary and knowledge is not None else present

@@ -840,15 +840,15 @@ class Executor:
         """
         lifecycle = self._lifecycle
         found = []
-        for one in self._context.catalog.services():
-            wanted = one.specification
-            is_chosen = lifecycle.holds(wanted.object) or lifecycle.hinted.get(one.id) == wanted.version
-            if one.active and is_chosen and lifecycle.table.get(one.id) is None:
-                refusal = lifecycle.check_admission(one.id, wanted, now)
+        for service in self._context.catalog.services():
+            wanted = service.specification
+            is_chosen = lifecycle.holds(wanted.object) or lifecycle.hinted.get(service.id) == wanted.version
+            if service.active and is_chosen and lifecycle.table.get(service.id) is None:
+                refusal = lifecycle.check_admission(service.id, wanted, now)
                 if refusal is None or refusal.code in (*TEMPORARY_REFUSALS, "environment_missing"):
-                    found.append(one)
-            elif one.active and is_chosen:
-                found.append(one)  # What it has prepared must stay while its replica waits to start.
+                    found.append(service)
+            elif service.active and is_chosen:
+                found.append(service)  # What it has prepared must stay while its replica waits to start.
         return found
 
     def would_accept(self, service: Service, now: Instant) -> bool:
@@ -864,7 +864,9 @@ class Executor:
 
     def _list_ready_versions(self) -> dict[ServiceId, int]:
         return {
-            one.service: one.version for one in self._lifecycle.table.all() if one.stage is ReplicaStage.READY
+            replica.service: replica.version
+            for replica in self._lifecycle.table.all()
+            if replica.stage is ReplicaStage.READY
         }
 
     def capacity(self) -> ExecutorCapacity:
@@ -875,7 +877,7 @@ class Executor:
         """Return this node's free capacity, and whether it runs or could take over each active service."""
         lifecycle = self._lifecycle
         entries = []
-        for service in [one for one in self._context.catalog.services() if one.active][
+        for service in [listed for listed in self._context.catalog.services() if listed.active][
             :SERVICES_REPORTED_MAX
         ]:
             wanted = service.specification

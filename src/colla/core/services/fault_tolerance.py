@@ -139,12 +139,14 @@ def forecast_failure(context: Context, observed: GroupObservation, *failed: Node
 
     Services that have no ready replica are left out. No service fares better than those that it uses.
     """
-    forecasts = {one.service: one for one in forecast_ignoring_uses(context, observed, *failed)}
+    forecasts = {
+        forecast.service: forecast for forecast in forecast_ignoring_uses(context, observed, *failed)
+    }
     uses = [
-        (one.id, name, context.catalog.by_name(name))
-        for one in context.catalog.services()
-        if one.id in forecasts
-        for name in one.specification.services_used
+        (service.id, name, context.catalog.by_name(name))
+        for service in context.catalog.services()
+        if service.id in forecasts
+        for name in service.specification.services_used
     ]
     not_running = ServiceForecast(ServiceId(b""), "unknown", blocked_by="not_running")
     is_settled = False
@@ -166,12 +168,15 @@ def forecast_ignoring_uses(
 ) -> list[ServiceForecast]:
     """Like `forecast_failure`, but judge each service as if it used no other."""
     certain, possible = (_SurvivingGroup(context, observed, failed, strict) for strict in (True, False))
-    active = [one for one in context.catalog.services() if one.active]
-    running = [one for one in active if observed.locations.get(one.id)]
-    best = {one.id: possible.evaluate(one) for one in running}
+    active = [service for service in context.catalog.services() if service.active]
+    running = [service for service in active if observed.locations.get(service.id)]
+    best = {service.id: possible.evaluate(service) for service in running}
     moving = [
-        (one, possible.list_placements(one) + (best[one.id].candidates if one.id in best else ()))
-        for one in active
+        (
+            service,
+            possible.list_placements(service) + (best[service.id].candidates if service.id in best else ()),
+        )
+        for service in active
     ]
     forecasts = []
     for service in running:
@@ -231,8 +236,14 @@ def group_by_site(context: Context) -> dict[str, tuple[NodeId, ...]]:
 
 def list_eligible_sites(context: Context, service: Service) -> list[str]:
     """Return the sites that have a stable node, online or not, that may store the service."""
-    candidates = (describe_candidate(context, service, one.id) for one in context.membership.nodes())
-    return sorted({one.site for one in candidates if one and one.site and one.stable and one.stores_as_voter})
+    candidates = (describe_candidate(context, service, node.id) for node in context.membership.nodes())
+    return sorted(
+        {
+            candidate.site
+            for candidate in candidates
+            if candidate and candidate.site and candidate.stable and candidate.stores_as_voter
+        }
+    )
 
 
 def list_unstable_nodes(context: Context) -> tuple[NodeId, ...]:
@@ -249,35 +260,39 @@ def forecast_without_unstable_nodes(context: Context, observed: GroupObservation
     if not (unstable := list_unstable_nodes(context)):
         return {}
     group = _SurvivingGroup(context, observed, unstable, strict=False)
-    running = [one for one in context.catalog.services() if one.active and observed.locations.get(one.id)]
-    return {one.id: outage for one in running if (outage := group.evaluate(one).outage)}
+    running = [
+        service
+        for service in context.catalog.services()
+        if service.active and observed.locations.get(service.id)
+    ]
+    return {service.id: outage for service in running if (outage := group.evaluate(service).outage)}
 
 
 def list_unsupported_nodes(context: Context, service: Service) -> list[tuple[NodeId, NodePlatform]]:
     """Return the nodes, online or not, that offer the service's environment but cannot run its files."""
     platforms = service.specification.platforms
     return [
-        (one.node, one.platform)
-        for one in _list_offers(context, service)
-        if one.platform.find_mismatch(platforms)
+        (offer.node, offer.platform)
+        for offer in _list_offers(context, service)
+        if offer.platform.find_mismatch(platforms)
     ]
 
 
 def list_missing_runtimes(context: Context, service: Service) -> list[tuple[NodeId, str]]:
     """Return the nodes, online or not, that lack a runtime of the service, each with what it lacks."""
     return [
-        (one.node, missing)
-        for one in _list_offers(context, service)
+        (offer.node, missing)
+        for offer in _list_offers(context, service)
         if (
             missing := describe_missing_runtimes(
-                one.contribution.runtimes, service.specification.runtimes or {}
+                offer.contribution.runtimes, service.specification.runtimes or {}
             )
         )
     ]
 
 
 def _list_offers(context: Context, service: Service) -> list[NodeAnnouncement]:
-    entries = (context.presence.entry(one.id) for one in context.membership.nodes())
+    entries = (context.presence.entry(node.id) for node in context.membership.nodes())
     return [
         offer
         for offer in (entry.announcement for entry in entries if entry is not None)
@@ -311,20 +326,24 @@ def list_missed_nodes(
     """
     presence = context.presence
     volume = observed.volumes.get(service.id)
-    offline = [one.id for one in context.membership.nodes() if not presence.is_present(one.id)]
+    offline = [node.id for node in context.membership.nodes() if not presence.is_present(node.id)]
     if blocker in ("gateway", "name_server", "dns"):
         domains = observed.domains.get(service.id, ())
-        return tuple(node for node in offline if any(node in one.listed_gateways for one in domains))
+        return tuple(node for node in offline if any(node in domain.listed_gateways for domain in domains))
     if blocker and blocker not in NODE_BLOCKERS:
         return ()
-    voters = [one.node for one in volume.replicas if one.role != "former"] if volume else []
+    voters = (
+        [volume_replica.node for volume_replica in volume.replicas if volume_replica.role != "former"]
+        if volume
+        else []
+    )
     lacks_voters = blocker in ("data", "quorum", "disks") or (not blocker and volume and volume.trouble)
     if lacks_voters and (missing := tuple(node for node in offline if node in voters)):
         return missing
     if blocker == "data" and service.volume_replicas == 1:
         return ()
     if not blocker and any(
-        not find_refusal(context, service, one) for one in context.executors_for(service.id)
+        not find_refusal(context, service, executor) for executor in context.executors_for(service.id)
     ):
         return ()  # An online node could run it, so something else keeps it down.
 
@@ -357,9 +376,9 @@ def _predict_data_loss(
     if keeps_primary or (volume.consistency == "consistent" and not volume.single_disk_warning):
         return "none"
     lags = [
-        one.behind_s
-        for one in volume.replicas
-        if one.node not in failed and one.role in ("voter", "non_voter")
+        volume_replica.behind_s
+        for volume_replica in volume.replicas
+        if volume_replica.node not in failed and volume_replica.role in ("voter", "non_voter")
     ]
     return "replication_lag" if min(lags, default=0.0) > NEGLIGIBLE_LAG_S else "last_writes"
 
@@ -379,9 +398,11 @@ class _SurvivingGroup:
         self._strict = strict
         self._nodes = [node for node in context.presence.present() if node not in failed]
         # Without the primary's response, the list of volume replicas may be incomplete.
-        self._volumes = {service: one for service, one in observed.volumes.items() if one.primary}
+        self._volumes = {service: volume for service, volume in observed.volumes.items() if volume.primary}
         self._readiness = {
-            (node, one.service): one for node, report in observed.reports.items() for one in report.services
+            (node, readiness.service): readiness
+            for node, report in observed.reports.items()
+            for readiness in report.services
         }
         self._intermediaries = {
             pair: via
@@ -414,23 +435,24 @@ class _SurvivingGroup:
 
     # Links.
 
-    def _is_linked(self, one: NodeId, other: NodeId) -> bool:
-        if not self._context.presence.has_link(one, other):
+    def _is_linked(self, first: NodeId, second: NodeId) -> bool:
+        if not self._context.presence.has_link(first, second):
             return False
-        via = self._intermediaries.get((one, other))
+        via = self._intermediaries.get((first, second))
         if via is None:
             return True
         # A forwarder may itself reach one of the two only through a relay.
-        needed = (via, *(self._intermediaries.get((via, end)) for end in (one, other)))
+        needed = (via, *(self._intermediaries.get((via, end)) for end in (first, second)))
         if via and not any(node in self._failed for node in needed):
             return True
-        if self._has_public_relay(one) and self._has_public_relay(other):
+        if self._has_public_relay(first) and self._has_public_relay(second):
             return True
-        spare = [node for node in self._nodes if node not in (one, other)]
+        spare = [node for node in self._nodes if node not in (first, second)]
         if not self._strict and (not via or any(self._contribution(node).relay for node in spare)):
             return True
         return any(
-            self._contribution(node).is_forwarding and all(self._is_direct(node, end) for end in (one, other))
+            self._contribution(node).is_forwarding
+            and all(self._is_direct(node, end) for end in (first, second))
             for node in spare
         )
 
@@ -440,12 +462,12 @@ class _SurvivingGroup:
         report = self._observed.reports.get(node)
         return not self._strict if report is None else report.has_public_relay
 
-    def _is_direct(self, one: NodeId, other: NodeId) -> bool:
-        is_known = one in self._observed.reports or other in self._observed.reports or not self._strict
+    def _is_direct(self, node: NodeId, other: NodeId) -> bool:
+        is_known = node in self._observed.reports or other in self._observed.reports or not self._strict
         return (
             is_known
-            and self._context.presence.has_link(one, other)
-            and (one, other) not in self._intermediaries
+            and self._context.presence.has_link(node, other)
+            and (node, other) not in self._intermediaries
         )
 
     def _neighbors(self, node: NodeId) -> list[NodeId]:
@@ -497,23 +519,30 @@ class _SurvivingGroup:
     def _find_volume_blocker(self, volume: VolumeStatus, host: NodeId) -> Blocker:
         """Return why `host` could not be the volume's primary."""
         replicas = [
-            one
-            for one in volume.replicas
-            if one.node in self._nodes
-            and self._is_linked(host, one.node)
-            and not (self._strict and (not one.is_trusted or (one.trouble and not one.is_storing)))
+            volume_replica
+            for volume_replica in volume.replicas
+            if volume_replica.node in self._nodes
+            and self._is_linked(host, volume_replica.node)
+            and not (
+                self._strict
+                and (
+                    not volume_replica.is_trusted
+                    or (volume_replica.trouble and not volume_replica.is_storing)
+                )
+            )
         ]
         roles = ("voter", "non_voter") if self._strict else ("voter", "non_voter", "former")
         if not any(
-            one.role in roles and (one.contents is None or one.contents.position != NO_POSITION)
-            for one in replicas
+            volume_replica.role in roles
+            and (volume_replica.contents is None or volume_replica.contents.position != NO_POSITION)
+            for volume_replica in replicas
         ):
             return "data"
-        votes = [one.node for one in replicas]
+        votes = [volume_replica.node for volume_replica in replicas]
         voter_sets = (VoterSet(voters, "consistent", witness) for voters, witness in volume.voter_sets)
-        if not all(quorum.has_quorum(one, votes) for one in voter_sets):
+        if not all(quorum.has_quorum(voter_set, votes) for voter_set in voter_sets):
             return "quorum"
-        disks = sum(is_current_replica(volume, one) for one in replicas)
+        disks = sum(is_current_replica(volume, volume_replica) for volume_replica in replicas)
         if not self._strict:  # Any other node may still become a standby.
             disks = sum(not self._contribution(node).paused for node in self._nodes)
         return "" if max(1, disks) >= volume.min_replicas else "disks"
@@ -525,9 +554,19 @@ class _SurvivingGroup:
         report = self._report(node, service)
         volume = self._volumes.get(service.id)
         needed = 0 if report is not None and report.has_object else service.specification.object_bytes
-        if volume is None or any(one.node == node and one.role == "voter" for one in volume.replicas):
+        if volume is None or any(
+            volume_replica.node == node and volume_replica.role == "voter"
+            for volume_replica in volume.replicas
+        ):
             return needed
-        return needed + max((one.contents.size_bytes for one in volume.replicas if one.contents), default=0)
+        return needed + max(
+            (
+                volume_replica.contents.size_bytes
+                for volume_replica in volume.replicas
+                if volume_replica.contents
+            ),
+            default=0,
+        )
 
     def _is_fit(self, service: Service, node: NodeId) -> bool:
         """Return whether the node's announced contribution permits the service, whatever its platform."""
@@ -554,7 +593,8 @@ class _SurvivingGroup:
     def _frees_capacity(self, node: NodeId) -> bool:
         """Return whether a program on the surviving `node` would stop, because its volume would."""
         return any(
-            one.primary == node and self._find_volume_blocker(one, node) for one in self._volumes.values()
+            volume.primary == node and self._find_volume_blocker(volume, node)
+            for volume in self._volumes.values()
         )
 
     def _accepts(self, service: Service, node: NodeId) -> bool:
@@ -565,7 +605,10 @@ class _SurvivingGroup:
             return report.accepts or report.is_doubtful or self._frees_capacity(node)
         needed = self._count_disk_bytes(service, node)
         volume = self._volumes.get(service.id)
-        needs_copy = volume and not any(one.node == node and one.role == "voter" for one in volume.replicas)
+        needs_copy = volume and not any(
+            volume_replica.node == node and volume_replica.role == "voter"
+            for volume_replica in volume.replicas
+        )
         if needs_copy and (not report.accepts_volume or self._contribution(node).share is not None):
             return False
         fits = not needed or needed <= self._observed.reports[node].capacity.disk_free_bytes
@@ -574,7 +617,11 @@ class _SurvivingGroup:
     def _is_compatible(self, service: Service, node: NodeId) -> bool:
         environment = service.specification.environment
         reports = self._observed.reports
-        proven = [reports[one].platform for one in self._observed.locations[service.id] if one in reports]
+        proven = [
+            reports[location].platform
+            for location in self._observed.locations[service.id]
+            if location in reports
+        ]
         if environment in PORTABLE_ENVIRONMENTS or (node in reports and reports[node].platform in proven):
             return True
         if self._platform(node).is_listed(service.specification.platforms):
@@ -585,12 +632,12 @@ class _SurvivingGroup:
     def _can_get_files(self, service: Service, host: NodeId) -> bool:
         reports = {node: self._report(node, service) for node in self._neighbors(host)}
         if not self._strict:
-            return any(one is None or one.has_object for one in reports.values())
+            return any(report is None or report.has_object for report in reports.values())
         # An executor is certain to ask only repositories and the nodes that have a replica.
         return any(
-            node == host or one.has_replica or self._contribution(node).has_agent(AgentKind.REPOSITORY)
-            for node, one in reports.items()
-            if one is not None and one.has_object
+            node == host or report.has_replica or self._contribution(node).has_agent(AgentKind.REPOSITORY)
+            for node, report in reports.items()
+            if report is not None and report.has_object
         )
 
     def _can_get_keys(self, service: Service, host: NodeId) -> bool:
@@ -598,7 +645,9 @@ class _SurvivingGroup:
         if service.unset_secrets or not service.secrets:
             return not service.unset_secrets
         if any(
-            one.has_keys and (node == host or one.serving_version) for node, one in reports.items() if one
+            report.has_keys and (node == host or report.serving_version)
+            for node, report in reports.items()
+            if report
         ):
             return True
         if not self._strict and None in reports.values():
@@ -613,7 +662,7 @@ class _SurvivingGroup:
     def _is_proven(self, service: Service) -> bool:
         """Return whether the current version is known to start, which it is not after a failed update."""
         reports = (self._report(node, service) for node in self._observed.locations[service.id])
-        return any(one is not None and one.serving_version == one.version for one in reports)
+        return any(report is not None and report.serving_version == report.version for report in reports)
 
     def _find_candidates(self, service: Service, hosts: list[NodeId]) -> tuple[tuple[NodeId, ...], Blocker]:
         """Return those of `hosts` that could start a replica, or else the first check that none passes."""
@@ -624,7 +673,7 @@ class _SurvivingGroup:
             hosts = [node for node in hosts if not blockers[node]]
             if not hosts:
                 causes: tuple[Blocker, ...] = ("disks", "quorum")
-                return (), next((one for one in causes if one in blockers.values()), "data")
+                return (), next((cause for cause in causes if cause in blockers.values()), "data")
         checks: tuple[tuple[Blocker, Callable[[Service, NodeId], bool]], ...] = (
             ("capacity", lambda service, node: node in executors and self._is_fit(service, node)),
             ("platform", lambda service, node: not self._is_excluded(service, node)),
@@ -702,13 +751,15 @@ class _SurvivingGroup:
             moving: Each service, with the nodes on which it might get a new replica.
         """
         rivals = [
-            (one, nodes)
-            for one, nodes in moving
-            if one is not service and any(node in hosts for node in nodes)
+            (rival, nodes)
+            for rival, nodes in moving
+            if rival is not service and any(node in hosts for node in nodes)
         ]
         needed = 0
         for host in hosts:
-            count = self._count_rivals_to_fill(service, host, [one for one, nodes in rivals if host in nodes])
+            count = self._count_rivals_to_fill(
+                service, host, [rival for rival, nodes in rivals if host in nodes]
+            )
             if count is None:
                 return False
             needed += count
@@ -723,10 +774,12 @@ class _SurvivingGroup:
         if self._contribution(host).share is not None:
             return 1  # The report does not say how much of a member's share is left.
         everyone = [service, *rivals]
-        memory = [one.specification.limits.memory_bytes for one in everyone]
-        disk = [self._count_disk_bytes(one, host) for one in everyone]
+        memory = [contender.specification.limits.memory_bytes for contender in everyone]
+        disk = [self._count_disk_bytes(contender, host) for contender in everyone]
         for count in range(1, len(everyone)):
-            memory_bytes, disk_bytes = (one[0] + sum(sorted(one[1:])[-count:]) for one in (memory, disk))
+            memory_bytes, disk_bytes = (
+                sizes[0] + sum(sorted(sizes[1:])[-count:]) for sizes in (memory, disk)
+            )
             if (
                 capacity.replicas + count >= capacity.replicas_max
                 or capacity.memory_reserved_bytes + memory_bytes > capacity.memory_bytes

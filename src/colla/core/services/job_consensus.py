@@ -49,8 +49,10 @@ LEDGER_ENTRY_PREFIX: Final = "jobs/"
 LEDGER_FORMAT_VERSION: Final = 2
 REVIEW_INTERVAL_S: Final = 10.0
 """How often voters compare their versions, replace offline voters and look for lost runs."""
-ROUND_S, ROUND_S_MAX = 1.0, 4.0
-"""The bounds of the backoff after which a proposal is repeated. Up to the same time is added at random."""
+ROUND_S = 1.0
+"""The shortest backoff after which a proposal is repeated. Up to the same time is added at random."""
+ROUND_S_MAX = 4.0
+"""The longest such backoff, before the random addition."""
 RECORD_TIMEOUT_S = 8.0
 FETCH_TIMEOUT_S = 2.0
 LEDGER_REQUESTS_MAX: Final = 64
@@ -232,7 +234,8 @@ class JobLedgerReplica:
     def runs_service(self) -> bool:
         """Whether this node has a ready replica of the service."""
         return any(
-            one.service == self.service and one.phase == ReplicaPhase.READY for one in self._list_local()
+            replica.service == self.service and replica.phase == ReplicaPhase.READY
+            for replica in self._list_local()
         )
 
     def _can_vote(self, node: NodeId) -> bool:
@@ -279,7 +282,7 @@ class JobLedgerReplica:
         self._note_running_runs(now)
 
     def _note_running_runs(self, now: Instant) -> None:
-        keys = [(run.token, run.renewals) for one in self.ledger.jobs if (run := one.running)]
+        keys = [(run.token, run.renewals) for history in self.ledger.jobs if (run := history.running)]
         self._seen_s = {key: self._seen_s.get(key, now.boot_s) for key in keys}
 
     def _send(self, nodes: Sequence[NodeId], message: JobLedgerMessage) -> None:
@@ -293,8 +296,10 @@ class JobLedgerReplica:
 
     def _note_running_voter(self, peer: NodeId, runs_service: bool) -> None:
         if peer in self.ledger.voters and runs_service != (peer in self._running_voters):
-            others = [one for one in self._running_voters if one != peer and one in self.ledger.voters]
-            self._running_voters = others + [peer] * runs_service
+            others = [
+                voter for voter in self._running_voters if voter != peer and voter in self.ledger.voters
+            ]
+            self._running_voters = [*others, peer] if runs_service else others
             self.wants_review = self.wants_review or self.is_first_voter
 
     def review(self) -> None:
@@ -315,8 +320,8 @@ class JobLedgerReplica:
         if isinstance(message, JobLedgerQuery):
             self._note_running_voter(peer, message.runs_service)
         if isinstance(message, JobLedgerUpdate):
-            for one in self._waiting.values():
-                one.unanswered.pop(peer, None)
+            for waiting in self._waiting.values():
+                waiting.unanswered.pop(peer, None)
             newer = message.ledger
             if is_trusted and newer and newer.epoch == self.ledger.epoch and newer.number > number:
                 self.store(StoredJobVoter(newer), now)
@@ -373,7 +378,7 @@ class JobLedgerReplica:
 
     def _begin_phase_2(self, proposal: LedgerProposal, now: Instant) -> None:
         # A proposal that any of these voters has accepted may already be decided, so it must be repeated.
-        earlier = max(proposal.promises.values(), key=lambda one: one.accepted_ballot).accepted
+        earlier = max(proposal.promises.values(), key=lambda promise: promise.accepted_ballot).accepted
         proposal.ledger = earlier or replace(self._build_wanted(now), number=self.ledger.number + 1)
         self._send(self.ledger.voters, JobLedgerAccept(*self._version, proposal.ballot, proposal.ledger))
 
@@ -410,17 +415,20 @@ class JobLedgerReplica:
         current = self.ledger.voters
         stays = not (self.is_leaving or context.own.leaving)
         stable: dict[NodeId, bool] = {}
-        for node in rank_nodes_by_hash(self.service, [*[context.me] * stays, *self._context.online_peers()]):
+        peers = context.online_peers()
+        for node in rank_nodes_by_hash(self.service, [context.me, *peers] if stays else list(peers)):
             entry = context.presence.entry(node)
             if entry and context.can_reach(node) and context.may_master(self.service, node):
                 offer = context.own.contribution if node == context.me else entry.announcement.contribution
                 if offer.is_voting and not (offer.paused or offer.draining or context.disk_full(node)):
                     stable[node] = entry.announcement.stable
         chosen = [node for node in stable if stable[node]] or list(stable)
-        running = [*self._running_voters, *[context.me] * self.runs_service]
+        running = list(self._running_voters)
+        if self.runs_service:
+            running.append(context.me)
         preferred = (
-            *[context.me] * runs_here,
-            *(one for one in current if one in running),
+            *([context.me] if runs_here else []),
+            *(voter for voter in current if voter in running),
             *current,
             *chosen,
         )
@@ -463,9 +471,9 @@ class JobLedgerReplica:
             if result is not None:
                 del self._waiting[request_id]
                 self._context.outbox.put(Respond(request_id, result))
-        deadlines = [one.deadline_s for one in self._waiting.values()]
+        deadlines = [waiting.deadline_s for waiting in self._waiting.values()]
         has_work = (
-            any(isinstance(one.request, RecordJobRun) for one in self._waiting.values())
+            any(isinstance(waiting.request, RecordJobRun) for waiting in self._waiting.values())
             or self.is_handing_over
             or (self.wants_review and self._build_wanted(now) != self.ledger)
         )
@@ -518,7 +526,9 @@ class JobLedgers:
             self.replicas[service] = JobLedgerReplica(self._context, self._list_local, service, stored, now)
         # The first review waits, so that a node that has just started first learns who is online.
         self._review_s = now.boot_s + REVIEW_INTERVAL_S
-        self.on_catalog_changed([*self.replicas, *(one.id for one in self._context.catalog.services())], now)
+        self.on_catalog_changed(
+            [*self.replicas, *(service.id for service in self._context.catalog.services())], now
+        )
 
     @handles(CatalogChanged)
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
@@ -546,9 +556,9 @@ class JobLedgers:
     @handles(ReplicaReady)
     def on_replica_ready(self, replica: ReplicaId, now: Instant) -> None:
         """Tell the other voters at once, because the node that has deployed may be about to go offline."""
-        for one in self._list_local() if self.replicas else ():
-            if one.id == replica and one.service in self.replicas:
-                self.replicas[one.service].review()
+        for local_replica in self._list_local() if self.replicas else ():
+            if local_replica.id == replica and local_replica.service in self.replicas:
+                self.replicas[local_replica.service].review()
                 self._advance(now)
 
     @handles(ContributionChanged)
@@ -607,5 +617,7 @@ class JobLedgers:
         deadlines = [at_s for replica in self.replicas.values() for at_s in replica.advance(now)]
         if self.replicas:
             self._timer.set(min([self._review_s, *deadlines]), now)
-        while self._handovers and not any(one.is_handing_over for one in self.replicas.values()):
+        while self._handovers and not any(
+            ledger_replica.is_handing_over for ledger_replica in self.replicas.values()
+        ):
             self._context.outbox.put(Respond(self._handovers.pop(), None))

@@ -112,7 +112,7 @@ class KeyDeployments:
                 f"It is not recorded which settings of {name} are options, so a deploy key would drop them."
             )
             raise CollaError("not_allowed", text, "Deploy it once yourself, and then create the key.")
-        names = [one.name for one in self._catalog.deploy_keys.list_keys(target) if not one.is_revoked]
+        names = [key.name for key in self._catalog.deploy_keys.list_keys(target) if not key.is_revoked]
         if check_name("deploy key", request.name) in names:
             text = f"{name} already has a deploy key named {request.name!r}."
             raise CollaError("name_taken", text, "Choose another name, or revoke that key first.")
@@ -192,7 +192,7 @@ class KeyDeployments:
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
         """Review the catalog if any of its records has changed."""
-        if any(one.topic == TOPIC_CATALOG for one in changes):
+        if any(change.topic == TOPIC_CATALOG for change in changes):
             self.review(now)
 
     @handles(RecordSetWritable, RoundBegan)
@@ -239,7 +239,8 @@ class KeyDeployments:
             (key, body)
             for key, body in wanted
             if not any(
-                one.log.node == me and one.body == body for one in records.versions(TOPIC_CATALOG, key)
+                record.log.node == me and record.body == body
+                for record in records.versions(TOPIC_CATALOG, key)
             )
         ]
 

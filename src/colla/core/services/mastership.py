@@ -192,7 +192,7 @@ class Mastership(msgspec.Struct):
 
     def ready_count(self) -> int:
         """Return how many of the service's replicas are serving requests."""
-        return sum(1 for one in self.replicas.values() if one.replica.phase in SERVING)
+        return sum(1 for reported in self.replicas.values() if reported.replica.phase in SERVING)
 
     def occupied_nodes(self) -> tuple[NodeId, ...]:
         """Return the sorted nodes that run a replica of the service, or have not answered an offer yet."""
@@ -604,7 +604,7 @@ class MastershipTable:
         mastership = self._all.get(message.service)
         if known_before and mastership is not None and (known := mastership.known_master) is not None:
             before, after = (
-                [one.id for one in state.replicas if one.phase in SERVING] if state else None
+                [replica.id for replica in state.replicas if replica.phase in SERVING] if state else None
                 for state in (known.master_state, message)
             )
             known.serving_since_s = known.serving_since_s if before == after else now.boot_s
@@ -742,7 +742,9 @@ class MastershipTable:
         """
         if self._partners is None:
             self._partners = {}
-            for known in (one.master_state for one in self._all.values() if self.is_secondary(one)):
+            for known in (
+                mastership.master_state for mastership in self._all.values() if self.is_secondary(mastership)
+            ):
                 if known is not None:
                     self._partners |= dict.fromkeys((known.ballot.node, *known.secondaries))
             self._partners.pop(self._context.me, None)

@@ -77,8 +77,8 @@ class MoveCoordinator:
             return None
         serving = [
             node
-            for node, one in sorted(mastership.replicas.items())
-            if one.replica.phase in SERVING and one.stop_ordered_s is None
+            for node, reported in sorted(mastership.replicas.items())
+            if reported.replica.phase in SERVING and reported.stop_ordered_s is None
         ]
         if move.target in serving and len(serving) <= mastership.wanted:
             move.response = MoveResponse(move.response.move, "done")
@@ -112,7 +112,11 @@ class MoveCoordinator:
         if move.is_offered:
             refusal = mastership.refusals.get(target)
             if refusal is None or refusal.code == "failed" or refusal.code not in TRANSIENT_REFUSALS:
-                detail = refusal.reason if refusal else reported.replica.detail if reported else ""
+                detail = ""
+                if refusal:
+                    detail = refusal.reason
+                elif reported:
+                    detail = reported.replica.detail
                 return detail or "its replica there ended before it was ready"
             move.is_offered = False
         return self._offer_when_settled(mastership, move, service, now)
@@ -124,7 +128,12 @@ class MoveCoordinator:
         target = move.target
         refusal = mastership.refusals.get(move.target)
         verdict = next(
-            (one for one in self._selector.verdicts(mastership, service, now) if one.node == target), None
+            (
+                verdict
+                for verdict in self._selector.verdicts(mastership, service, now)
+                if verdict.node == target
+            ),
+            None,
         )
         if verdict is None or not (verdict.fit or verdict.code in CAPACITY_CODES):
             return verdict.reason if verdict else "the node does not run services"
@@ -132,10 +141,10 @@ class MoveCoordinator:
             return "some nodes could not reach it there"
         is_settled = mastership.ready_count() >= mastership.wanted and not mastership.offers
         is_settled &= all(
-            one.replica.phase in SERVING
-            and one.stop_ordered_s is None
-            and one.replica.version == move.version
-            for one in mastership.replicas.values()
+            reported.replica.phase in SERVING
+            and reported.stop_ordered_s is None
+            and reported.replica.version == move.version
+            for reported in mastership.replicas.values()
         )
         if is_settled and (refusal is None or now.boot_s >= refusal.retry_s):
             mastership.refusals.pop(target, None)

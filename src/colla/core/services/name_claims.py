@@ -125,7 +125,8 @@ class NameEvidence:
         wanted = (hash_name(name), claim.service.id)
         confirmed = self.list_confirmed(claim.service.specification.owner)
         return min(
-            (one.since_ms for one in confirmed if (one.name_hash, one.service) == wanted), default=None
+            (binding.since_ms for binding in confirmed if (binding.name_hash, binding.service) == wanted),
+            default=None,
         )
 
     def choose_holder(
@@ -140,19 +141,19 @@ class NameEvidence:
         if len(claims) == 1:
             return claims[0].service.id
         confirmed = [
-            (since_ms, one.service.id)
-            for one in claims
-            if (since_ms := self.find_confirmation_ms(name, one)) is not None
+            (since_ms, claim.service.id)
+            for claim in claims
+            if (since_ms := self.find_confirmation_ms(name, claim)) is not None
         ]
         if confirmed:
             return min(confirmed)[1]
-        parties = {member for one in claims for member in (one.author, one.service.specification.owner)}
-        witnesses = {one.service.id: self._list_witnesses(name, one.service) for one in claims}
+        parties = {member for claim in claims for member in (claim.author, claim.service.specification.owner)}
+        witnesses = {claim.service.id: self._list_witnesses(name, claim.service) for claim in claims}
         votes = sorted((self._count_votes(found, parties), service) for service, found in witnesses.items())
         if votes[-1][0] > votes[-2][0]:
             return votes[-1][1]
         is_unwitnessed = use_timestamps and not is_domain(name) and not any(witnesses.values())
-        if len(parties) == 1 or (is_unwitnessed and not is_disputed([one.service for one in claims])):
+        if len(parties) == 1 or (is_unwitnessed and not is_disputed([claim.service for claim in claims])):
             return claims[0].service.id
         return None
 
@@ -162,7 +163,9 @@ class NameEvidence:
         key = RecordKey(KIND_WITNESSED, service.specification.owner)
         for record in self._records.versions(TOPIC_CATALOG, key):
             writer = self._membership.author_of(record)
-            if writer and any((one.name_hash, one.service) == wanted for one in read_bindings([record])):
+            if writer and any(
+                (binding.name_hash, binding.service) == wanted for binding in read_bindings([record])
+            ):
                 found.append(writer.member)
         return list(dict.fromkeys(found))
 
@@ -171,11 +174,17 @@ class NameEvidence:
 
         An administrator who has not confirmed the claim yet may still be catching up, so only breaks a tie.
         """
-        independent = [one for one in witnesses if one not in parties and self._has(one, Permission.OFFER)]
-        members = [one for one in independent if not self._has(one, Permission.ADMINISTER)]
+        independent = [
+            witness
+            for witness in witnesses
+            if witness not in parties and self._has(witness, Permission.OFFER)
+        ]
+        members = [witness for witness in independent if not self._has(witness, Permission.ADMINISTER)]
         inviters = self._membership.invitations() if members else {}
         vouched = [
-            one for one in members if one in inviters and self._has(inviters[one][0], Permission.ADMINISTER)
+            witness
+            for witness in members
+            if witness in inviters and self._has(inviters[witness][0], Permission.ADMINISTER)
         ]
         return len(vouched), len(independent) - len(members)
 

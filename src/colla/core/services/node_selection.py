@@ -138,7 +138,7 @@ class NodeSelector:
             verdicts = [verdict for verdict in verdicts if not verdict.missing_links]
         available = [v for v in verdicts if v.fit and not self.offer_blocker(mastership, v.node, now)]
         source = move.source if (move := mastership.move) and move.response.state == "failed" else None
-        if any(one.node == source for one in self._without_failed(mastership, available)):
+        if any(verdict.node == source for verdict in self._without_failed(mastership, available)):
             return source
         if service.specification.volume is not None:
             available = self._prefer_data_nodes(mastership, service, verdicts, available, now)
@@ -168,13 +168,20 @@ class NodeSelector:
         data_nodes = [fit[node] for node in self._volumes.rank_nodes(service, now) or () if node in fit]
         if prepared := self._list_prepared(service, data_nodes):
             # The last host counts as prepared, so that an update or a crash does not move the service.
-            data_nodes.sort(key=lambda one: one not in prepared and one.node != mastership.last_host)
+            data_nodes.sort(
+                key=lambda verdict: verdict not in prepared and verdict.node != mastership.last_host
+            )
         data_nodes.sort(
-            key=lambda one: (mastership.failed_starts.failed_s(one.node, since_s), one.missing_links)
+            key=lambda verdict: (
+                mastership.failed_starts.failed_s(verdict.node, since_s),
+                verdict.missing_links,
+            )
         )
         free = [verdict for verdict in data_nodes if verdict in available]
         hopeful = [
-            one for one in data_nodes if one in free or self.may_become_free(mastership, one.node, now)
+            verdict
+            for verdict in data_nodes
+            if verdict in free or self.may_become_free(mastership, verdict.node, now)
         ]
         untried = self._without_failed(mastership, available)
         if not untried and not mastership.replicas:
@@ -194,7 +201,7 @@ class NodeSelector:
         """Return the `verdicts` of the standbys that have the packages or images of the current version."""
         known = self._executors.standby_versions
         version = service.specification.version
-        return [one for one in verdicts if known.get(one.node, {}).get(service.id) == version]
+        return [verdict for verdict in verdicts if known.get(verdict.node, {}).get(service.id) == version]
 
     def _without_failed(
         self, mastership: Mastership, verdicts: list[PlacementVerdict], *, stalled_only: bool = False
@@ -202,7 +209,11 @@ class NodeSelector:
         """Return the `verdicts` of the nodes on which no start has failed since replicas went missing."""
         since_s = mastership.short_since_s or inf
         failed_s = mastership.failed_starts.failed_s
-        return [one for one in verdicts if failed_s(one.node, since_s, stalled_only=stalled_only) == -inf]
+        return [
+            verdict
+            for verdict in verdicts
+            if failed_s(verdict.node, since_s, stalled_only=stalled_only) == -inf
+        ]
 
     def offer_blocker(self, mastership: Mastership, node: NodeId, now: Instant) -> str:
         """Return why a fit node gets no offer now, or "" if it may get one."""
@@ -229,7 +240,9 @@ class NodeSelector:
 
     def _is_move(self, mastership: Mastership) -> bool:
         """Return whether a new replica would only replace one that serves on a draining or vacated node."""
-        draining = any(one.replica.phase is ReplicaPhase.DRAINING for one in mastership.replicas.values())
+        draining = any(
+            reported.replica.phase is ReplicaPhase.DRAINING for reported in mastership.replicas.values()
+        )
         moving = draining or mastership.vacated_node is not None
         return moving and mastership.ready_count() >= mastership.wanted
 
@@ -260,20 +273,22 @@ class NodeSelector:
         """Return the node whose replica should move to a hub, so that every gateway reaches a replica."""
         context = self._context
         replicas = mastership.replicas
-        serving = [node for node, one in replicas.items() if one.replica.phase in SERVING]
+        serving = [node for node, reported in replicas.items() if reported.replica.phase in SERVING]
         if not serving or not all(count_missing_links(context, service.id, node) for node in serving):
             mastership.off_hub_since_s = inf
             return None
         mastership.off_hub_since_s = min(mastership.off_hub_since_s, now.boot_s)
         if now.boot_s - mastership.off_hub_since_s < self._config.missing_link_wait_s:
             return None
-        begun = any(not count_missing_links(context, service.id, one) for one in mastership.occupied_nodes())
+        begun = any(
+            not count_missing_links(context, service.id, node) for node in mastership.occupied_nodes()
+        )
         possible = any(
-            one.fit
-            and not one.missing_links
-            and not self.offer_blocker(mastership, one.node, now)
-            and not mastership.failed_starts.is_paused(one.node, now.boot_s)
-            for one in self.verdicts(mastership, service, now)
+            verdict.fit
+            and not verdict.missing_links
+            and not self.offer_blocker(mastership, verdict.node, now)
+            and not mastership.failed_starts.is_paused(verdict.node, now.boot_s)
+            for verdict in self.verdicts(mastership, service, now)
         )
         return serving[0] if begun or possible else None
 
@@ -288,7 +303,7 @@ class NodeSelector:
             return []
         owner = self._context.membership.member(service.owner)
         verdicts = self.verdicts(mastership, service, now)
-        ranked = [one.node for one in verdicts if one.fit]
+        ranked = [verdict.node for verdict in verdicts if verdict.fit]
         for node in (*mastership.replicas, service.release.node):
             if node not in ranked and node in self._context.executors_for(service.id):
                 candidate = self._candidate(mastership, node, service, {}, now)

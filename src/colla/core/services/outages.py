@@ -81,15 +81,15 @@ def is_starting(
         and bool(context.dispatchers_for(service.id))
         and -CLOCK_SKEW_MS <= age_ms < 1000 * find_start_limit_s(context, service)
         and not any(
-            one.is_trusted and one.state != "inactive" and one.end_ms > service.activated_ms
-            for one in timeline
+            span.is_trusted and span.state != "inactive" and span.end_ms > service.activated_ms
+            for span in timeline
         )
     )
 
 
 def find_blocking_failure(context: Context, mastership: Mastership, version: int) -> str:
     """Return the latest failure because of which a node refuses this version of the service, or ""."""
-    refusing = [node for node, one in mastership.refusals.items() if one.code in FAILURE_CODES]
+    refusing = [node for node, refusal in mastership.refusals.items() if refusal.code in FAILURE_CODES]
     for node, (replica, _) in reversed(mastership.failed.items()):
         if node in refusing and replica.version == version:
             return _describe_failure(context, replica)
@@ -106,8 +106,8 @@ def describe_shortage(context: Context, mastership: Mastership, verdicts: Sequen
             waiting = refusal.reason if refusal else "it has not accepted a replica yet"
             reasons.append(f"{context.node_name(verdict.node)}: {waiting if verdict.fit else verdict.reason}")
     if not reasons:
-        return f"no {'further ' * bool(verdicts)}node that runs services is online"
-    more = f"; and {len(reasons) - NODES_NAMED_MAX} more" * (len(reasons) > NODES_NAMED_MAX)
+        return f"no {'further ' if verdicts else ''}node that runs services is online"
+    more = f"; and {len(reasons) - NODES_NAMED_MAX} more" if len(reasons) > NODES_NAMED_MAX else ""
     return f"no node can take a replica ({'; '.join(sorted(reasons)[:NODES_NAMED_MAX])}{more})"
 
 
@@ -133,7 +133,9 @@ class OutageObserver:
         state = mastership.availability = AvailabilityState(now, now.wall_ms)
         vacancy = mastership.survey.vacancy if mastership.survey is not None else None
         known = mastership.master_state
-        state.serving = tuple(one for one in known.replicas if one.phase in SERVING) if known else ()
+        state.serving = (
+            tuple(replica for replica in known.replicas if replica.phase in SERVING) if known else ()
+        )
         if vacancy is not None and vacancy.kind not in (VacancyKind.ACTIVATED, VacancyKind.UNKNOWN):
             # A master that this node knew only from reports of others has been silent for an infinite time.
             silence_s = now.boot_s - vacancy.since_s
@@ -146,16 +148,19 @@ class OutageObserver:
     def on_failure(self, mastership: Mastership, replica: Replica) -> None:
         """Note a failed replica. It counts if the service is down at the next call of `observe`."""
         if (state := mastership.availability) is not None:
-            state.failure, state.new_failures = replica, state.new_failures + 1
+            state.failure = replica
+            state.new_failures += 1
 
     def observe(self, mastership: Mastership, now: Instant) -> None:
         """Record whether the service is up now, and if it is not, why."""
         state = mastership.availability
         if state is None or mastership.phase is not MastershipPhase.ACTING:
             return
-        ready = [one.replica for one in mastership.replicas.values() if one.replica.phase in SERVING]
-        suspect_s = [self.suspect_at_s(one.node, now) for one in ready]
-        serving = tuple(one for one, at_s in zip(ready, suspect_s, strict=True) if at_s > now.boot_s)
+        ready = [
+            reported.replica for reported in mastership.replicas.values() if reported.replica.phase in SERVING
+        ]
+        suspect_s = [self.suspect_at_s(replica.node, now) for replica in ready]
+        serving = tuple(replica for replica, at_s in zip(ready, suspect_s, strict=True) if at_s > now.boot_s)
         passed_s = now.boot_s - state.observed.boot_s
         is_unchanged = serving and serving == state.serving and state.outage is None and state.spans
         if is_unchanged and passed_s < OBSERVE_INTERVAL_S:
@@ -187,29 +192,35 @@ class OutageObserver:
     ) -> None:
         outage = state.outage
         state.outage = None
-        ids = [one.id for one in serving]
+        ids = [replica.id for replica in serving]
         if outage is not None:
             if (
                 outage.is_silent
                 and state.serving
                 and not outage.first_cause
-                and all(one.id not in ids for one in state.serving)
+                and all(replica.id not in ids for replica in state.serving)
             ):
                 # A spare took over before the failure detector had decided.
                 outage.first_cause = f"{self.context.node_name(state.serving[0].node)} stopped responding"
             self._record_outage(state, outage, now)
-        if outage is not None or (not state.spans and all(one.id not in ids for one in state.serving)):
+        if outage is not None or (
+            not state.spans and all(replica.id not in ids for replica in state.serving)
+        ):
             state.verified_ms = now.wall_ms
         elif state.inherited_ms is not None:
             state.verified_ms = min(state.verified_ms, state.inherited_ms)
         state.inherited_ms = None
         end_ms = max(contact_ms, state.verified_ms + 1)
         _append(state, AvailabilitySpan(state.verified_ms, end_ms, "up", has_majority(self.context)))
-        state.serving, state.verified_ms, state.previous_master = serving, end_ms, NodeId(b"")
+        state.serving = serving
+        state.verified_ms = end_ms
+        state.previous_master = NodeId(b"")
 
     def _observe_down(self, mastership: Mastership, state: AvailabilityState, now: Instant) -> None:
         outage = state.outage = state.outage or self._open_outage(state, now)
-        outage.is_silent |= any(one.replica.phase in SERVING for one in mastership.replicas.values())
+        outage.is_silent |= any(
+            reported.replica.phase in SERVING for reported in mastership.replicas.values()
+        )
         if state.failure is not None and state.new_failures:
             outage.failures += state.new_failures
             reason = state.failure.detail
@@ -219,7 +230,7 @@ class OutageObserver:
             is_same = reason == outage.first_reason
             outage.latest_cause = "" if is_same else _describe_failure(self.context, state.failure)
         if not outage.first_cause:
-            if any(self._may_still_serve(one.node) for one in state.serving):
+            if any(self._may_still_serve(replica.node) for replica in state.serving):
                 outage.since_ms = outage.start_ms = now.wall_ms
                 return
             outage.first_cause = self._explain_loss(mastership, state, outage)
@@ -242,7 +253,7 @@ class OutageObserver:
 
     def _open_outage(self, state: AvailabilityState, now: Instant) -> OpenOutage:
         """Return a new outage, or the previous one if the service is in a crash loop."""
-        online = [one.node for one in state.serving if self.context.presence.is_present(one.node)]
+        online = [replica.node for replica in state.serving if self.context.presence.is_present(replica.node)]
         if online and state.spans:
             # An executor reports the end of a replica at once, so it served until that report.
             contact_ms = self._to_contact_ms(max(self.suspect_at_s(node, now) for node in online), now)
@@ -308,7 +319,8 @@ class OutageObserver:
             is_new = (span.description, span.failures) != (before.description, before.failures)
             span = replace(span, revision=before.revision + is_new)
         state.spans.append(span)
-        outage.span, state.last_outage = span, outage
+        outage.span = span
+        state.last_outage = outage
 
     def _may_still_serve(self, node: NodeId) -> bool:
         """Return whether the node is online but cannot report its replica, which may well be running."""
@@ -318,10 +330,12 @@ class OutageObserver:
     def _explain_loss(self, mastership: Mastership, state: AvailabilityState, outage: OpenOutage) -> str:
         """Return what happened to the replicas that served last, or "" if that is unknown or intended."""
         # The news of a deactivation can reach an executor before it reaches the master.
-        outage.is_intended |= any(one.replica.is_deactivated for one in mastership.replicas.values())
+        outage.is_intended |= any(
+            reported.replica.is_deactivated for reported in mastership.replicas.values()
+        )
         if outage.is_intended:
             return ""
-        causes = [self._explain_lost_replica(mastership, one) for one in state.serving]
+        causes = [self._explain_lost_replica(mastership, replica) for replica in state.serving]
         if causes:
             return "; ".join(causes[:NODES_NAMED_MAX]) if all(causes) else ""
         if not state.previous_master:

@@ -406,7 +406,8 @@ def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCa
     same_site = sum(1 for other in placed if site and other.contribution.site == site)
     load = _load(candidate.capacity)
     uptime_score = min(1.0, candidate.present_s / LONG_PRESENCE_S)
-    score = HOLDS_OBJECT * candidate.has_object + FREE * (1.0 - load) + PRESENCE * uptime_score
+    object_score = HOLDS_OBJECT if candidate.has_object else 0.0
+    score = object_score + FREE * (1.0 - load) + PRESENCE * uptime_score
     score -= SPREAD_MEMBER * same_member + SPREAD_SITE * same_site
     parts = [
         f"no link to {candidate.missing_links} of the other nodes" if candidate.missing_links else "",
@@ -451,4 +452,8 @@ def best_spread(verdicts: Sequence[PlacementVerdict]) -> list[PlacementVerdict]:
     holds one assessment per node, and must be sorted best first.
     """
     fit = [verdict for verdict in verdicts if verdict.fit]
-    return [one for one in fit if (one.missing_links, one.spread) == (fit[0].missing_links, fit[0].spread)]
+    return [
+        verdict
+        for verdict in fit
+        if (verdict.missing_links, verdict.spread) == (fit[0].missing_links, fit[0].spread)
+    ]

@@ -104,13 +104,13 @@ class ReleasePhaseCoordinator:
 
     def start(self, now: Instant) -> None:
         """Continue with the phases that were unfinished when the node stopped."""
-        self.on_catalog_changed([one.id for one in self._context.catalog.services()], now)
+        self.on_catalog_changed([service.id for service in self._context.catalog.services()], now)
 
     @handles(CatalogChanged)
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
         """Schedule a review if one of the services has a phase that needs this node."""
         found = filter(None, map(self._context.catalog.service, services))
-        if any(_awaits_command(one) or self._should_settle(one) for one in found):
+        if any(_awaits_command(service) or self._should_settle(service) for service in found):
             self._timer.set(now.boot_s, now)
 
     def on_replicas_changed(self, changes: ReplicaChanges, now: Instant) -> None:
@@ -127,12 +127,14 @@ class ReleasePhaseCoordinator:
         if not self._timer.consume(timer.epoch):
             return
         services = self._context.catalog.services()
-        pending = [(one.id, one.release.id) for one in services if _awaits_command(one)]
+        pending = [(service.id, service.release.id) for service in services if _awaits_command(service)]
         self._declined = {key: self._declined.get(key, {}) for key in pending}
         self._admitted = {key: self._admitted[key] for key in pending if key in self._admitted}
-        starting = {one.id: one.release.id for one in services if one.release.state == "starting"}
+        starting = {
+            service.id: service.release.id for service in services if service.release.state == "starting"
+        }
         self._start_reports = {
-            key: one for key, one in self._start_reports.items() if starting.get(key) == one.id
+            key: report for key, report in self._start_reports.items() if starting.get(key) == report.id
         }
         for service in services:
             phase = service.release
@@ -254,7 +256,7 @@ class ReleasePhaseCoordinator:
             self._admitted[service.id, phase.id] = phase.attempt
         if missing := self._secrets.missing_secrets(service.id):
             self._key_requests += 1
-            query = KeysQuery(service.id, tuple(one.id for one in missing), self._key_requests)
+            query = KeysQuery(service.id, tuple(secret.id for secret in missing), self._key_requests)
             # This node may have no replica, and so not know the master. The other dispatchers ignore this.
             for node in self._context.dispatchers_for(service.id):
                 self._context.outbox.send(node, query)

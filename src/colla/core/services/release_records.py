@@ -62,14 +62,21 @@ def merge_release_reports(
         by_editors: The reports of those who may change the service.
         by_nodes: The reports of the nodes that may run it.
     """
-    settled = [one for one in by_editors if one.id == release_id and one.state != "pending"]
+    settled = [report for report in by_editors if report.id == release_id and report.state != "pending"]
     if not is_guarded:
         settled.append(ReleaseReportBody(release_id, "starting", 0, NodeId(b"")))
-    final = [one for one in settled if one.state != "starting"]
-    reports = [one for one in (*settled, *by_editors, *by_nodes) if one.id == release_id]
+    final = [report for report in settled if report.state != "starting"]
+    reports = [report for report in (*settled, *by_editors, *by_nodes) if report.id == release_id]
     best = max(
         final if final and not has_volume else reports,
-        key=lambda one: (RANKS[one.state], one.crashes, one.attempt, one.node, one.reason, one.failure),
+        key=lambda report: (
+            RANKS[report.state],
+            report.crashes,
+            report.attempt,
+            report.node,
+            report.reason,
+            report.failure,
+        ),
         default=ReleaseReportBody(release_id, "pending", 0, NodeId(b"")),
     )
     return ReleasePhase(
@@ -80,7 +87,7 @@ def merge_release_reports(
         best.attempt,
         best.reason,
         applied_id=release_id if is_guarded else 0,
-        settled=any(one.state == best.state for one in settled),
+        settled=any(report.state == best.state for report in settled),
         is_guarded=is_guarded,
         crashes=best.crashes,
         failure=best.failure,

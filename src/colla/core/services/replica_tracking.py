@@ -160,7 +160,12 @@ class ReplicaTracker:
                 self._send_supervision(peer, shared, now)
         touched = not report.unchanged and self._reconcile(peer, report, shared, now)
         return ExecutorUpdate(
-            touched, tuple(one for one in ballots if self._context.is_allowed_node(one[0], peer))
+            touched,
+            tuple(
+                service_ballot
+                for service_ballot in ballots
+                if self._context.is_allowed_node(service_ballot[0], peer)
+            ),
         )
 
     def _adopt(self, mastership: Mastership, node: NodeId, entry: InventoryEntry, now: Instant) -> None:
@@ -306,6 +311,6 @@ class ReplicaTracker:
         carried = () if self._sent_digests.get(node) == sent_digest else tuple(entries)
         self._sent_digests[node] = sent_digest
         there = [self._mine[entry.service].replicas[node] for entry in entries]
-        known = digest_of_reports([ReportEntry(one.replica, one.ballot) for one in there])
+        known = digest_of_reports([ReportEntry(entry.replica, entry.ballot) for entry in there])
         self._executors.record_query(node, now.boot_s)
         self._context.outbox.send(node, SupervisionRequest(sent_digest, carried, known))

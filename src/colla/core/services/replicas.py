@@ -344,7 +344,9 @@ class ReplicaTable:
         This concerns a replica that was recorded before the daemon restarted, and that its runtime has not
         yet reported as running or gone.
         """
-        return next((one.specification for one in self.remembered.values() if one.service == service), None)
+        return next(
+            (stored.specification for stored in self.remembered.values() if stored.service == service), None
+        )
 
     def by_id(self, replica: ReplicaId) -> LocalReplica | None:
         for local in self._by_service.values():
@@ -681,9 +683,9 @@ class ReplicaLifecycle:
         if local is None:
             stored_replicas = self.table.remembered.values()
             kinds = [
-                one.specification.environment
-                for one in stored_replicas
-                if one.service == service and one.specification.volume
+                stored.specification.environment
+                for stored in stored_replicas
+                if stored.service == service and stored.specification.volume
             ]
             unknown = any(kind in self._owner().contribution.environments for kind in kinds)
             return ProgramPhase.UNKNOWN if unknown else ProgramPhase.NONE
@@ -1163,7 +1165,8 @@ class ReplicaLifecycle:
         if local.specification.volume is not None and local.stage is not ReplicaStage.AWAITING_PRIMARY:
             local.stage = ReplicaStage.AWAITING_PRIMARY
             return
-        local.stage, local.materializing = ReplicaStage.LAUNCHING, local.specification.volume is not None
+        local.stage = ReplicaStage.LAUNCHING
+        local.materializing = local.specification.volume is not None
         request = self._new_effect_id(local, self._on_launched)
         secrets = self._secrets.decrypt_all(local.service)
         launch = LaunchReplica(request, local.id, local.service, local.specification, secrets)

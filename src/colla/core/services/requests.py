@@ -266,7 +266,7 @@ class ServiceRequests:
         bodies = [decode_spec(body) for key, body in items if key.kind == KIND_SPEC]
         if known and bodies:
             self._refuse_during_release(known, bodies[0])
-        if known and not known.job_origin.epoch and any(one.specification.jobs for one in bodies):
+        if known and not known.job_origin.epoch and any(body.specification.jobs for body in bodies):
             items = self._job_origin_items(known.id, now) + items
         self._write(request_id, request.service, items, now)
 

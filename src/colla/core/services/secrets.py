@@ -193,7 +193,8 @@ class SecretKeyring:
 
     def decrypt_all(self, service: ServiceId) -> tuple[tuple[str, SecretText], ...]:
         opened = [
-            (one.name, decrypt_value(one, self._key_of(service, one))) for one in self._secrets(service)
+            (secret.name, decrypt_value(secret, self._key_of(service, secret)))
+            for secret in self._secrets(service)
         ]
         return tuple((name, value) for name, value in opened if value is not None)
 
@@ -417,7 +418,7 @@ class KeyDistributor:
         if service is not None and service.active:
             self._send_keys(
                 service,
-                KeyDeliveryOrder(service_id, tuple(one.id for one in service.secrets), standby),
+                KeyDeliveryOrder(service_id, tuple(secret.id for secret in service.secrets), standby),
                 self._context.me,
             )
 
@@ -433,14 +434,14 @@ class KeyDistributor:
     def _audit(self, service: Service, order: KeyDeliveryOrder, master: NodeId) -> None:
         lacking = self._keyring.missing_secrets(service.id)
         name = self._context.node_name
-        given = [one for one in service.secrets if one.id in order.secrets and one not in lacking]
-        new = [one for one in given if (one.id, order.node) not in self._audited]
+        given = [secret for secret in service.secrets if secret.id in order.secrets and secret not in lacking]
+        new = [secret for secret in given if (secret.id, order.node) not in self._audited]
         if not new:
             return
         if len(self._audited) >= AUDITED_MAX:
             self._audited.clear()
-        self._audited.update(((one.id, order.node), None) for one in new)
-        names = ", ".join(one.name for one in new)
+        self._audited.update(((secret.id, order.node), None) for secret in new)
+        names = ", ".join(secret.name for secret in new)
         text = (
             f"{name(self._context.me)} sent the keys of {names} to {name(order.node)}, which "
             f"{name(master)} selected"
@@ -465,11 +466,11 @@ def relay_keys_query(context: Context, mastership: Mastership | None, peer: Node
     if mastership is None or service is None:
         return
     runs_release = service.is_held_back and service.release.state == "pending"
-    if peer not in (*mastership.occupied_nodes(), *[service.release.node] * runs_release):
+    if peer not in mastership.occupied_nodes() and not (runs_release and peer == service.release.node):
         return
     possible_holders = [key.node for secret in service.secrets for key in secret.keys]
     possible_holders += [
-        node for node, one in mastership.replicas.items() if one.replica.phase not in UNREADY
+        node for node, reported in mastership.replicas.items() if reported.replica.phase not in UNREADY
     ]
     present = context.presence.is_present
     holders = [node for node in dict.fromkeys(possible_holders) if node != peer and present(node)]

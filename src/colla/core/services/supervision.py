@@ -234,7 +234,7 @@ class ReplicaSupervisor:
         decision = plan_replicas(situation)
         if not decision.surplus:
             mastership.surplus_since_s = None
-            staying = sum(1 for one in mastership.replicas.values() if one.stop_ordered_s is None)
+            staying = sum(1 for reported in mastership.replicas.values() if reported.stop_ordered_s is None)
             mastership.trim_now = mastership.trim_now and staying + len(mastership.offers) > mastership.wanted
             return decision
         if mastership.surplus_since_s is None:
@@ -385,8 +385,8 @@ class ReplicaSupervisor:
         """Return whether a missing replica only waits for a node to respond or to stop its predecessor."""
         if now.boot_s - (mastership.short_since_s or now.boot_s) >= ROUTINE_WAIT_S:
             return False
-        fit = [one.node for one in self.selector.verdicts(mastership, service, now) if one.fit]
-        is_stopping = any(one.stop_ordered_s is not None for one in mastership.replicas.values())
+        fit = [verdict.node for verdict in self.selector.verdicts(mastership, service, now) if verdict.fit]
+        is_stopping = any(reported.stop_ordered_s is not None for reported in mastership.replicas.values())
         return is_stopping or any(self.selector.may_become_free(mastership, node, now) for node in fit)
 
     # Orders.
@@ -402,8 +402,8 @@ class ReplicaSupervisor:
         self, mastership: Mastership, service: Service, node: NodeId, now: Instant, spare: bool = False
     ) -> None:
         due_s = now.boot_s + self._config.offer_timeout_s
-        holders = [one for one in mastership.replicas if one != node]
-        holders += [one for one, holds in mastership.holders.items() if holds and one not in holders]
+        holders = [holder for holder in mastership.replicas if holder != node]
+        holders += [holder for holder, holds in mastership.holders.items() if holds and holder not in holders]
         sources = tuple(holders[: self._config.holders_max])
         offer = self._context.outbox.new_id()
         version = service.specification.version
@@ -512,9 +512,8 @@ class ReplicaSupervisor:
             return ExecutorUpdate()
         del mastership.offers[peer]
         if answer.accepted:
-            mastership.add_history(
-                self._config, f"{self._context.node_name(peer)} accepted a {'spare ' * pending.spare}replica"
-            )
+            kind = "spare replica" if pending.spare else "replica"
+            mastership.add_history(self._config, f"{self._context.node_name(peer)} accepted a {kind}")
             mastership.refusals.pop(peer, None)
             if peer not in mastership.replicas:
                 phase = ReplicaPhase.PREPARING

@@ -94,7 +94,9 @@ class MoveRequester:
 
     def start(self, now: Instant) -> None:
         """Begin to watch the services that prefer this node."""
-        self.on_catalog_changed([*self._returns, *(one.id for one in self._context.catalog.services())], now)
+        self.on_catalog_changed(
+            [*self._returns, *(service.id for service in self._context.catalog.services())], now
+        )
 
     @handles(MoveService)
     def on_move_request(self, request_id: int, request: MoveService, now: Instant) -> None:
@@ -113,7 +115,7 @@ class MoveRequester:
     def _poll(self, query: MoveQuery, now: Instant) -> MoveResponse:
         move = self._moves.get(query.move) or RequestedMove(MoveResponse(query.move, "pending"), now.boot_s)
         self._moves = {
-            key: one for key, one in self._moves.items() if now.boot_s - one.heard_s < 2 * MASTER_WAIT_S
+            key: move for key, move in self._moves.items() if now.boot_s - move.heard_s < 2 * MASTER_WAIT_S
         }
         self._moves[query.move] = move
         if move.response.state != "pending":
@@ -185,7 +187,9 @@ class MoveRequester:
         if not service.active or own.disk_full or not self._executor.would_accept(service, now):
             return False
         self._user.watch(service.id, now)
-        is_reached = any(self._context.can_reach(one.node) for one in self._user.locations(service.id))
+        is_reached = any(
+            self._context.can_reach(location.node) for location in self._user.locations(service.id)
+        )
         return is_reached and own.standby_versions.get(service.id, version) == version
 
     def _forget_returns(self, service: ServiceId) -> None:

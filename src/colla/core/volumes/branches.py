@@ -41,7 +41,12 @@ def diverging_ranges(lineage: Lineage, other: Lineage) -> list[BallotRange]:
     for index in reversed(range(len(lineage))):
         ballot_range = lineage[index]
         shared = theirs.get(lineage[index].ballot)
-        since = shared.number if shared else lineage[index - 1].number if index else 0
+        if shared:
+            since = shared.number
+        elif index:
+            since = lineage[index - 1].number
+        else:
+            since = 0
         if ballot_range.number > since:
             # Response counts travel in lease renewals, out of step with the segments, so cap them by the
             # segment numbers.
@@ -87,16 +92,25 @@ def was_wrongly_superseded(lineage: Lineage, newer: Lineage) -> bool:
 
 
 def _weight(ballot_ranges: list[BallotRange]) -> tuple[int, int]:
-    return sum(one.answers for one in ballot_ranges if one.consistent), sum(
-        one.answers for one in ballot_ranges
+    return sum(ballot_range.answers for ballot_range in ballot_ranges if ballot_range.consistent), sum(
+        ballot_range.answers for ballot_range in ballot_ranges
     )
 
 
 def _tie_breaker_score(lineage: Lineage, other: Lineage) -> int:
     """Return 1 if the lineage diverged with the tie-breaker's vote, -1 if without, or 0 if it continued."""
     theirs = [ballot_range.ballot for ballot_range in other]
-    diverged = next((one for one in lineage if one.ballot > theirs[0] and one.ballot not in theirs), None)
-    return 0 if diverged is None else 1 if diverged.with_tie_breaker else -1
+    diverged = next(
+        (
+            ballot_range
+            for ballot_range in lineage
+            if ballot_range.ballot > theirs[0] and ballot_range.ballot not in theirs
+        ),
+        None,
+    )
+    if diverged is None:
+        return 0
+    return 1 if diverged.with_tie_breaker else -1
 
 
 def _predates_lineage(lineage: Lineage, other: Lineage) -> bool:
@@ -128,8 +142,8 @@ def describe_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool = False)
     lost = diverging_ranges(lineage, winner)
     if not lost:
         return None
-    answers = sum(one.answers for one in lost)
-    consistent = all(one.consistent for one in lost)
+    answers = sum(ballot_range.answers for ballot_range in lost)
+    consistent = all(ballot_range.consistent for ballot_range in lost)
     if not winner or lineage[-1].ballot.epoch != winner[-1].ballot.epoch:
         return BranchReason("a failover to another node was forced", answers, True)
     if is_unsent:
@@ -140,8 +154,8 @@ def describe_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool = False)
         return BranchReason(
             "it is too old to check whether the other nodes have all its writes", 0, not consistent
         )
-    related = any(one.ballot == other.ballot for one in lineage for other in winner)
-    if consistent and related and not answers and all(one.consistent for one in winner):
+    related = any(ballot_range.ballot == other.ballot for ballot_range in lineage for other in winner)
+    if consistent and related and not answers and all(ballot_range.consistent for ballot_range in winner):
         # A client can have seen these writes only if a restored old disk voted, which cannot be detected
         # here.
         return BranchReason(

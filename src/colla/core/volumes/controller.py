@@ -350,7 +350,7 @@ class VolumeController:
             return False
         unlinked = self._context.presence.unlinked_from(self._context.me)
         candidates = (placement.describe_candidate(self._context, service, node) for node in unlinked)
-        return any(one is not None and one.can_run for one in candidates)
+        return any(candidate is not None and candidate.can_run for candidate in candidates)
 
     def _advance_handover(self, primary_state: PrimaryState, now: Instant) -> None:
         """Advance a planned handover: stop the program, replicate its writes, reconfigure, and step down."""
@@ -420,7 +420,9 @@ class VolumeController:
             is_unsent = voter.has_unsent_writes or self._programs.program_phase(self.service) in LAUNCHED
         else:
             is_unsent = voter.has_unsent_writes and self.primary_state is None
-        return is_unsent or any(one.position == voter.state.unsent_branch for one in voter.contents.branches)
+        return is_unsent or any(
+            branch.position == voter.state.unsent_branch for branch in voter.contents.branches
+        )
 
     @property
     def has_pending_handover(self) -> bool:
@@ -448,7 +450,7 @@ class VolumeController:
         service = self.hosted_service()
         candidates = placement.online_candidates(self._context, service) if service else []
         kept = (configuration.previous or configuration.voter_set).voters
-        return any(one.willing and one.node not in kept for one in candidates)
+        return any(candidate.willing and candidate.node not in kept for candidate in candidates)
 
     # Reconciliation.
 
@@ -624,10 +626,8 @@ class VolumeController:
         runs = program is ProgramPhase.RUNNING
         election.advance(service, now, urgent=runs or program is ProgramPhase.WAITING, runs=runs)
         if election.result is not None and election.is_primary:
-            self.election, self.primary_state = (
-                None,
-                PrimaryState(self._context, self.voter, election.result.configuration, now),
-            )
+            self.primary_state = PrimaryState(self._context, self.voter, election.result.configuration, now)
+            self.election = None
             self._advance_primary(service, self.primary_state, now)
             return
         self.timer.set(election.next_s, now)
@@ -941,7 +941,10 @@ class VolumeSubsystem:
             return "its owner currently contributes no capacity for this service"
         if not (me.willing or as_voter):
             return "it is draining, and waits to be replaced"
-        taken = {one: controller.voter.contents.disk_bytes for one, controller in self.controllers.items()}
+        taken = {
+            service_id: controller.voter.contents.disk_bytes
+            for service_id, controller in self.controllers.items()
+        }
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)
         if self._objects_bytes() + sum(taken.values()) > contribution.disk_bytes:
             return "not enough contributed disk space is free"
@@ -951,9 +954,9 @@ class VolumeSubsystem:
             known = filter(None, map(context.catalog.service, taken))
             if (
                 sum(
-                    taken[one.id]
-                    for one in known
-                    if context.quota_member(one.specification.owner) == quota_member
+                    taken[known_service.id]
+                    for known_service in known
+                    if context.quota_member(known_service.specification.owner) == quota_member
                 )
                 > share.disk_bytes
             ):

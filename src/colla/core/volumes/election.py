@@ -98,7 +98,7 @@ class PrimaryElection:
         self._since_s = self.next_s = now.boot_s + pause_s
         self._last_broadcast_s = NEVER
         self._recipients = [
-            node for node, (one, _) in self._answers.items() if one.status.configuration is not None
+            node for node, (promise, _) in self._answers.items() if promise.status.configuration is not None
         ]
         self._answers = {}
 
@@ -148,7 +148,7 @@ class PrimaryElection:
         # After a promise to a rival or a forced failover, this node's own copy rejects the ballot.
         if self._voter.state.promised != ballot or ballot.epoch != service.origin.epoch:
             return True
-        higher = any(one.status.promised > ballot for one, _ in self._answers.values())
+        higher = any(promise.status.promised > ballot for promise, _ in self._answers.values())
         return self.result is None and (
             higher or now.boot_s - self._since_s > self._config.abandon_after_s / 2
         )
@@ -158,13 +158,13 @@ class PrimaryElection:
             return
         config = self._config
         eager = self.ballot is not None or now.boot_s - self.began_s < config.abandon_after_s
-        self.next_s = now.boot_s + (
-            config.prepare_interval_s
-            if eager
-            else config.renew_interval_s
-            if self._urgent
-            else config.idle_renew_interval_s
-        )
+        if eager:
+            interval_s = config.prepare_interval_s
+        elif self._urgent:
+            interval_s = config.renew_interval_s
+        else:
+            interval_s = config.idle_renew_interval_s
+        self.next_s = now.boot_s + interval_s
         online = [
             node for node in eligible_online_nodes(self._context, service.id) if node != self._context.me
         ]
@@ -192,8 +192,8 @@ class PrimaryElection:
         since_s = now.boot_s - self._config.lease_s
         online = eligible_online_nodes(self._context, self._voter.service)
         found = {
-            node: one.status
-            for node, (one, at_s) in self._answers.items()
+            node: promise.status
+            for node, (promise, at_s) in self._answers.items()
             if at_s >= since_s and node in online
         }
         promised = self._voter.state.promised
@@ -213,10 +213,12 @@ class PrimaryElection:
         statuses = self._collect_statuses(now)
         configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
         if self.ballot is None:
-            supporters = {node: one for node, one in statuses.items() if one.bound_to in (None, me)}
+            supporters = {node: status for node, status in statuses.items() if status.bound_to in (None, me)}
         else:
-            granted = [node for node, (one, _) in self._answers.items() if one.granted] + [me] * voter.fenced
-            supporters = {node: one for node, one in statuses.items() if node in granted}
+            granted = [node for node, (promise, _) in self._answers.items() if promise.granted]
+            if voter.fenced:
+                granted.append(me)
+            supporters = {node: status for node, status in statuses.items() if node in granted}
         blocker = self._find_blocker(service, configuration, statuses, runs, now)
         self.wait_reason = blocker or ELECTING_REASON
         if blocker:
@@ -235,7 +237,8 @@ class PrimaryElection:
             epoch = service.origin.epoch
             self._seen_version = version
             term = max(
-                (one.promised.term for one in statuses.values() if one.promised.epoch == epoch), default=0
+                (status.promised.term for status in statuses.values() if status.promised.epoch == epoch),
+                default=0,
             )
             self._begin(
                 VolumeBallot(epoch, min(term + 1, COUNT_MAX), me, self._context.rng.getrandbits(NONCE_BITS)),
@@ -283,11 +286,13 @@ class PrimaryElection:
     ) -> str:
         """Return why no node on this side of a partition could become primary now, or "" if one could."""
         context = self._context
-        for node, one in statuses.items() if self.ballot is None else ():
+        for node, status in statuses.items() if self.ballot is None else ():
             # A higher ballot would depose a primary that is healthy.
-            if node != context.me and one.bound_to == node:
+            if node != context.me and status.bound_to == node:
                 received_mib = (self._voter.contents.disk_bytes - self._began_bytes) >> 20
-                progress = f" while it sends its writes ({received_mib} MiB so far)" * (received_mib > 0)
+                progress = (
+                    f" while it sends its writes ({received_mib} MiB so far)" if received_mib > 0 else ""
+                )
                 return f"waiting for the primary lease, which {context.node_name(node)} holds{progress}"
         # Without a quorum rule, a missing link alone would create a second primary.
         if self.ballot is None and configuration is not None and not configuration.consistent:
@@ -347,7 +352,7 @@ class PrimaryElection:
                 configuration, promising
             )
         # `available` mode has no quorum, so any node that is left out could have newer writes or a primary.
-        needed = [node for node, one in statuses.items() if one.configuration is not None]
+        needed = [node for node, status in statuses.items() if status.configuration is not None]
         needed += configuration.data_nodes if waited_s < config.lease_s else [configuration.ballot.node]
         # A volume replica that reaches the last primary would be bound to it if that were still writing.
         vouching = [node for node in configuration.data_nodes if node in supporters]
@@ -413,7 +418,9 @@ class PrimaryElection:
                 )
             )
             voter.store(replace(voter.state, configuration=configuration, dismissed_ms=0, exclusion=""), now)
-            ancestors = tuple(VolumePosition(one.ballot, one.number) for one in lineage)
+            ancestors = tuple(
+                VolumePosition(ballot_range.ballot, ballot_range.number) for ballot_range in lineage
+            )
             voter.fenced = False
             voter.run_operation(
                 partial(BecomePrimary, ballot=configuration.ballot, ancestors=ancestors), on_became_primary

@@ -107,7 +107,7 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
 
         While the mode is being changed, this is true if either the old or the new mode needs one.
         """
-        return any(one.consistency == "consistent" for one in self.voter_sets)
+        return any(voter_set.consistency == "consistent" for voter_set in self.voter_sets)
 
     @property
     def required_disks(self) -> int:
@@ -120,13 +120,15 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
 
         While the voters are being changed, this covers both the old and the new ones.
         """
-        return tuple(dict.fromkeys(node for one in self.voter_sets for node in one.voting))
+        return tuple(dict.fromkeys(node for voter_set in self.voter_sets for node in voter_set.voting))
 
     @property
     def data_nodes(self) -> tuple[NodeId, ...]:
         """All nodes that should store the data: voters and non-voters, but not the witness."""
         return tuple(
-            dict.fromkeys((*(node for one in self.voter_sets for node in one.voters), *self.non_voters))
+            dict.fromkeys(
+                (*(node for voter_set in self.voter_sets for node in voter_set.voters), *self.non_voters)
+            )
         )
 
     @property

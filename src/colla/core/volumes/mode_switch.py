@@ -122,8 +122,8 @@ class ModeSwitch:
         """
         context = self._context
         voters = configuration.voter_set.voters
-        stable = [one for one in candidates if one.stable and one.willing]
-        current = [one.node for one in stable if one.caught_up and one.node in voters]
+        stable = [candidate for candidate in candidates if candidate.stable and candidate.willing]
+        current = [candidate.node for candidate in stable if candidate.caught_up and candidate.node in voters]
         if service.volume_replicas < CONSISTENT_VOTERS_MIN:
             why = f"it needs {CONSISTENT_VOTERS_MIN} volume replicas"
             self.fix = "scale_volume"
@@ -134,7 +134,7 @@ class ModeSwitch:
                 f"off, and has {len(stable)}"
             )
         elif len(current) < CONSISTENT_VOTERS_MIN:
-            behind = [one.node for one in stable if one.node not in current]
+            behind = [candidate.node for candidate in stable if candidate.node not in current]
             why = f"its data are not yet up to date on {format_node_names(context, behind)}"
         else:
             why = self._find_node_blocker(service, begun=False)

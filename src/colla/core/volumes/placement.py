@@ -158,7 +158,8 @@ def describe_move(context: Context, node: NodeId, size_bytes: int) -> str:
 
 def online_candidates(context: Context, service: Service) -> list[VolumeCandidate]:
     """Return all online nodes that are eligible to store or vote on the service's volume."""
-    return [one for node in context.presence.present() if (one := describe_candidate(context, service, node))]
+    candidates = (describe_candidate(context, service, node) for node in context.presence.present())
+    return [candidate for candidate in candidates if candidate]
 
 
 def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> NodeId:
@@ -168,8 +169,14 @@ def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> 
     track writes, and is this node (`me`). Without any candidates, the result is `me`.
     """
 
-    def rank(one: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:
-        return (one.willing, one.can_run, one.stable, one.can_track, one.node == me), one.tie_break_hash
+    def rank(candidate: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:
+        return (
+            candidate.willing,
+            candidate.can_run,
+            candidate.stable,
+            candidate.can_track,
+            candidate.node == me,
+        ), candidate.tie_break_hash
 
     best = max(candidates, key=rank, default=None)
     return best.node if best is not None else me
@@ -182,17 +189,17 @@ def default_consistency(candidates: Sequence[VolumeCandidate], replica_count: in
     candidates accept the data and are nearly always online. Otherwise it is `available` (a single node may
     keep writing).
     """
-    voters = min(replica_count, sum(one.willing and one.stable for one in candidates))
+    voters = min(replica_count, sum(candidate.willing and candidate.stable for candidate in candidates))
     return "consistent" if voters >= CONSISTENT_VOTERS_MIN else "available"
 
 
-def may_vote(one: VolumeCandidate, willing: Sequence[VolumeCandidate]) -> bool:
-    """Return whether the node `one` may vote in a volume's elections, given all nodes `willing` to store it.
+def may_vote(candidate: VolumeCandidate, willing: Sequence[VolumeCandidate]) -> bool:
+    """Return whether `candidate` may vote in a volume's elections, given all nodes `willing` to store it.
 
     This applies only while the voter set may shrink. Nodes that are often offline, such as laptops, then vote
     only if no willing node is online nearly all the time.
     """
-    return one.stable or not any(other.stable for other in willing)
+    return candidate.stable or not any(other.stable for other in willing)
 
 
 def count_copies_for_two_disks(service: Service) -> int:
@@ -257,53 +264,71 @@ def plan_placement(
     """
     primary = configuration.ballot.node
     current = configuration.voter_set
-    willing = [one for one in candidates if one.willing]
+    willing = [candidate for candidate in candidates if candidate.willing]
     # Waiting for a site must not leave the volume on one disk.
-    silent = silent[: max(0, replica_count - 2)] if len({one.site for one in (*willing, *silent)}) > 1 else ()
+    sites = {candidate.site for candidate in (*willing, *silent)}
+    silent = silent[: max(0, replica_count - 2)] if len(sites) > 1 else ()
     chosen = _choose(configuration, willing, silent, replica_count, reserved_slots, spreads_over_sites)
     # A node that is being replaced keeps its vote until its successor has caught up.
     ready = [
-        one
-        for one in dict.fromkeys((*chosen, *willing))
-        if one.node in current.voters or (one.caught_up and one in chosen)
+        candidate
+        for candidate in dict.fromkeys((*chosen, *willing))
+        if candidate.node in current.voters or (candidate.caught_up and candidate in chosen)
     ]
     pinned = [primary] if primary_keeps_vote and primary in current.voters else []
     keeps_voters = consistency == "consistent" and configuration.min_replicas > 1
-    ranked = [*pinned, *(one.node for one in ready if keeps_voters or may_vote(one, ready))]
+    ranked = [*pinned, *(candidate.node for candidate in ready if keeps_voters or may_vote(candidate, ready))]
     if keeps_voters:
         # The remaining voters keep the places that nobody is ready to take, those that store writes first.
-        staying = (*(one.node for one in candidates if one.caught_up), *current.voters)
+        staying = (*(candidate.node for candidate in candidates if candidate.caught_up), *current.voters)
         ranked += (node for node in staying if node in current.voters and node not in ineligible)
     voters = list(dict.fromkeys(ranked))[:replica_count]
-    voters = voters or [one.node for one in candidates if one.node in current.voters] or [primary]
+    if not voters:
+        voters = [candidate.node for candidate in candidates if candidate.node in current.voters] or [primary]
     if consistency == "consistent" and spreads_over_sites:
         voters = _limit_votes_per_site(voters, (*willing, *silent))
     # An odd number of voters needs no tie-breaker, so a new primary is no reason to reconfigure them.
     order = (*([] if keeps_voters and len(voters) % 2 else [primary]), *current.voters, *voters)
     voters.sort(key=order.index)
-    catching_up = [one for one in chosen if not one.caught_up]
+    catching_up = [candidate for candidate in chosen if not candidate.caught_up]
     witness, invited = (
         _choose_witness(current, candidates, voters, spreads_over_sites)
         if consistency == "consistent" and len(voters) == 2
         else (None, None)
     )
-    spare = [one.node for one in candidates] if len(chosen) >= replica_count and not catching_up else []
+    has_all_copies = len(chosen) >= replica_count and not catching_up
+    spare = [candidate.node for candidate in candidates] if has_all_copies else []
     retained = (
         primary,
-        *(one.node for one in chosen),
+        *(candidate.node for candidate in chosen),
         *(node for node in configuration.data_nodes if node not in spare),
     )
     non_voters = [node for node in dict.fromkeys(retained) if node not in voters][:NON_VOTERS_MAX]
-    stored = [one for one in willing if one.stable and (one.caught_up or one.node in current.voters)]
-    gaining = Counter(one.site for one in chosen) - Counter(one.site for one in stored)
-    moving = (one.node for one in chosen if one not in stored and one.site in gaining)
     return VolumePlacementPlan(
         VoterSet(tuple(voters), consistency, witness),
         tuple(non_voters),
         invited,
         not catching_up and invited is None,
-        next(moving, None) if len(stored) >= replica_count else None,
+        _find_move_target(current, willing, chosen, replica_count),
     )
+
+
+def _find_move_target(
+    current: VoterSet,
+    willing: Sequence[VolumeCandidate],
+    chosen: Sequence[VolumeCandidate],
+    replica_count: int,
+) -> NodeId | None:
+    """Return the chosen node that adds a copy to its site although the volume has enough copies."""
+    stored = [
+        candidate
+        for candidate in willing
+        if candidate.stable and (candidate.caught_up or candidate.node in current.voters)
+    ]
+    chosen_sites = Counter(candidate.site for candidate in chosen)
+    gaining = chosen_sites - Counter(candidate.site for candidate in stored)
+    moving = (candidate.node for candidate in chosen if candidate not in stored and candidate.site in gaining)
+    return next(moving, None) if len(stored) >= replica_count else None
 
 
 def _choose(
@@ -320,54 +345,69 @@ def _choose(
     primary = configuration.ballot.node
     chosen = list[VolumeCandidate]()
     voting = sorted(
-        (one for one in (*willing, *silent) if one.node in (primary, *voters)),
-        key=lambda one: one.node != primary,
+        (candidate for candidate in (*willing, *silent) if candidate.node in (primary, *voters)),
+        key=lambda candidate: candidate.node != primary,
     )
-    main_site = max(sites := [one.site for one in voting], key=sites.count, default="")
+    main_site = max(sites := [candidate.site for candidate in voting], key=sites.count, default="")
 
-    def rank(one: VolumeCandidate) -> tuple[tuple[int, ...], bytes]:
-        same_site = sum(other.site == one.site for other in chosen)
-        is_remote = one.site != main_site and one.node != primary
+    def rank(candidate: VolumeCandidate) -> tuple[tuple[int, ...], bytes]:
+        same_site = sum(other.site == candidate.site for other in chosen)
+        is_remote = candidate.site != main_site and candidate.node != primary
         return (
-            not one.stable,
+            not candidate.stable,
             same_site if spreads_over_sites else is_remote,
-            one in silent,
-            not one.can_run,
-            one.node != primary,
-            one.node not in voters,
-            one.node not in data_nodes,
-            not one.caught_up,
-            sum(other.member == one.member for other in chosen),
-            not one.can_track,
-        ), one.tie_break_hash
+            candidate in silent,
+            not candidate.can_run,
+            candidate.node != primary,
+            candidate.node not in voters,
+            candidate.node not in data_nodes,
+            not candidate.caught_up,
+            sum(other.member == candidate.member for other in chosen),
+            not candidate.can_track,
+        ), candidate.tie_break_hash
 
-    left = list(willing)
-    if reserved_slots and sum(one.node in data_nodes for one in willing) + reserved_slots >= replica_count:
-        left = [one for one in willing if one.node in data_nodes]
-    placed = [one for one in left if one in voting or (one.node in data_nodes and one.may_receive_move)]
+    with_data = [candidate for candidate in willing if candidate.node in data_nodes]
+    left = with_data if reserved_slots and len(with_data) + reserved_slots >= replica_count else list(willing)
+    placed = [
+        candidate
+        for candidate in left
+        if candidate in voting or (candidate.node in data_nodes and candidate.may_receive_move)
+    ]
     # When a site returns, its other nodes may appear a moment before the one that has the copy.
-    awaited = {one.site for one in silent} - {one.site for one in placed}
-    left = [one for one in left if one.may_receive_move or one.node in data_nodes or one.site not in awaited]
+    awaited = {candidate.site for candidate in silent} - {candidate.site for candidate in placed}
+    left = [
+        candidate
+        for candidate in left
+        if candidate.may_receive_move or candidate.node in data_nodes or candidate.site not in awaited
+    ]
     # New nodes may take the places of missing and inferior copies at once, but healthy ones only one by one.
-    executor_sites = {one.site for one in left if one.can_run and one not in placed}
-    healthy = [one for one in placed if one.stable and (one.can_run or one.site not in executor_sites)]
+    executor_sites = {candidate.site for candidate in left if candidate.can_run and candidate not in placed}
+    healthy = [
+        candidate
+        for candidate in placed
+        if candidate.stable and (candidate.can_run or candidate.site not in executor_sites)
+    ]
     openings = replica_count - len(healthy)
-    if not openings and all(one.caught_up for one in healthy):
-        left = [one for one in left if one in placed or one.may_receive_move]
+    if not openings and all(candidate.caught_up for candidate in healthy):
+        left = [candidate for candidate in left if candidate in placed or candidate.may_receive_move]
         openings = 1
     left += silent
     for _ in range(replica_count):
-        left = [one for one in left if openings > 0 or one in placed or one in silent]
+        left = [candidate for candidate in left if openings > 0 or candidate in placed or candidate in silent]
         if left:
             chosen.append(best := min(left, key=rank))
             left.remove(best)
             openings -= best not in placed and best not in silent
-    return [one for one in chosen if one not in silent]
+    return [candidate for candidate in chosen if candidate not in silent]
 
 
 def _limit_votes_per_site(voters: list[NodeId], candidates: Sequence[VolumeCandidate]) -> list[NodeId]:
     """If `voters` span three sites, drop the last ones of any site that has half of the votes."""
-    sites = {one.node: one.site for one in candidates if one.stable and one.node in voters}
+    sites = {
+        candidate.node: candidate.site
+        for candidate in candidates
+        if candidate.stable and candidate.node in voters
+    }
     while len(counts := Counter(sites.values())) >= CONSISTENT_VOTERS_MIN:
         ((largest, count),) = counts.most_common(1)
         if 2 * count < len(voters):
@@ -385,17 +425,22 @@ def _choose_witness(
     spreads_over_sites: bool,
 ) -> tuple[NodeId | None, NodeId | None]:
     """Return the witness, and a better one that first needs the list of replicas. Either may be None."""
-    sites = [one.site for one in candidates if one.node in voters]
+    sites = [candidate.site for candidate in candidates if candidate.node in voters]
 
-    def rank(one: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:
-        is_current = one.node == current.witness
-        is_well_placed = (one.site not in sites) == spreads_over_sites and (
-            is_current or one.may_receive_move
+    def rank(candidate: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:
+        is_current = candidate.node == current.witness
+        is_well_placed = (candidate.site not in sites) == spreads_over_sites and (
+            is_current or candidate.may_receive_move
         )
-        return (not is_well_placed, not is_current, not one.has_configuration), one.tie_break_hash
+        return (not is_well_placed, not is_current, not candidate.has_configuration), candidate.tie_break_hash
 
     eligible = sorted(
-        (one for one in candidates if one.stable and one.staying and one.node not in voters), key=rank
+        (
+            candidate
+            for candidate in candidates
+            if candidate.stable and candidate.staying and candidate.node not in voters
+        ),
+        key=rank,
     )
-    witness = next((one.node for one in eligible if one.has_configuration), None)
+    witness = next((candidate.node for candidate in eligible if candidate.has_configuration), None)
     return witness, eligible[0].node if eligible and eligible[0].node != witness else None

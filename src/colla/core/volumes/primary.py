@@ -336,7 +336,8 @@ class PrimaryState:
         for node, peer in self._peers.items():
             if node not in standbys:
                 # The node may return with a different disk.
-                peer.stored_segment, peer.behind_since_s = -1, min(peer.behind_since_s, now.boot_s)
+                peer.stored_segment = -1
+                peer.behind_since_s = min(peer.behind_since_s, now.boot_s)
 
     def step_down(self, now: Instant) -> None:
         """Step down as the volume's primary, and tell the online peers, so that none waits for the lease.
@@ -352,7 +353,9 @@ class PrimaryState:
 
     def _nodes_at_revision(self, revision: int) -> list[NodeId]:
         nodes = [node for node, peer in self._peers.items() if peer.revision >= revision]
-        return nodes + [self._context.me] * (self._voter.revision(self.ballot) >= revision)
+        if self._voter.revision(self.ballot) >= revision:
+            nodes.append(self._context.me)
+        return nodes
 
     @property
     def is_accepted(self) -> bool:
@@ -402,7 +405,8 @@ class PrimaryState:
         if configuration.consistent != self.configuration.consistent:
             configuration = replace(configuration, switch="pending" if configuration.consistent else "")
         self.configuration = replace(configuration, revision=configuration.revision + 1)
-        self._changed_s, self._changed_at = now.boot_s, self.last_segment
+        self._changed_s = now.boot_s
+        self._changed_at = self.last_segment
         self._ballot_range = replace(
             self._ballot_range, consistent=self._ballot_range.consistent and configuration.consistent
         )
@@ -460,11 +464,16 @@ class PrimaryState:
             return
         online = self._candidates(service, storage_refusal, leaving, now)
         others = [node for node in configuration.voter_set.voters if node != self._context.me]
-        self.is_replaceable = sum(one.willing and one.caught_up and one.node in others for one in online) > 1
+        self.is_replaceable = (
+            sum(
+                candidate.willing and candidate.caught_up and candidate.node in others for candidate in online
+            )
+            > 1
+        )
         away = [
             node
             for node in configuration.data_nodes
-            if node in self._peers and all(one.node != node for one in online)
+            if node in self._peers and all(candidate.node != node for candidate in online)
         ]
         awaited = sum(now.boot_s - self._last_useful_s(node, now) < config.replace_after_s for node in away)
         quick = self._voter.contents.size_bytes <= config.quick_copy_bytes
@@ -486,6 +495,15 @@ class PrimaryState:
             silent=self._list_silent(service, online, leaving, now),
             spreads_over_sites=service.spreads_over_sites,
         )
+        self._apply_plan(service, configuration, plan, now)
+
+    def _apply_plan(
+        self,
+        service: Service,
+        configuration: VolumeConfiguration,
+        plan: placement.VolumePlacementPlan,
+        now: Instant,
+    ) -> None:
         non_voters = tuple(
             node for node in plan.non_voters if quorum.is_eligible_voter(self._context, service.id, node)
         )
@@ -528,7 +546,7 @@ class PrimaryState:
         ):
             peer = self._peers.get(node)
             entry = context.presence.entry(node)
-            present = next((one for one in online if one.node == node), None)
+            present = next((candidate for candidate in online if candidate.node == node), None)
             if present is not None:
                 # An announcement does not tell a shutdown from a drain, but the next acknowledgment does.
                 is_silent = not present.willing and (peer.leaving or not peer.trouble if peer else leaving)
@@ -539,9 +557,9 @@ class PrimaryState:
                 is_silent = now.boot_s - since_s < self._config.site_wait_s
             else:
                 continue
-            one = placement.describe_candidate(context, service, node) if is_silent else None
-            if one is not None and one.stable and not context.disk_full(node):
-                found.append(one)
+            described = placement.describe_candidate(context, service, node) if is_silent else None
+            if described is not None and described.stable and not context.disk_full(node):
+                found.append(described)
         return found
 
     def _last_useful_s(self, node: NodeId, now: Instant) -> float:
@@ -557,7 +575,7 @@ class PrimaryState:
         if configuration.consistent:
             return mode_switch.wanted_mode(service, configuration)
         # In `available` mode, both sides of a partition may write, but only one may switch to `consistent`.
-        has_majority = 2 * sum(one.caught_up for one in online) > min(
+        has_majority = 2 * sum(candidate.caught_up for candidate in online) > min(
             service.volume_replicas, len(configuration.data_nodes)
         )
         if mode_switch.is_automatic(service):
@@ -625,31 +643,33 @@ class PrimaryState:
         found = []
         size_bytes = self._voter.contents.size_bytes
         for node in dict.fromkeys((*self.configuration.voting, *self._context.presence.present())):
-            one = placement.describe_candidate(self._context, service, node)
+            candidate = placement.describe_candidate(self._context, service, node)
             peer = self._peers.get(node)
-            if one is None or (self._is_gone(node, peer, now) if peer else self._lacks_link(node)):
+            if candidate is None or (self._is_gone(node, peer, now) if peer else self._lacks_link(node)):
                 continue
             if node == self._moving_to and peer is not None and peer.trouble and not peer.leaving:
                 self._refused_s[node] = now.boot_s
             has_refused = now.boot_s - self._refused_s.get(node, NEVER) < self._config.site_wait_s
             if has_refused or not placement.may_receive_move(self._context, node, size_bytes, now.boot_s):
-                one = replace(one, may_receive_move=False)
+                candidate = replace(candidate, may_receive_move=False)
             if node == self._context.me:
-                willing = one.willing and not storage_refusal()
-                staying = one.staying and not leaving
-                one = replace(one, willing=willing, staying=staying, has_configuration=True, caught_up=True)
+                willing = candidate.willing and not storage_refusal()
+                staying = candidate.staying and not leaving
+                candidate = replace(
+                    candidate, willing=willing, staying=staying, has_configuration=True, caught_up=True
+                )
             elif peer is not None:
-                willing = one.willing and not peer.trouble
-                staying = one.staying and not peer.leaving
+                willing = candidate.willing and not peer.trouble
+                staying = candidate.staying and not peer.leaving
                 known = peer.revision >= 0 or node in self.configuration.voting
-                one = replace(
-                    one,
+                candidate = replace(
+                    candidate,
                     willing=willing,
                     staying=staying,
                     has_configuration=known,
                     caught_up=self.is_caught_up(node, now),
                 )
-            found.append(one)
+            found.append(candidate)
         return found
 
     def _lacks_link(self, node: NodeId) -> bool:

@@ -59,7 +59,7 @@ def unconfirmed_before_bootstrap(
     # A node that has run without a break, or that still knows the volume, has forgotten nothing.
     if (entry and entry.announcement.began_ms == service.origin.began_ms) or (first and first.configuration):
         return []
-    nodes = (one.id for one in context.membership.nodes())
+    nodes = (node.id for node in context.membership.nodes())
     return [node for node in nodes if node not in statuses and is_eligible_voter(context, service.id, node)]
 
 
@@ -108,11 +108,11 @@ def newest_configuration(
     forced failover begins a new one.
     """
     configurations = [
-        one.configuration
-        for one in statuses
-        if one.configuration and epoch in (None, one.configuration.ballot.epoch)
+        status.configuration
+        for status in statuses
+        if status.configuration and epoch in (None, status.configuration.ballot.epoch)
     ]
-    return max(configurations, key=lambda one: one.version, default=None)
+    return max(configurations, key=lambda configuration: configuration.version, default=None)
 
 
 def node_with_newest_state(promises: Mapping[NodeId, VoterStatus], me: NodeId) -> NodeId:
@@ -267,8 +267,8 @@ def can_recover_corrupt_primary(
     if primary is None or primary.configuration != configuration or primary.contents.position != NO_POSITION:
         return False
     had = max((mark.stored for mark in primary.watermarks if mark.node == node), default=NO_POSITION)
-    is_recoverable = any(one.contents.position >= had > NO_POSITION for one in statuses.values())
-    return is_recoverable and all(one in (node, *trusted) for one in configuration.voting)
+    is_recoverable = any(status.contents.position >= had > NO_POSITION for status in statuses.values())
+    return is_recoverable and all(voter in (node, *trusted) for voter in configuration.voting)
 
 
 def trusted_voters(statuses: Mapping[NodeId, VoterStatus]) -> list[NodeId]:

@@ -115,7 +115,8 @@ def find_possible_writers(
     disks = [
         node
         for node in status.silent_nodes
-        if (node in excluded or node not in allowed) and any(node in each.voters for each in voter_sets)
+        if (node in excluded or node not in allowed)
+        and any(node in voter_set.voters for voter_set in voter_sets)
     ]
     return [node for node in writers if node in disks] if len(disks) >= status.min_replicas else []
 
@@ -209,12 +210,12 @@ def election_blocker(
         if node not in online
     ]
     if not configuration.consistent:
-        volume_replicas = [one for one in statuses.values() if one.contents.position != NO_POSITION]
+        volume_replicas = [status for status in statuses.values() if status.contents.position != NO_POSITION]
         if missing and not volume_replicas:
             return no_quorum_message(context, service, missing)
         if unheard := _list_nodes_that_may_have_switched(context, service, configuration, statuses):
             return no_quorum_message(context, service, unheard)
-        if missing and wait_for_newer and not any(one.is_current for one in volume_replicas):
+        if missing and wait_for_newer and not any(status.is_current for status in volume_replicas):
             wait_s = context.config.volumes.newer_data_wait_s
             names = format_node_names(context, missing)
             return f"waiting up to {wait_s:.0f} s for {names}, which may have newer data"
@@ -299,7 +300,7 @@ class VolumeStatusCollector:
         if answers is None:
             return None
         configuration = quorum.newest_configuration(
-            (one.status for one in answers.values()), service.origin.epoch
+            (answer.status for answer in answers.values()), service.origin.epoch
         )
         if configuration is None:
             return [service.origin.bootstrap_node]
@@ -321,7 +322,9 @@ class VolumeStatusCollector:
     def resumable_nodes(self, service: Service, now: Instant) -> list[NodeId]:
         """Return the draining nodes that would restart the service's program, by the cached status."""
         answers = self._answers(service.id, now) or {}
-        return [node for node, one in answers.items() if one.resumable and self._context.can_reach(node)]
+        return [
+            node for node, answer in answers.items() if answer.resumable and self._context.can_reach(node)
+        ]
 
     def unavailable_reason(self, service: Service, now: Instant, *, ask: bool) -> str:
         """Return, as text for users, why the service's volume cannot be written, based on its cached status.
@@ -353,12 +356,15 @@ class VolumeStatusCollector:
         self, service: ServiceId, now: Instant, *, ask: bool = True
     ) -> dict[NodeId, VolumeStatusReply] | None:
         at_s, answers = self._cache.get(service, (NEVER, {}))
-        under_way = any(one.service == service and one.request is None for one in self._rounds.values())
+        under_way = any(
+            status_round.service == service and status_round.request is None
+            for status_round in self._rounds.values()
+        )
         if ask and now.boot_s - at_s >= self._config.renew_interval_s and not under_way:
             self._ask(service, None, self._config.status_timeout_s, now)
         if now.boot_s - at_s >= self._config.lease_s:
             return None
-        return {node: one for node, one in answers.items() if self._context.presence.is_present(node)}
+        return {node: answer for node, answer in answers.items() if self._context.presence.is_present(node)}
 
     # Querying.
 
@@ -405,17 +411,18 @@ class VolumeStatusCollector:
 
     @handles(VolumeStatusReply)
     def on_response(self, peer: NodeId, answer: VolumeStatusReply, now: Instant) -> list[InternalEvent]:
-        one = self._rounds.get(answer.nonce)
-        if one is None or one.service != answer.service or peer not in one.queried:
+        status_round = self._rounds.get(answer.nonce)
+        if status_round is None or status_round.service != answer.service or peer not in status_round.queried:
             return []
-        one.answers[peer] = answer
-        silent = [node for node in one.queried if node not in one.answers]
-        can_finish_early = one.request is None and answer.status.configuration is not None
+        status_round.answers[peer] = answer
+        silent = [node for node in status_round.queried if node not in status_round.answers]
+        can_finish_early = status_round.request is None and answer.status.configuration is not None
         if not all(can_finish_early and is_draining(self._context, node) for node in silent):
             return []
         events = self._finish_round(answer.nonce, now)
         if silent:
-            self._rounds[answer.nonce] = one  # A draining node may yet offer to resume the program.
+            # A draining node may yet offer to resume the program.
+            self._rounds[answer.nonce] = status_round
         return events
 
     @handles(StatusQueryTimeout)
@@ -461,14 +468,14 @@ class VolumeStatusCollector:
 
     def _build_status(self, service_id: ServiceId, answers: dict[NodeId, VolumeStatusReply]) -> VolumeStatus:
         service = self._context.catalog.service(service_id)
-        statuses = {node: one.status for node, one in answers.items()}
+        statuses = {node: answer.status for node, answer in answers.items()}
         configuration = quorum.newest_configuration(statuses.values())
         primary = next(iter(_claimed_primaries(answers)), NodeId(b""))
         primary_response = answers.get(primary, VolumeStatusReply(service_id, 0))
         nodes_with_data = sorted(
             node
-            for node, one in statuses.items()
-            if one.contents.position != NO_POSITION or one.contents.branches
+            for node, status in statuses.items()
+            if status.contents.position != NO_POSITION or status.contents.branches
         )
         # A removed or disallowed node may still be in the configuration, but it no longer counts.
         listed = (
@@ -478,18 +485,17 @@ class VolumeStatusCollector:
         )
         nodes = dict.fromkeys((*listed, *nodes_with_data))
         volume_replicas = _describe_replicas(nodes, configuration, answers, primary_response.lags)
-        writes = (
-            configuration.voter_set.consistency
-            if configuration
-            else service.consistency
-            if service
-            else "consistent"
-        )
+        if configuration:
+            writes = configuration.voter_set.consistency
+        elif service:
+            writes = service.consistency
+        else:
+            writes = "consistent"
         status = VolumeStatus(
             service_id, writes, primary, primary_response.confirmed or NO_POSITION, volume_replicas
         )
         if service is None or service.specification.volume is None:
-            deleted_ms = max((one.deleted_ms for one in answers.values()), default=0)
+            deleted_ms = max((answer.deleted_ms for answer in answers.values()), default=0)
             return msgspec.structs.replace(status, deleted_ms=deleted_ms)
         problem = primary_response.closed if primary else election_blocker(self._context, service, statuses)
         required = quorum.required_voter_sets(configuration) if configuration else []
@@ -511,7 +517,7 @@ class VolumeStatusCollector:
             consistency="available" if configuration and not in_force else writes,
             trouble=problem,
             findings=tuple(findings),
-            voter_sets=tuple((one.voters, one.witness) for one in required),
+            voter_sets=tuple((voter_set.voters, voter_set.witness) for voter_set in required),
             min_replicas=min_replicas,
             single_disk_warning=single_disk,
         )
@@ -614,11 +620,13 @@ def _describe_replicas(
     answers: Mapping[NodeId, VolumeStatusReply],
     lags: Sequence[ReplicationLag],
 ) -> tuple[VolumeReplicaStatus, ...]:
-    trusted = quorum.trusted_voters({node: one.status for node, one in answers.items()})
+    trusted = quorum.trusted_voters({node: answer.status for node, answer in answers.items()})
     found = []
     for node in nodes:
         answer = answers.get(node)
-        lag = next((one for one in lags if one.node == node), ReplicationLag(node, 0, 0))
+        lag = next(
+            (reported_lag for reported_lag in lags if reported_lag.node == node), ReplicationLag(node, 0, 0)
+        )
         found.append(
             VolumeReplicaStatus(
                 node,
@@ -636,8 +644,8 @@ def _describe_replicas(
 
 def _find_min_replicas(configuration: VolumeConfiguration, statuses: Mapping[NodeId, VoterStatus]) -> int:
     """Return the lowest `min_replicas` that a responding voter knows, because any may become the primary."""
-    known = (one.configuration for node, one in statuses.items() if node in configuration.voting)
-    return min(one.required_disks for one in (configuration, *known) if one is not None)
+    known = (status.configuration for node, status in statuses.items() if node in configuration.voting)
+    return min(candidate.required_disks for candidate in (configuration, *known) if candidate is not None)
 
 
 def _describe_single_disk(context: Context, primary: NodeId) -> str:
@@ -646,7 +654,7 @@ def _describe_single_disk(context: Context, primary: NodeId) -> str:
 
 def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[NodeId]:
     """Return the nodes that claim to be primary, highest ballot first."""
-    held = [(one.confirmed, node) for node, one in answers.items() if one.confirmed is not None]
+    held = [(answer.confirmed, node) for node, answer in answers.items() if answer.confirmed is not None]
     return [node for _, node in sorted(held, reverse=True)]
 
 

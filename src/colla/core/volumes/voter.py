@@ -239,7 +239,9 @@ class VolumeVoter:
         The history of the current data is kept too, so that either can be identified after a crash. Only
         memory changes, so the caller must call `store` before the data arrive.
         """
-        lineages = {one[-1].ballot: one[-BALLOT_RANGES_MAX:] for one in (self.lineage, lineage) if one}
+        lineages = {
+            ranges[-1].ballot: ranges[-BALLOT_RANGES_MAX:] for ranges in (self.lineage, lineage) if ranges
+        }
         self.state = replace(self.state, lineages=tuple(lineages.values()))
 
     def revision(self, ballot: VolumeBallot) -> int:
@@ -262,15 +264,17 @@ class VolumeVoter:
             else {}
         )
         voters = (
-            [node for one in self.state.configuration.voter_sets for node in one.voters]
+            [node for voter_set in self.state.configuration.voter_sets for node in voter_set.voters]
             if self.state.configuration
             else []
         )
-        for one in (*self.state.watermarks, *observed):
-            if (known := highest.get(one.node)) is not None:
-                stored_position = max(known.stored, one.stored) if one.node in voters else NO_POSITION
-                highest[one.node] = VoterWatermark(
-                    one.node, max(known.accepted, one.accepted), stored_position
+        for watermark in (*self.state.watermarks, *observed):
+            if (known := highest.get(watermark.node)) is not None:
+                stored_position = (
+                    max(known.stored, watermark.stored) if watermark.node in voters else NO_POSITION
+                )
+                highest[watermark.node] = VoterWatermark(
+                    watermark.node, max(known.accepted, watermark.accepted), stored_position
                 )
         self.state = replace(self.state, watermarks=tuple(highest.values()))
 
@@ -584,7 +588,7 @@ class VolumeVoter:
         if (
             loss is None
             or at == self._branched_position
-            or any(one.position == at for one in self.contents.branches)
+            or any(branch.position == at for branch in self.contents.branches)
         ):
             if is_unsent:
                 unsent_branch = at if loss else self.state.unsent_branch
