@@ -231,7 +231,12 @@ class NodeDaemon:
             post,
             lambda: self.core.contribution.unsandboxed,
             lambda kind: next(
-                (each.command for each in settings.current.custom_environments if each.kind == kind), ()
+                (
+                    environment.command
+                    for environment in settings.current.custom_environments
+                    if environment.kind == kind
+                ),
+                (),
             ),
             lambda token: build_workload_access(run_directory, token),
             self.identity.secret.seed,
@@ -679,7 +684,9 @@ class NodeDaemon:
                 log.warning("the previous %s could not be reopened: %s", what, error)
 
     def _resolve_member_names(self, contribution: Contribution) -> Contribution:
-        return contribution.map_members({one.name: one.id.hex() for one in self.core.membership.members()})
+        return contribution.map_members(
+            {member.name: member.id.hex() for member in self.core.membership.members()}
+        )
 
     async def _resolve_configured_names(self) -> None:
         """Replace member names in the settings with ids as soon as those members are known.
@@ -736,7 +743,8 @@ class NodeDaemon:
         """
         services = self.core.catalog.services()
         return any(
-            one.active and one.replicas == 1 and one.specification.environment == kind for one in services
+            service.active and service.replicas == 1 and service.specification.environment == kind
+            for service in services
         )
 
     def _list_needed_objects(self) -> list[str]:

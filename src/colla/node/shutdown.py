@@ -28,8 +28,19 @@ log = logging.getLogger(__name__)
 
 RUN_DIRECTORY = "run"
 """The subdirectory of the group directory that holds the environments' runtime directories."""
-LISTENERS_BY_S, GOODBYE_BY_S, REPLICAS_BY_S, ENVIRONMENTS_BY_S, FILES_BY_S = 2.2, 3.2, 4.5, 6.5, 7.0
-"""Deadlines in seconds since shutdown began. Time that one step does not use is available to the next."""
+LISTENERS_BY_S = 2.2
+"""The deadline for in-flight requests.
+
+All deadlines are in seconds since shutdown began. Time that one step does not use is available to the next.
+"""
+GOODBYE_BY_S = 3.2
+"""The deadline for saying goodbye to the group and for reporting unsent writes."""
+REPLICAS_BY_S = 4.5
+"""The end of the replicas' grace period."""
+ENVIRONMENTS_BY_S = 6.5
+"""The deadline for environments to stop and transfers to abort."""
+FILES_BY_S = 7.0
+"""The deadline for connections and files to close."""
 PROCESS_BY_S = 7.5
 STEP_S_MIN = 0.2
 """The minimum time for a step, so that it is attempted even after its deadline."""

@@ -62,7 +62,9 @@ async def run_delivery(job: DeliveryJob) -> DeliveryResult:
     environment = dict(os.environ)
     if not job.is_own:
         # A proxy would connect in the child's place, where the egress rules cannot see the destination.
-        environment = {name: one for name, one in environment.items() if not name.lower().endswith("_proxy")}
+        environment = {
+            name: value for name, value in environment.items() if not name.lower().endswith("_proxy")
+        }
         environment["no_proxy"] = "*"
     try:
         process = await asyncio.create_subprocess_exec(

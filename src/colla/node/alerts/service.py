@@ -49,8 +49,10 @@ log = logging.getLogger(__name__)
 INSPECTION_INTERVAL_S: Final = 15.0
 DELIVERIES_MAX: Final = 2
 """The most child processes for the owner's URLs, and again for those of all other members."""
-FILLING_SHARE, RECOVERED_SHARE = 0.90, 0.85
-"""A disk is filling up from the first share of use, until it falls below the second."""
+FILLING_SHARE = 0.90
+"""A disk counts as filling up from this share of use."""
+RECOVERED_SHARE = 0.85
+"""A disk that was filling up has recovered once its use falls below this share."""
 AMPLE_BYTES: Final = 100 << 30
 """A disk with this much free space is not filling up, however large it is."""
 FULLNESS_CODES: Final = ("volume_nearly_full", "over_limit")
@@ -71,7 +73,7 @@ def _add_causes(
     found: dict[ServiceId, ServiceAtRisk],
 ) -> tuple[ServiceRisk, ...]:
     """Return `risks` with the sentences that `colla status` has for their causes."""
-    troubles = {at.name: one.volume_trouble for one in risks if (at := found.get(one.service))}
+    troubles = {at.name: risk.volume_trouble for risk in risks if (at := found.get(risk.service))}
     texts: dict[str, str] = {}
     for cause in group_by_cause(context, observed, found.values()):
         first = cause.services[0]
@@ -83,10 +85,10 @@ def _add_causes(
         if cause.code not in UNSPECIFIC_CODES:
             texts |= dict.fromkeys(cause.services, " ".join(sentences))
     return tuple(
-        replace(one, cause=texts.get(at.name, ""), missed_nodes=at.cause.offline)
-        if (at := found.get(one.service))
-        else one
-        for one in risks
+        replace(risk, cause=texts.get(at.name, ""), missed_nodes=at.cause.offline)
+        if (at := found.get(risk.service))
+        else risk
+        for risk in risks
     )
 
 
@@ -132,9 +134,9 @@ class AlertService:
     async def _survey(self) -> tuple[ServiceRisk, ...]:
         core = self._node.core
         observed = await observe_group(self._node)
-        reports = {one.service: one for one in await describe_fault_tolerance(self._node, observed)}
+        reports = {report.service: report for report in await describe_fault_tolerance(self._node, observed)}
         risks = []
-        for service in (one for one in core.catalog.services() if one.active):
+        for service in (listed for listed in core.catalog.services() if listed.active):
             report = reports.get(core.display_name(service))
             volume = observed.volumes.get(service.id)
             trouble = volume.trouble if volume else ""
@@ -144,8 +146,10 @@ class AlertService:
                 is_starting = is_first_start_under_way(core.context, service, observed, timeline)
                 risks.append(ServiceRisk(service.id, "", "", trouble, "", incident, is_starting))
                 continue
-            tolerance = classify_tolerance((one.outcome, one.blocked_by) for one in report.forecasts.values())
-            fullness = " ".join(str(one) for one in report.findings if one.code in FULLNESS_CODES)
+            tolerance = classify_tolerance(
+                (forecast.outcome, forecast.blocked_by) for forecast in report.forecasts.values()
+            )
+            fullness = " ".join(str(finding) for finding in report.findings if finding.code in FULLNESS_CODES)
             single_disk = find_single_disk_warning(volume)
             summary = report.summary
             risks.append(
@@ -158,7 +162,7 @@ class AlertService:
         while True:
             await asyncio.sleep(INSPECTION_INTERVAL_S)
             core = self._node.core
-            has_problem = any(one.subject == core.context.me for one in core.problems.list_open())
+            has_problem = any(problem.subject == core.context.me for problem in core.problems.list_open())
             if has_problem or core.subscriptions.list_all() or self.inspect_volumes():
                 try:
                     self._node.runner.post(NodeInspected(await self.inspect()))
@@ -184,7 +188,10 @@ class AlertService:
 
     def _inspect_disk(self, total_bytes: int, free_bytes: int) -> Iterator[tuple[str, str, str]]:
         core = self._node.core
-        was = any(one.cause == "disk" and one.subject == core.context.me for one in core.problems.list_open())
+        was = any(
+            problem.cause == "disk" and problem.subject == core.context.me
+            for problem in core.problems.list_open()
+        )
         offered_bytes = core.contribution.disk_bytes
         unused_bytes = core.executor.capacity_for_update(ServiceId(b"")).disk_free_bytes
         if is_filling(total_bytes, free_bytes, was):

@@ -89,7 +89,7 @@ class DeliveryGuard(logging.Handler):
         self._status = 0
         self._is_peer_external = self._is_redirected = False
         code = [*filter(None, sys.path), str(Path(__file__).parents[2])]
-        self._readable = [Path(one).resolve() for one in (*code, *zoneinfo.TZPATH, "/etc/localtime")]
+        self._readable = [Path(path).resolve() for path in (*code, *zoneinfo.TZPATH, "/etc/localtime")]
 
     def install(self) -> None:
         """Start confining the process. This cannot be undone."""
@@ -180,7 +180,7 @@ class DeliveryGuard(logging.Handler):
             return self.refusal
         if self._status >= 300:
             return f"the server responded with HTTP status {self._status}"
-        texts = (text for kind, text in ERROR_TEXTS if any(isinstance(one, kind) for one in self._errors))
+        texts = (text for kind, text in ERROR_TEXTS if any(isinstance(error, kind) for error in self._errors))
         return next(texts, "the service did not accept the message")
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -265,7 +265,9 @@ def shorten_text(text: str, chars_max: int) -> str:
     """Return `text`, or only the first sentence of each paragraph if it is longer than `chars_max`."""
     if len(text) <= chars_max:
         return text
-    return "\n\n".join(one.partition(". ")[0].removesuffix(".") + "." for one in text.split("\n\n"))
+    return "\n\n".join(
+        paragraph.partition(". ")[0].removesuffix(".") + "." for paragraph in text.split("\n\n")
+    )
 
 
 def _prepare(job: DeliveryJob, guard: DeliveryGuard) -> tuple[str, Callable[[], bool]]:

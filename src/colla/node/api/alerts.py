@@ -48,7 +48,9 @@ routes = RouteTable()
 @routes.get("alerts", dashboard="write")
 async def _list_subscriptions(call: ApiCall[None]) -> tuple[AlertSubscriptionInfo, ...]:
     """List the caller's subscriptions to alerts, with their senders and their latest alerts."""
-    return tuple(describe_subscription(call.core, one) for one in call.core.subscriptions.list_own())
+    return tuple(
+        describe_subscription(call.core, subscription) for subscription in call.core.subscriptions.list_own()
+    )
 
 
 @routes.post(
@@ -78,7 +80,9 @@ async def _add_subscription(call: ApiCall[AlertAddRequest]) -> AlertSubscription
     subscription_id: bytes = await call.submit(AddSubscription(url, options, default_name))
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CONFIRM_WAIT_S):
-            while any(one.state == "unconfirmed" for one in _describe_id(call, subscription_id).senders):  # noqa: ASYNC110 (the core has no event for it)
+            while any(  # noqa: ASYNC110 (the core has no event for it)
+                sender.state == "unconfirmed" for sender in _describe_id(call, subscription_id).senders
+            ):
                 await asyncio.sleep(CONFIRM_POLL_S)
     return _describe_id(call, subscription_id)
 
@@ -123,8 +127,10 @@ def _resolve_senders(call: ApiCall[AlertAddRequest]) -> AllowedNodes:
     members = set()
     nodes = set()
     for name in call.body.via:
-        node = [one.id.hex() for one in membership.nodes() if name in (one.name, one.id.hex())]
-        member = [one.id.hex() for one in membership.members() if name in (one.name, one.id.hex())]
+        node = [listed.id.hex() for listed in membership.nodes() if name in (listed.name, listed.id.hex())]
+        member = [
+            listed.id.hex() for listed in membership.members() if name in (listed.name, listed.id.hex())
+        ]
         if not node and not member:
             hint = "Run `colla node ls` to list the nodes and their owners."
             raise CollaError("not_found", f"There is no node or member named {name!r}.", hint)
@@ -167,22 +173,22 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertS
     senders = sorted(
         (_describe_sender(core, subscription, n) for n in subscription.allowed), key=lambda s: s.node
     )
-    entries = [one for one in core.alerts.read_log(subscription).values() if one.at_ms > TOLERANT_MS]
-    entries.sort(key=lambda one: (one.is_firing, one.at_ms), reverse=True)
+    entries = [entry for entry in core.alerts.read_log(subscription).values() if entry.at_ms > TOLERANT_MS]
+    entries.sort(key=lambda entry: (entry.is_firing, entry.at_ms), reverse=True)
     alerts = [
         SentAlertInfo(
-            one.cause,
-            one.title,
-            one.is_firing,
-            core.display_name(service) if (service := core.catalog.service(one.service)) else "",
-            one.at_ms / 1000,
-            core.node_name(one.node),
+            entry.cause,
+            entry.title,
+            entry.is_firing,
+            core.display_name(service) if (service := core.catalog.service(entry.service)) else "",
+            entry.at_ms / 1000,
+            core.node_name(entry.node),
         )
-        for one in entries[: sum(one.is_firing for one in entries) + RESOLVED_LISTED_MAX]
+        for entry in entries[: sum(logged.is_firing for logged in entries) + RESOLVED_LISTED_MAX]
     ]
     via = (
-        *(core.member_name(MemberId(bytes.fromhex(one))) for one in options.senders.members),
-        *(core.node_name(NodeId(bytes.fromhex(one))) for one in options.senders.nodes),
+        *(core.member_name(MemberId(bytes.fromhex(member))) for member in options.senders.members),
+        *(core.node_name(NodeId(bytes.fromhex(node))) for node in options.senders.nodes),
     )
     return AlertSubscriptionInfo(
         options.name,
@@ -198,8 +204,8 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertS
 
 
 def _describe_failure(name: str, senders: list[AlertSenderInfo]) -> tuple[Finding, ...]:
-    failing = [one for one in senders if one.state == "failing"]
-    if not failing or any(one.state == "ready" for one in senders):
+    failing = [sender for sender in senders if sender.state == "failing"]
+    if not failing or any(sender.state == "ready" for sender in senders):
         return ()
     text = f"Alerts to {name} do not arrive. On {failing[0].node}, {failing[0].reason}."
     return (Finding("problem", "alerts_failing", text, fixes=(Fix("test_alert", value=name),)),)
@@ -209,8 +215,8 @@ def _describe_single_sender(
     core: Core, subscription: AlertSubscription, senders: list[AlertSenderInfo]
 ) -> tuple[Finding, ...]:
     options = subscription.options
-    ready = [one.node for one in senders if one.state == "ready"]
-    has_heartbeat = any(one.options.is_heartbeat for one in core.subscriptions.list_own())
+    ready = [sender.node for sender in senders if sender.state == "ready"]
+    has_heartbeat = any(own.options.is_heartbeat for own in core.subscriptions.list_own())
     if len(ready) > 1 or (len(core.membership.nodes()) == 1 and has_heartbeat):
         return ()
     if len(core.membership.nodes()) == 1:
@@ -218,9 +224,9 @@ def _describe_single_sender(
         return (Finding("warning", "single_sender", text, fixes=(Fix("add_heartbeat"),)),)
     hint = ""
     fixes = []
-    if closed := [one.node for one in senders if one.lacks_egress]:
+    if closed := [sender.node for sender in senders if sender.lacks_egress]:
         fixes.append(Fix("allow_egress", node=closed[0]))
-    elif failing := [one.node for one in senders if one.state == "failing"]:
+    elif failing := [sender.node for sender in senders if sender.state == "failing"]:
         fixes.append(Fix("test_alert_sender", node=failing[0], value=options.name))
     elif restriction := _find_restriction(core, subscription):
         hint = (
@@ -232,11 +238,11 @@ def _describe_single_sender(
         entries = filter(None, map(core.presence.entry, core.presence.present()))
         member = subscription.member.hex(), core.member_name(subscription.member)
         others = [
-            core.node_name(one.node)
-            for one in entries
-            if one.node not in subscription.allowed and one.announcement.contribution.allows_egress
-            if one.announcement.contribution.allows_member(*member)
-            and not one.announcement.contribution.paused
+            core.node_name(entry.node)
+            for entry in entries
+            if entry.node not in subscription.allowed and entry.announcement.contribution.allows_egress
+            if entry.announcement.contribution.allows_member(*member)
+            and not entry.announcement.contribution.paused
         ]
         arguments = "--heartbeat URL" if options.is_heartbeat else "URL"
         fixes.append(Fix("add_alert_sender", node=min(others, default="NODE"), value=arguments))
@@ -255,7 +261,7 @@ def _describe_single_sender(
 def list_alert_warnings(core: Core) -> list[Finding]:
     """Return the warnings of `colla status` about the local member's subscriptions that cannot be reached."""
     warnings: list[Finding] = []
-    for one in core.subscriptions.list_own():
-        senders = [_describe_sender(core, one, node) for node in one.allowed]
-        warnings += _describe_failure(one.options.name, senders)
+    for subscription in core.subscriptions.list_own():
+        senders = [_describe_sender(core, subscription, node) for node in subscription.allowed]
+        warnings += _describe_failure(subscription.options.name, senders)
     return warnings

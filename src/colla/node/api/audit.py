@@ -37,8 +37,8 @@ async def _get_audit_log(call: ApiCall[None]) -> tuple[AuditEntry, ...]:
         for fact, *details in audit_entries(roster)
     ]
     entries += [
-        make_entry(one.at_ms, one.author, one.event.kind, one.event.text)
-        for one in call.core.group_events.audit_records()
+        make_entry(record.at_ms, record.author, record.event.kind, record.event.text)
+        for record in call.core.group_events.audit_records()
     ]
     entries += [
         make_entry(record.stamp.wall_ms, record.log.node, *details)
@@ -48,7 +48,7 @@ async def _get_audit_log(call: ApiCall[None]) -> tuple[AuditEntry, ...]:
             *relay_audit_entries(call.core),
         )
     ]
-    return tuple(sorted(entries, key=lambda one: one.at_s))
+    return tuple(sorted(entries, key=lambda entry: entry.at_s))
 
 
 def secret_rotation_warnings(core: Core) -> tuple[Finding, ...]:
@@ -62,7 +62,9 @@ def secret_rotation_warnings(core: Core) -> tuple[Finding, ...]:
     if me is None or not roster.former_nodes:
         return ()
     key_shares = [
-        one.event for one in core.group_events.audit_records() if one.event.kind == "secret_keys_shared"
+        record.event
+        for record in core.group_events.audit_records()
+        if record.event.kind == "secret_keys_shared"
     ]
     warnings = []
     for service in core.catalog.services():

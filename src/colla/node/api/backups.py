@@ -193,13 +193,17 @@ async def _find_backups(
     if query.repository is not None:
         await (repository := backups.open_repository(await _make_target(call, query.repository))).open()
         found = await repository.list_snapshots()
-        return repository, {one.backup: one.id for one in found if query.service in ("", one.backup.service)}
+        return repository, {
+            snapshot.backup: snapshot.id
+            for snapshot in found
+            if query.service in ("", snapshot.backup.service)
+        }
     service = call.require_service(query.service)
     await (repository := backups.open_repository((await backups.load_plan(service)).target)).open()
     return repository, {
-        backups.add_verification(service.id, one.backup): one.id
-        for one in await repository.list_snapshots()
-        if one.backup.service_id == service.id.hex() or one.backup.service == service.name
+        backups.add_verification(service.id, snapshot.backup): snapshot.id
+        for snapshot in await repository.list_snapshots()
+        if snapshot.backup.service_id == service.id.hex() or snapshot.backup.service == service.name
     }
 
 
@@ -211,22 +215,26 @@ async def _list_backups(call: ApiCall[BackupListRequest]) -> tuple[BackupInfo, .
 
 def _select_backup(backups: list[BackupInfo], prefix: str) -> tuple[BackupInfo, list[Finding]]:
     """Return the backup to restore, and a warning for each other backup that may have been expected."""
-    found = [one for one in backups if one.id.startswith(prefix)]
+    found = [candidate for candidate in backups if candidate.id.startswith(prefix)]
     hint = "Run `colla backup ls` to list the backups."
     if not found:
         raise CollaError("not_found", "The repository has no such backup.", hint)
     if prefix and len(found) > 1:
         raise CollaError("bad_option", f"The IDs of several backups start with {prefix}.", hint)
-    if len(names := sorted({one.service for one in found})) > 1:
+    if len(names := sorted({candidate.service for candidate in found})) > 1:
         text = f"The repository has backups of several services: {', '.join(names)}."
         raise CollaError("bad_option", text, "Name the service, or select a backup with `--id`.")
     # A damaged backup is tried if there is no other, because its data may be back. restic fails otherwise.
-    backup = next((one for one in found if not one.is_damaged), found[0])
+    backup = next((candidate for candidate in found if not candidate.is_damaged), found[0])
     warnings = []
     if backup != found[0]:
         text = f"The newest backup, {found[0].id[:8]}, is damaged, so an older one was restored."
         warnings.append(Finding("warning", "backup_damaged", text))
-    if later := [one for one in found if one.sequence < backup.sequence and one.at_s > backup.at_s]:
+    if later := [
+        candidate
+        for candidate in found
+        if candidate.sequence < backup.sequence and candidate.at_s > backup.at_s
+    ]:
         text = f"Backup {later[0].id[:8]} has a later date but is older, so a clock was wrong."
         warnings.append(Finding("warning", "backup_misdated", text))
     return backup, warnings
@@ -255,10 +263,10 @@ def _adapt_specification(
     core = call.core
     specification = replace(manifest.specification, name=name)
     warnings = []
-    services = {one.id.hex() for one in core.catalog.services()}
+    services = {service.id.hex() for service in core.catalog.services()}
     if not (before := specification.runs_on).allows_any:
-        members = {one.id.hex() for one in core.membership.members()} & set(before.members)
-        nodes = {one.id.hex() for one in core.membership.nodes()} & set(before.nodes)
+        members = {member.id.hex() for member in core.membership.members()} & set(before.members)
+        nodes = {node.id.hex() for node in core.membership.nodes()} & set(before.nodes)
         # An empty list would allow every node.
         runs_on = AllowedNodes(
             tuple(sorted({*members, core.context.require_member().hex()})), tuple(sorted(nodes))
@@ -317,7 +325,9 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         with _explain_unreadable(backup):
             await call.operation.wait_unless_canceled(repository.restore(backups[backup], files))
         entries = await read_restored_entries(files)
-        specification, warnings = _adapt_specification(call, manifest, name, sum(one.size for one in entries))
+        specification, warnings = _adapt_specification(
+            call, manifest, name, sum(entry.size for entry in entries)
+        )
         service = await _create_service(call, specification, manifest, files, entries)
     written: ServiceWritten = await call.submit(SetActive(service, True))
     return BackupRestoreResponse(name, backup, written.copies, (*notes, *warnings))
@@ -363,9 +373,10 @@ async def _change_hosted_repository(call: ApiCall[HostedRepositoryChange]) -> Em
     name = call.path["name"]
     change = call.body
     owners = [
-        one
-        for one in host.store.used_bytes.copy()
-        if name == call.core.member_name(one) or (len(name) >= ID_CHARS_MIN and one.hex().startswith(name))
+        member
+        for member in host.store.used_bytes.copy()
+        if name == call.core.member_name(member)
+        or (len(name) >= ID_CHARS_MIN and member.hex().startswith(name))
     ]
     if len(owners) != 1:
         text = f"This node stores {len(owners) or 'no'} repositories of a member {name!r}."

@@ -63,12 +63,12 @@ def has_other_copy(
         as_voter: Count only nodes with a vote. Without any, the volume would need a forced failover.
     """
     return any(
-        one.node in others
-        and (one.role == "voter" or (one.role == "non_voter" and not as_voter))
-        and one.contents is not None
-        and one.contents.position.number > 0
-        and one.contents.position >= wanted
-        for one in status.replicas
+        volume_replica.node in others
+        and (volume_replica.role == "voter" or (volume_replica.role == "non_voter" and not as_voter))
+        and volume_replica.contents is not None
+        and volume_replica.contents.position.number > 0
+        and volume_replica.contents.position >= wanted
+        for volume_replica in status.replicas
     )
 
 
@@ -79,9 +79,13 @@ def list_last_branches(
 
     A branch that expires is left out, because it holds no acknowledged write.
     """
-    reported = (one.contents for one in status.replicas if one.node in others and one.contents)
+    reported = (
+        volume_replica.contents
+        for volume_replica in status.replicas
+        if volume_replica.node in others and volume_replica.contents
+    )
     elsewhere = [branch.name for contents in reported for branch in contents.branches]
-    return [one.name for one in own if not one.until_ms and one.name not in elsewhere]
+    return [branch.name for branch in own if not branch.until_ms and branch.name not in elsewhere]
 
 
 def _make_refusal(
@@ -94,9 +98,9 @@ def _make_refusal(
         branches: Branches, written as SERVICE@BRANCH.
         hosted: The names of the members whose backups this node stores.
     """
-    listed = [*last_copies, *(f"the branch {one}" for one in branches)]
+    listed = [*last_copies, *(f"the branch {branch}" for branch in branches)]
     hints = []
-    listed += [f"the backups of {one}" for one in hosted]
+    listed += [f"the backups of {member}" for member in hosted]
     more = f" and {len(listed) - LISTED_MAX} more" if len(listed) > LISTED_MAX else ""
     if last_copies:
         hints.append(
@@ -277,8 +281,12 @@ class GroupDeparture:
                 found.append(f"the volume of {service.name}")
             elif service.id in core.volumes.controllers or service.id in self._node.volumes.services():
                 found += await self._list_last_volume_copies(service, copy)
-        found += [f"the volume {short_id(one)}" for one in unread if core.catalog.service(one) is None]
-        found += [core.repository.describe(one) for one in await self._list_last_objects(copy)]
+        found += [
+            f"the volume {short_id(service_id)}"
+            for service_id in unread
+            if core.catalog.service(service_id) is None
+        ]
+        found += [core.repository.describe(object_id) for object_id in await self._list_last_objects(copy)]
         return list(dict.fromkeys(found))
 
     def _list_unread_volumes(self) -> list[ServiceId]:
@@ -303,7 +311,7 @@ class GroupDeparture:
         for service in core.catalog.services():
             controller = core.volumes.controllers.get(service.id)
             own = controller.voter.contents.branches if controller else ()
-            if any(not one.until_ms for one in own):
+            if any(not branch.until_ms for branch in own):
                 status: VolumeStatus = await self._submit(DescribeVolume(service.id))
                 names = list_last_branches(own, status, self._list_staying_nodes())
                 found += [f"{core.display_name(service)}@{name}" for name in names]
@@ -314,7 +322,11 @@ class GroupDeparture:
         found = []
         status: VolumeStatus = await self._submit(DescribeVolume(service.id))
         others = self._list_staying_nodes()
-        reported = {one.node: one.contents for one in status.replicas if one.contents}
+        reported = {
+            volume_replica.node: volume_replica.contents
+            for volume_replica in status.replicas
+            if volume_replica.contents
+        }
         # This node does not take part in the query if the service may no longer run on it.
         own = reported.get(node.core.identity.node)
         controller = node.core.volumes.controllers.get(service.id)
@@ -332,10 +344,10 @@ class GroupDeparture:
         holders = await node.snapshot_service.find_holders(status)
         retained = node.volumes.get_snapshots(service.id).digests
         snapshots = [
-            f"the snapshot {one.name} of {service.name}"
-            for one in node.snapshot_service.list_snapshots(service.id)
-            if one.metadata.digest in retained
-            and not any(peer in others for peer in holders.get_nodes(one.metadata.digest))
+            f"the snapshot {snapshot.name} of {service.name}"
+            for snapshot in node.snapshot_service.list_snapshots(service.id)
+            if snapshot.metadata.digest in retained
+            and not any(peer in others for peer in holders.get_nodes(snapshot.metadata.digest))
         ]
         if snapshots and copy:
             node.snapshot_service.start_reconciling(service, time.monotonic())

@@ -160,14 +160,16 @@ class DeployEndpoint:
         version = service.specification.version
         phase = service.release
         serving = [
-            phase.is_proven and one.version == version for one in found.replicas if one.phase in SERVING
+            phase.is_proven and replica.version == version
+            for replica in found.replicas
+            if replica.phase in SERVING
         ]
         failed = phase.version if phase.reverted else version
         # While the group may still restore the earlier version, a crash is not the outcome yet.
         failures = [
-            one.detail or "it ended"
-            for one, _ in found.failed
-            if one.version == failed and not phase.has_fallback
+            replica.detail or "it ended"
+            for replica, _ in found.failed
+            if replica.version == failed and not phase.has_fallback
         ]
         starting = sum(
             replica.phase is ReplicaPhase.STARTING and replica.version == version
@@ -222,7 +224,7 @@ class DeployEndpoint:
         missing = await objects.missing_chunks(wanted.object)
         if wanted.object in self._received and missing:
             # The manifests of a directory with many files can be larger than the files.
-            size_bytes = max(self._received[wanted.object], sum(one.size for one in missing))
+            size_bytes = max(self._received[wanted.object], sum(chunk.size for chunk in missing))
             self._check_contribution(service.owner, wanted.object, size_bytes)
             self._received[wanted.object] = size_bytes
         if objects.has_chunk(ChunkId(wanted.object)):
@@ -230,20 +232,26 @@ class DeployEndpoint:
             if isinstance(manifest, FileManifest) or content_size(manifest) != wanted.object_bytes:
                 text = "The deployment's files are not a directory of the size that it states."
                 raise CollaError("bad_deployment", text, "Deploy again.")
-        upload.missing.update((one.id, one.size) for one in missing)
+        upload.missing.update((chunk.id, chunk.size) for chunk in missing)
         return upload.missing
 
     def _check_contribution(self, owner: MemberId, wanted: ObjectId, size_bytes: int) -> None:
         """Raise `CollaError` (`no_capacity`) unless an upload fits in the contributed disk space."""
         core = self._node.core
-        stored = {one.object for one in self._node.objects.list_objects()}
+        stored = {local_object.object for local_object in self._node.objects.list_objects()}
         counted = core.holdings.contributed_objects()
         contribution = core.context.own.contribution
-        self._received = {one: size for one, size in self._received.items() if one in stored}
+        self._received = {
+            object_id: size for object_id, size in self._received.items() if object_id in stored
+        }
         limit_bytes = contribution.disk_bytes - core.holdings.bytes_given()
         if contribution.share is not None and owner != core.membership.owner_of(core.identity.node):
             limit_bytes = min(limit_bytes, contribution.share.disk_bytes)
-        others = (size for one, size in self._received.items() if one != wanted and one not in counted)
+        others = (
+            size
+            for object_id, size in self._received.items()
+            if object_id != wanted and object_id not in counted
+        )
         if size_bytes > (free_bytes := limit_bytes - sum(others)):
             raise CollaError(
                 "no_capacity",

@@ -54,14 +54,14 @@ def _describe_keys(call: ApiCall[Any]) -> dict[bytes, DeployKeyInfo]:
     target = keyed.target
     mark = keyed.mark
     return {
-        one.key: DeployKeyInfo(
-            one.key[:ID_BYTES].hex(),
-            one.name,
-            one.created_ms / 1000,
-            one.is_revoked,
-            mark.signed_ms / 1000 if mark.key == one.key else 0.0,
+        deploy_key.key: DeployKeyInfo(
+            deploy_key.key[:ID_BYTES].hex(),
+            deploy_key.name,
+            deploy_key.created_ms / 1000,
+            deploy_key.is_revoked,
+            mark.signed_ms / 1000 if mark.key == deploy_key.key else 0.0,
         )
-        for one in catalog.deploy_keys.list_keys(target)
+        for deploy_key in catalog.deploy_keys.list_keys(target)
     }
 
 
@@ -83,7 +83,9 @@ async def _create_deploy_key(call: ApiCall[DeployKeyCreateRequest]) -> DeployKey
     domains = call.core.domains
     # A domain's sign-in page always has a certificate, even if the service itself has no name there.
     own = [domains.find(host) for host in domains.list_hosts_of(service)]
-    chosen = call.body.gateway or next((one.login_host for one in (*own, *domains.list_all()) if one), "")
+    chosen = call.body.gateway or next(
+        (domain.login_host for domain in (*own, *domains.list_all()) if domain), ""
+    )
     gateway = check_gateway_url(chosen) if chosen else ""
     secret = SecretKey(os.urandom(KEY_BYTES))
     written: ServiceWritten = await call.submit(CreateDeployKey(service.id, secret.public, call.body.name))
@@ -105,10 +107,12 @@ async def _revoke_deploy_key(call: ApiCall[None]) -> ServiceChangeResponse:
     name = call.core.display_name(service)
     # Two of the owner's nodes can create keys of one name at the same time. All of them are revoked.
     keys = [
-        key for key, one in _describe_keys(call).items() if wanted in (one.id, one.name) and not one.revoked
+        key
+        for key, info in _describe_keys(call).items()
+        if wanted in (info.id, info.name) and not info.revoked
     ]
     if not keys:
         hint = f"Run `colla deploy-key ls {name}` to list its keys."
         raise CollaError("not_found", f"{name} has no valid deploy key {wanted!r}.", hint)
     written: list[ServiceWritten] = [await call.submit(RevokeDeployKey(service.id, key)) for key in keys]
-    return ServiceChangeResponse(service.id.hex(), name, min(one.copies for one in written))
+    return ServiceChangeResponse(service.id.hex(), name, min(write.copies for write in written))

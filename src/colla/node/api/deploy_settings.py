@@ -32,8 +32,14 @@ from colla.model.service_settings import (
 from colla.node.api.routes import ApiContext, NodeComponents
 
 CONSISTENCY = "volume.consistency"
-ANY, MINE, MEMBER_PREFIX, NODE_PREFIX = "any", "mine", "member:", "node:"
-"""The keywords and prefixes of a `runs_on` list."""
+ANY = "any"
+"""The keyword of a `runs_on` list that allows every node."""
+MINE = "mine"
+"""The keyword of a `runs_on` list for a member's own nodes."""
+MEMBER_PREFIX = "member:"
+"""Precedes the name of a member in a `runs_on` list."""
+NODE_PREFIX = "node:"
+"""Precedes the name of a node in a `runs_on` list."""
 
 
 def merge_request(
@@ -95,8 +101,13 @@ def merge_request(
         1 if requested.volume else replicas,
         SettingOrigins(
             asked.source,
-            tuple(sorted(flags - {*OWN_RECORD_SETTINGS, *(one for one in unset if one not in asked.flags)})),
-            tuple(one for one in asked.defaults if one not in kept),
+            tuple(
+                sorted(
+                    flags
+                    - {*OWN_RECORD_SETTINGS, *(setting for setting in unset if setting not in asked.flags)}
+                )
+            ),
+            tuple(setting for setting in asked.defaults if setting not in kept),
             origins.replicas if requested.volume else replicas_origin,
             runs_on_origin,
             origins.secrets,
@@ -115,7 +126,7 @@ def describe_changes(call: ApiContext, before: Service) -> list[SettingChange]:
     after = call.core.catalog.service(before.id) or before
     changes = list_changes(ServiceSettings.from_service(before), ServiceSettings.from_service(after))
     if before.specification.runs_on != after.specification.runs_on:
-        allowed = (" ".join(format_runs_on(call.node, one)) for one in (before, after))
+        allowed = (" ".join(format_runs_on(call.node, service)) for service in (before, after))
         changes.append(SettingChange(format_setting("runs_on"), values=" -> ".join(allowed)))
     return changes
 
@@ -126,9 +137,9 @@ def format_runs_on(node: NodeComponents, service: Service) -> tuple[str, ...]:
     runs_on = service.specification.runs_on
     if runs_on.allows_any:
         return (ANY,)
-    members = dict.fromkeys((service.owner, *(MemberId(bytes.fromhex(one)) for one in runs_on.members)))
+    members = dict.fromkeys((service.owner, *(MemberId(bytes.fromhex(member)) for member in runs_on.members)))
     names = [MEMBER_PREFIX + name if name in (ANY, MINE) else name for name in map(core.member_name, members)]
-    return (*names, *(NODE_PREFIX + core.node_name(NodeId(bytes.fromhex(one))) for one in runs_on.nodes))
+    return (*names, *(NODE_PREFIX + core.node_name(NodeId(bytes.fromhex(node))) for node in runs_on.nodes))
 
 
 async def is_update_unstarted(call: ApiContext, service: Service) -> bool:
@@ -148,6 +159,6 @@ async def is_update_unstarted(call: ApiContext, service: Service) -> bool:
         if error.code != "no_master":
             raise
         return False
-    newest = max((one.version for one in found.replicas if one.phase in SERVING), default=0)
+    newest = max((replica.version for replica in found.replicas if replica.phase in SERVING), default=0)
     is_behind = 0 < newest <= before.version and newest < service.specification.version
     return is_behind and catalog.service(service.id) == service

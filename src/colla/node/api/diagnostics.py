@@ -82,8 +82,8 @@ async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> 
     A failure of the node's own tasks is a problem for ten minutes, and then a warning.
     """
     checks = [
-        Finding("problem" if one.is_recent else "warning", "task", one.describe(), TASK_HINT)
-        for one in failures.list_failures()
+        Finding("problem" if failure.is_recent else "warning", "task", failure.describe(), TASK_HINT)
+        for failure in failures.list_failures()
     ]
     for kind, text in (await replicas.collect_environment_warnings()).items():
         hint = f"Its log is in {replicas.runtime_directory(kind)}."
@@ -201,7 +201,9 @@ class CorruptionMonitor:
         are no longer needed, and modified program files, are reported as warnings.
         """
         checks = []
-        partial = {one.object for one in objects.list_objects() if not one.complete}
+        partial = {
+            local_object.object for local_object in objects.list_objects() if not local_object.complete
+        }
         for corruption in self._corrupt_chunks:
             object_name = (
                 core.repository.describe(corruption.objects[0]) if corruption.objects else "no object"
@@ -235,10 +237,10 @@ def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[Findi
         only: The one service to report on, or None for all.
     """
     warnings = []
-    for service in (one for one in core.catalog.services() if only in (None, one.id)):
+    for service in (listed for listed in core.catalog.services() if only in (None, listed.id)):
         name = core.display_name(service)
         warnings += _list_unapproved_hosts(core, service)
-        lost_domains = [one for one in service.lost_domains if core.domains.find(one) is None]
+        lost_domains = [domain for domain in service.lost_domains if core.domains.find(domain) is None]
         for lost in (*(() if service.has_short_name else (service.name,)), *lost_domains):
             is_domain = lost in lost_domains
             holder = core.catalog.by_domain(lost) if is_domain else core.catalog.by_name(lost)

@@ -48,7 +48,7 @@ routes = RouteTable()
 @routes.get("domains", dashboard="read")
 async def _list_domains(call: ApiCall[None]) -> tuple[DomainInfo, ...]:
     """List the domains that the group serves over HTTPS."""
-    return tuple(describe_domain(call.core, one) for one in call.core.domains.list_all())
+    return tuple(describe_domain(call.core, domain) for domain in call.core.domains.list_all())
 
 
 @routes.post("domains", *_CHANGE_ERRORS, dashboard="write")
@@ -62,9 +62,11 @@ async def _add_domain(call: ApiCall[DomainAddRequest]) -> DomainChangeResponse:
     domain = call.core.domains.find(name)
     if domain is None or domain.name != name:
         domain = GroupDomain(name, call.core.context.require_member(), DomainSettings())
-    removed = [call.resolve_node(one) for one in body.removed_gateways]
+    removed = [call.resolve_node(gateway) for gateway in body.removed_gateways]
     # Nodes that have left the group make room, and the core remembers them as former gateways.
-    kept = [one.node for one in call.core.domains.list_gateways(domain) if one.node not in removed]
+    kept = [
+        gateway.node for gateway in call.core.domains.list_gateways(domain) if gateway.node not in removed
+    ]
     settings = replace(
         domain.settings,
         gateways=tuple(dict.fromkeys((*kept, *map(call.resolve_node, body.gateways)))),
@@ -83,7 +85,9 @@ async def _add_domain(call: ApiCall[DomainAddRequest]) -> DomainChangeResponse:
     except CollaError:
         if added:
             local.update(
-                entered_servers=tuple(one for one in local.current.entered_servers if one not in added)
+                entered_servers=tuple(
+                    server for server in local.current.entered_servers if server not in added
+                )
             )
         raise
 
@@ -149,9 +153,9 @@ async def _bind_host(call: ApiCall[HostBindRequest]) -> DomainChangeResponse:
         raise CollaError("bad_domain", f"No certificate can be issued for {host}.", "Use hyphens instead.")
     call.core.domains.check_claims([host], service.id)
     others = [
-        one
-        for one in domain.settings.hosts
-        if one.host != host and not call.core.catalog.is_removed(one.service)
+        binding
+        for binding in domain.settings.hosts
+        if binding.host != host and not call.core.catalog.is_removed(binding.service)
     ]
     settings = replace(domain.settings, hosts=(*others, HostBinding(host, service.id)))
     return await change_domain(call, replace(domain, settings=settings))
@@ -161,7 +165,7 @@ async def _bind_host(call: ApiCall[HostBindRequest]) -> DomainChangeResponse:
 async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
     """Undo the binding of a host name to a service."""
     host, domain = _resolve_host(call, call.path["name"])
-    others = tuple(one for one in domain.settings.hosts if one.host != host)
+    others = tuple(binding for binding in domain.settings.hosts if binding.host != host)
     if others == domain.settings.hosts:
         hint = "Run `colla domain ls` to list the host names."
         if (holder := call.core.domains.find_service(host)) is not None:
@@ -176,20 +180,31 @@ async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeRespon
     domain = require_domain(call.core, call.path["name"])
     (number, protocol) = _parse_port(call.body.port)
     service = call.require_service(call.body.service)
-    public = [one for one in list_public_ports(service.specification) if one.protocol == protocol]
-    target = call.body.target or (public[0].number if len(public) == 1 else number if public else 0)
+    public = [
+        candidate for candidate in list_public_ports(service.specification) if candidate.protocol == protocol
+    ]
+    if call.body.target:
+        target = call.body.target
+    elif len(public) == 1:
+        target = public[0].number
+    else:
+        target = number if public else 0
     port = PublicPort(number, protocol, service.id, target)
     if port.is_reserved:
         raise CollaError("bad_option", f"Gateways need port {number} themselves.", "Choose another port.")
     find_target(service, port)
     for other in call.core.domains.list_all():
-        for one in other.settings.ports:
-            holder = call.core.catalog.service(one.service)
-            if one.label == port.label and holder and (other.name, holder.id) != (domain.name, service.id):
+        for published in other.settings.ports:
+            holder = call.core.catalog.service(published.service)
+            if (
+                published.label == port.label
+                and holder
+                and (other.name, holder.id) != (domain.name, service.id)
+            ):
                 message = f"Port {port.label} of {other.name} already leads to {holder.name}."
                 hint = f"Choose another port, or run `colla domain unbind {other.name}:{port.label}`."
                 raise CollaError("port_in_use", message, hint)
-    ports = (*(one for one in domain.settings.ports if one.label != port.label), port)
+    ports = (*(published for published in domain.settings.ports if published.label != port.label), port)
     return await change_domain(call, replace(domain, settings=replace(domain.settings, ports=ports)))
 
 
@@ -198,7 +213,7 @@ async def _unpublish_port(call: ApiCall[None]) -> DomainChangeResponse:
     """Close a published port, given as `NUMBER-tcp` or `NUMBER-udp`, and end its connections."""
     domain = require_domain(call.core, call.path["name"])
     wanted = _parse_port(call.path["port"].replace("-", "/"))
-    ports = tuple(one for one in domain.settings.ports if (one.number, one.protocol) != wanted)
+    ports = tuple(port for port in domain.settings.ports if (port.number, port.protocol) != wanted)
     if ports == domain.settings.ports:
         message = f"{domain.name} does not publish port {wanted[0]}/{wanted[1]}."
         raise CollaError("not_found", message, "Run `colla domain ls` to list its ports.")
@@ -256,18 +271,18 @@ def _check_directory(url: str) -> str:
 def describe_domain(core: Core, domain: GroupDomain) -> DomainInfo:
     """Return what this node knows about a domain, without any network request."""
     registry = core.domains
-    serving = [one.node for one in registry.list_serving(domain, now())]
+    serving = [gateway.node for gateway in registry.list_serving(domain, now())]
     gateways = []
-    for one in registry.list_gateways(domain):
+    for gateway in registry.list_gateways(domain):
         steps = (
-            (one.is_online, "offline"),
-            (one.consents, "no-consent"),
-            (one.is_listening, "not-listening"),
-            (bool(one.addresses), "no-address"),
-            (one.node in serving, "no-certificate"),
+            (gateway.is_online, "offline"),
+            (gateway.consents, "no-consent"),
+            (gateway.is_listening, "not-listening"),
+            (bool(gateway.addresses), "no-address"),
+            (gateway.node in serving, "no-certificate"),
         )
         status = next((status for is_done, status in steps if not is_done), "serving")
-        gateways.append(DomainGatewayInfo(core.node_name(one.node), status, one.addresses))
+        gateways.append(DomainGatewayInfo(core.node_name(gateway.node), status, gateway.addresses))
     return DomainInfo(
         domain.name,
         core.member_name(domain.owner),
@@ -276,7 +291,7 @@ def describe_domain(core: Core, domain: GroupDomain) -> DomainInfo:
         tuple(gateways),
         {host: core.display_name(service) for host, service in registry.list_hosts(domain).items()},
         {
-            one.label: core.display_name(service) if (service := core.catalog.service(one.service)) else "?"
-            for one in domain.settings.ports
+            port.label: core.display_name(service) if (service := core.catalog.service(port.service)) else "?"
+            for port in domain.settings.ports
         },
     )

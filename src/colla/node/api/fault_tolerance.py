@@ -31,7 +31,7 @@ async def _forecast_node_failure(call: ApiCall[None]) -> tuple[FailureForecastIn
     """Predict what would happen to the services that depend on a node if that node failed now."""
     name = call.core.node_name(call.resolve_node(call.path["name"]))
     reports = await assess_fault_tolerance(call.node)
-    return tuple(one.forecasts[name] for one in reports if name in one.forecasts)
+    return tuple(report.forecasts[name] for report in reports if name in report.forecasts)
 
 
 @routes.get("node/absence")
@@ -40,9 +40,11 @@ async def _describe_absence(call: ApiCall[AbsenceQuery]) -> tuple[Finding, ...]:
     core = call.core
     observed = await observe_group(call.node)
     findings = []
-    for one in forecast_ignoring_uses(core.context, observed, core.identity.node):
-        effect = describe_absence(core, one, observed.volumes.get(one.service), call.body.stays_online)
-        if effect and (service := core.catalog.service(one.service)):
+    for forecast in forecast_ignoring_uses(core.context, observed, core.identity.node):
+        effect = describe_absence(
+            core, forecast, observed.volumes.get(forecast.service), call.body.stays_online
+        )
+        if effect and (service := core.catalog.service(forecast.service)):
             name = core.display_name(service)
             findings.append(warn_about_service(name, "node_needed", f"Without this node, {name} {effect}."))
     return tuple(findings)
@@ -52,23 +54,29 @@ def list_dependencies(node: NodeComponents) -> tuple[NodeDependency, ...]:
     """Return the nodes on which the local member's alerts and backups depend, and the phones on a LAN."""
     core = node.core
     found = [*_find_alert_dependency(core), *_list_backup_dependencies(node)]
-    if any(one.state == "valid" for one in core.access_tokens.list_all(now())):
+    if any(token.state == "valid" for token in core.access_tokens.list_all(now())):
         # A phone knows one address, so a second gateway on the LAN does not help it.
         found += (
             NodeDependency(
-                "phones", (core.node_name(one.node),), "phones that use its address would lose access"
+                "phones", (core.node_name(entry.node),), "phones that use its address would lose access"
             )
-            for one in filter(None, map(core.presence.entry, core.presence.present()))
-            if one.announcement.contribution.gateway.startswith(f"{LAN_ADDRESS}:")
+            for entry in filter(None, map(core.presence.entry, core.presence.present()))
+            if entry.announcement.contribution.gateway.startswith(f"{LAN_ADDRESS}:")
         )
     return tuple(found)
 
 
 def _find_alert_dependency(core: Core) -> Iterator[NodeDependency]:
-    subscriptions = [describe_subscription(core, one) for one in core.subscriptions.list_own()]
-    alerting = [one for one in subscriptions if not one.heartbeat]
-    if ready := sorted({at.node for one in alerting for at in one.senders if at.state == "ready"}):
-        fixes = [fix for one in alerting for finding in one.findings for fix in finding.fixes]
+    subscriptions = [
+        describe_subscription(core, subscription) for subscription in core.subscriptions.list_own()
+    ]
+    alerting = [subscription for subscription in subscriptions if not subscription.heartbeat]
+    if ready := sorted(
+        {at.node for subscription in alerting for at in subscription.senders if at.state == "ready"}
+    ):
+        fixes = [
+            fix for subscription in alerting for finding in subscription.findings for fix in finding.fixes
+        ]
         yield NodeDependency("alerts", tuple(ready), "no alert would be sent", tuple(fixes[:1]))
 
 
@@ -76,13 +84,16 @@ def _list_backup_dependencies(node: NodeComponents) -> Iterator[NodeDependency]:
     """Yield the member's online nodes, of which any can make backups, and each node that stores some."""
     core = node.core
     me = node.core.membership.owner_of(node.core.identity.node)
-    if not (schedules := [one for one in node.backups.list_schedules() if one.interval_s]):
+    if not (schedules := [schedule for schedule in node.backups.list_schedules() if schedule.interval_s]):
         return
-    online = {core.node_name(one): core.membership.owner_of(one) for one in core.presence.present()}
+    online = {
+        core.node_name(node_id): core.membership.owner_of(node_id) for node_id in core.presence.present()
+    }
     own = tuple(sorted(name for name, owner in online.items() if owner == me))
-    yield NodeDependency("backups", own, "backups would stop", (Fix("invite_own_node"),) * (len(own) == 1))
+    fixes = (Fix("invite_own_node"),) if len(own) == 1 else ()
+    yield NodeDependency("backups", own, "backups would stop", fixes)
     for name in sorted(online):
-        stored = [one.service for one in schedules if one.repository == f"node:{name}"]
+        stored = [schedule.service for schedule in schedules if schedule.repository == f"node:{name}"]
         if stored and (name,) != own:
             yield NodeDependency(
                 "backups", (name,), f"the backups of {format_names(stored, 'apps')} would stop"

@@ -81,18 +81,22 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     own, reports = await asyncio.gather(
         list_findings(call, services), describe_fault_tolerance(call.node, observed)
     )
-    findings = [*own, *(one for report in reports for one in report.findings)]
-    explained = [one.service for one in findings if one.code in CAUSE_CODES]
-    risks = {one.name: one for one in list_risks(core, observed, reports).values()}
-    states = {one.name: "unknown" if one.active else "inactive" for one in services}
-    states |= {one.service: _classify(one) for one in reports}
-    states |= {name: "down" for name, one in risks.items() if one.effect == "down"}
-    reported = [one.service for one in reports]
-    states |= {one.name: "starting" for one in services if one.is_starting and one.name not in reported}
+    findings = [*own, *(finding for report in reports for finding in report.findings)]
+    explained = [finding.service for finding in findings if finding.code in CAUSE_CODES]
+    risks = {risk.name: risk for risk in list_risks(core, observed, reports).values()}
+    states = {service.name: "unknown" if service.active else "inactive" for service in services}
+    states |= {report.service: _classify(report) for report in reports}
+    states |= {name: "down" for name, risk in risks.items() if risk.effect == "down"}
+    reported = [report.service for report in reports]
+    states |= {
+        service.name: "starting"
+        for service in services
+        if service.is_starting and service.name not in reported
+    }
     unexplained = [
-        one for name, one in risks.items() if name not in explained and states.get(name) != "starting"
+        risk for name, risk in risks.items() if name not in explained and states.get(name) != "starting"
     ]
-    shown = [one for one in findings if not is_redundant(one, risks.get(one.service))]
+    shown = [finding for finding in findings if not is_redundant(finding, risks.get(finding.service))]
     causes = group_by_cause(core.context, observed, unexplained)
     # Why this node is cut off is said once, together with its effect on the services if it has any.
     stated = [cause.code for cause in causes if cause.code in OFFLINE_CAUSES]
@@ -100,10 +104,10 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     relayed = describe_relayed_links(core.context, observed)
     if relayed is not None and not any(cause.code == "relay_needed" for cause in causes):
         causes.append(relayed)
-    causes.sort(key=lambda one: (URGENCY.index(one.status), one.code not in CAUSE_CODES))
+    causes.sort(key=lambda cause: (URGENCY.index(cause.status), cause.code not in CAUSE_CODES))
     here = core.node_name(core.identity.node)
     return HealthResponse(
-        tuple(_localize(one, here) for one in causes),
+        tuple(_localize(cause, here) for cause in causes),
         tuple(ServiceSafety(name, *SAFETY_TEXTS[state]) for name, state in sorted(states.items())),
         reports,
         list_dependencies(call.node),
@@ -120,10 +124,10 @@ def is_redundant(finding: Finding, risk: ServiceAtRisk | None) -> bool:
 
 def _classify(report: FaultToleranceInfo) -> str:
     """Return the key in `SAFETY_TEXTS` for a running service."""
-    codes = [one.code for one in report.findings]
+    codes = [finding.code for finding in report.findings]
     if report.outcome != "survives":
         return "single_disk" if report.outcome == "stops" and "single_disk" in codes else report.outcome
-    if any(one.data_loss not in ("", "none") for one in report.forecasts.values()):
+    if any(forecast.data_loss not in ("", "none") for forecast in report.forecasts.values()):
         return "lossy"
     if "relay_needed" in codes:
         return "relay_needed"
@@ -133,20 +137,25 @@ def _classify(report: FaultToleranceInfo) -> str:
 def merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:
     """Yield each finding once, and one finding for those that differ only in their service."""
     groups: dict[object, list[Finding]] = {}
-    for one in dict.fromkeys(findings):
-        key = (one.status, one.code, one.hint, tuple(replace(fix, service="") for fix in one.fixes))
-        groups.setdefault(key if one.code in SHARED_TEXTS else one, []).append(one)
+    for finding in dict.fromkeys(findings):
+        key = (
+            finding.status,
+            finding.code,
+            finding.hint,
+            tuple(replace(fix, service="") for fix in finding.fixes),
+        )
+        groups.setdefault(key if finding.code in SHARED_TEXTS else finding, []).append(finding)
     for group in groups.values():
-        first = min(group, key=lambda one: one.service)
-        names = tuple(sorted({one.service for one in group if one.service}))
+        first = min(group, key=lambda finding: finding.service)
+        names = tuple(sorted({finding.service for finding in group if finding.service}))
         if len(names) > 1:
             text = SHARED_TEXTS[first.code].format(format_names(names, "apps"))
             yield replace(first, text=text, service="", services=names)
         else:
-            yield from (replace(one, services=names) for one in group)
+            yield from (replace(finding, services=names) for finding in group)
 
 
 def _localize(finding: Finding, here: str) -> Finding:
     """Return the finding with the fixes for the node `here` marked as being for the caller's node."""
-    fixes = tuple(replace(one, node="") if one.node == here else one for one in finding.fixes)
+    fixes = tuple(replace(fix, node="") if fix.node == here else fix for fix in finding.fixes)
     return replace(finding, fixes=fixes)

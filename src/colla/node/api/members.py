@@ -70,6 +70,7 @@ from colla.node.install.upgrades.report import (
     describe_upgrade,
     list_upgrade_warnings,
 )
+from colla.node.links import PathInfo
 from colla.node.runner import boot_to_unix_s, now
 
 JOIN_TOKEN_ID_HEX = 16
@@ -109,7 +110,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *list_unsent_write_warnings(core),
         *secret_rotation_warnings(core),
         *list_name_conflicts(core),
-        *(finding for one in node.backups.list_schedules() for finding in one.findings),
+        *(finding for schedule in node.backups.list_schedules() for finding in schedule.findings),
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *list_network_warnings(node),
         *warn_about_missing_links(core),
@@ -225,6 +226,14 @@ def list_nodes(node: NodeComponents) -> tuple[NodeSummary, ...]:
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
+def _describe_path(path: PathInfo | None) -> str:
+    if path is None:
+        return ""
+    if path.direct:
+        return "direct"
+    return "forwarded" if path.forwarded else "relayed"
+
+
 def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
     core = node.core
     entry = core.presence.entry(info.id)
@@ -254,13 +263,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
         disk_bytes=contribution.disk_bytes,
         labels={key: value for key, value in contribution.labels if not key.startswith("colla.")},
         site=contribution.site,
-        path=""
-        if path is None
-        else "direct"
-        if path.direct
-        else "forwarded"
-        if path.forwarded
-        else "relayed",
+        path=_describe_path(path),
         forwarder=core.node_name(path.forwarder) if path is not None and path.forwarder else "",
         rtt_ms=float(path.rtt_ms) if path is not None else 0.0,
         platform=entry.announcement.platform.name if entry is not None else "",
@@ -454,7 +457,7 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> GroupChang
     findings = await warn_about_transfer(call, service, owner)
     changed: GroupChanged = await call.submit(TransferService(service.id, owner))
     transferred = core.catalog.service(service.id) or service
-    before, after = (core.problems.find_backup_deadline(one, now()) for one in (service, transferred))
+    before, after = (core.problems.find_backup_deadline(state, now()) for state in (service, transferred))
     if not (before and before.interval_s) or (after and after.interval_s):
         return GroupChangeResponse(changed.copies, findings)
     name = core.display_name(transferred)

@@ -125,7 +125,7 @@ async def _follow_messages(call: ApiCall[MessagesQuery]) -> AsyncIterator[Messag
 async def _mark_read(call: ApiCall[MarkReadRequest]) -> MarkReadResponse:
     """Mark messages as read and send read receipts to their senders."""
     marked: MarkedRead = await call.submit(
-        MarkRead(tuple(_parse_message_id(one) for one in call.body.messages))
+        MarkRead(tuple(_parse_message_id(message_id) for message_id in call.body.messages))
     )
     return MarkReadResponse(marked.count)
 
@@ -280,9 +280,11 @@ def _describe_member_presence(
         last_seen_s=time.time() if online else seen_s,
         online_nodes=tuple(sorted(info.name for info in online)),
         offline_nodes=tuple(sorted(info.name for info in member_nodes if info not in online)),
-        cpus=sum(each.cpus for each in contributions if not each.paused),
-        memory_bytes=sum(each.memory_bytes for each in contributions if not each.paused),
-        disk_bytes=sum(each.disk_bytes for each in contributions if not each.paused),
+        cpus=sum(contribution.cpus for contribution in contributions if not contribution.paused),
+        memory_bytes=sum(
+            contribution.memory_bytes for contribution in contributions if not contribution.paused
+        ),
+        disk_bytes=sum(contribution.disk_bytes for contribution in contributions if not contribution.paused),
         environments=tuple(sorted(dict.fromkeys(kinds))),
     )
 

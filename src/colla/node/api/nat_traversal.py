@@ -130,7 +130,9 @@ def advise_joiner(node: NodeComponents) -> str:
 
 def explain_no_response(join_token: JoinTokenPayload, own_addresses: Iterable[str]) -> str:
     """Return the likely cause why the addresses in an invite do not respond to a node at `own_addresses`."""
-    their_versions = _public_ip_versions(one for each in join_token.contacts for one in each.addresses)
+    their_versions = _public_ip_versions(
+        address for contact in join_token.contacts for address in contact.addresses
+    )
     our_versions = _public_ip_versions(own_addresses)
     if join_token.reachable:
         return (
@@ -158,7 +160,9 @@ def check_reachability(node: NodeComponents) -> Finding:
     configured_address = node.core.contribution.address
     opening = node.port_mapper.mapping
     public_addresses = [
-        one for one in node.links.my_addresses() if is_public_ip(one.rpartition(":")[0].strip("[]"))
+        address
+        for address in node.links.my_addresses()
+        if is_public_ip(address.rpartition(":")[0].strip("[]"))
     ]
     if node.links.is_reachable():
         if configured_address:
@@ -207,7 +211,7 @@ def check_reachability(node: NodeComponents) -> Finding:
 def list_member_relays(node: NodeComponents) -> list[str]:
     """Return the URLs of the relays that online nodes of the group contribute."""
     presence = node.core.presence
-    entries = [entry for one in presence.present() if (entry := presence.entry(one)) is not None]
+    entries = [entry for node_id in presence.present() if (entry := presence.entry(node_id)) is not None]
     return [relay for entry in entries if (relay := entry.announcement.contribution.relay)]
 
 

@@ -120,7 +120,9 @@ async def _list_objects(call: ApiCall[ObjectListQuery]) -> tuple[NamedObjectInfo
 
 def _select_listed_version(entry: ObjectNameEntry) -> ObjectNameVersion | None:
     """Return the version to list: the current one or, if that is a removal, a conflicting write."""
-    return next((one for one in (entry.current, *entry.conflicts) if one.binding is not None), None)
+    return next(
+        (version for version in (entry.current, *entry.conflicts) if version.binding is not None), None
+    )
 
 
 def _describe_object(
@@ -145,7 +147,7 @@ def _describe_object(
         copies=sum(node in repositories for node in holders),
         desired_copies=min(call.core.config.copies.copies, len(repositories)),
         encrypted=encryption is not None or named.service_key is not None,
-        encrypted_for=tuple(call.core.member_name(one) for one in encryption.members)
+        encrypted_for=tuple(call.core.member_name(member) for member in encryption.members)
         if encryption is not None
         else (),
         readable=call.node.files.can_decrypt(version),
@@ -163,7 +165,7 @@ async def _list_versions(call: ApiCall[ObjectVersionsQuery]) -> tuple[ObjectVers
         *(("earlier", version) for version in entry.earlier),
     ]
     holders_by_object = await call.node.files.find_holders(
-        [one.object for _, one in labeled_versions if one.binding is not None]
+        [version.object for _, version in labeled_versions if version.binding is not None]
     )
     reports = []
     for status, version in labeled_versions:
@@ -218,7 +220,11 @@ async def _check_objects(call: ApiCall[ObjectCheckRequest]) -> ObjectCheckRespon
 async def _list_transfers(call: ApiCall[None]) -> tuple[TransferInfo, ...]:
     """List the uploads, downloads and checks in progress on this node."""
     running = call.node.files.transfers.running()
-    return tuple(_describe_transfer(call, one, name) for one in running for name in (one.id, *one.alias_ids))
+    return tuple(
+        _describe_transfer(call, transfer, name)
+        for transfer in running
+        for name in (transfer.id, *transfer.alias_ids)
+    )
 
 
 def _describe_transfer(call: ApiCall[Any], active: ObjectTransfer, name: str) -> TransferInfo:
@@ -276,4 +282,6 @@ def parse_absolute_path(text: str) -> Path:
 
 
 def _parse_expected_object(text: str | None) -> ObjectId | None:
-    return None if text is None else parse_object_id(text) if text else NO_OBJECT
+    if text is None:
+        return None
+    return parse_object_id(text) if text else NO_OBJECT

@@ -70,7 +70,9 @@ def _build_member_request(call: ApiCall[RemovalRequest]) -> RemoveMember:
     roster = call.core.membership.roster
     body = call.body
     name = call.path["name"]
-    former = (one for one in roster.former_members if name in (roster.unique_names[one], one.hex()))
+    former = (
+        member for member in roster.former_members if name in (roster.unique_names[member], member.hex())
+    )
     member = next(former, None) or call.resolve_member(name)
     return RemoveMember(member, body.reason, body.with_invited, _resolve_kept(call))
 
@@ -91,7 +93,7 @@ def _resolve_kept(call: ApiCall[Any]) -> tuple[NodeId, ...]:
 def _resolve_any_node(call: ApiCall[Any], name: str) -> NodeId:
     """Return a current or former node, so that an attacker cannot escape a removal by leaving first."""
     roster = call.core.membership.roster
-    former = (one for one in roster.former_nodes if name in (roster.unique_names.get(one), one.hex()))
+    former = (node for node in roster.former_nodes if name in (roster.unique_names.get(node), node.hex()))
     return next(former, None) or call.resolve_node(name)
 
 
@@ -156,19 +158,19 @@ def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
 def _list_affected_members(core: Core, scope: RemovalScope) -> list[MemberId]:
     """Return the members who stay, but for whom one of the removed nodes could act."""
     return [
-        one.id
-        for one in core.membership.members()
-        if one.id not in scope.members
-        and any(node in scope.nodes for node in core.membership.nodes_of(one.id))
+        member.id
+        for member in core.membership.members()
+        if member.id not in scope.members
+        and any(node in scope.nodes for node in core.membership.nodes_of(member.id))
     ]
 
 
 def _list_people(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     """Yield the members who owe their membership or role to the removed nodes, and the nodes that stay."""
     roster = core.membership.roster
-    for info in (roster.members[one] for one in scope.invited):
+    for info in (roster.members[member_id] for member_id in scope.invited):
         yield RemovalItem("member", info.name, f"the {info.role} {info.name}, whom it invited")
-    for name in (roster.nodes[one].name for one in scope.out_of_reach):
+    for name in (roster.nodes[node_id].name for node_id in scope.out_of_reach):
         yield RemovalItem(
             "node", name, f"the node {name}, which it added and only an administrator can remove"
         )
@@ -180,7 +182,9 @@ def _list_people(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     # A thief can rename nodes, so the name alone does not show that the right one is removed.
     for member in _list_affected_members(core, scope):
         left = [
-            one.name for one in roster.nodes.values() if one.member == member and one.id not in scope.nodes
+            node.name
+            for node in roster.nodes.values()
+            if node.member == member and node.id not in scope.nodes
         ]
         name = core.member_name(member)
         yield RemovalItem(
@@ -194,7 +198,11 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     def list_written(topic: str, *kinds: str) -> list[bytes]:
         # Overwritten records count too, because a later change carries most settings forward.
         records = core.record_set.all_records(topic)
-        return [one.key.subject for one in records if one.key.kind in kinds and one.log.node in scope.nodes]
+        return [
+            record.key.subject
+            for record in records
+            if record.key.kind in kinds and record.log.node in scope.nodes
+        ]
 
     changed = list_written(TOPIC_CATALOG, *SERVICE_CHANGE_KINDS)
     affected = _list_affected_members(core, scope)
@@ -212,10 +220,14 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
                 yield RemovalItem("backup", name, f"the backup plan of {core.member_name(member)} for {name}")
     changed = list_written(TOPIC_DOMAINS, KIND_OWNER, KIND_SETTINGS)
     for domain in core.domains.list_all():
-        if hash_name(domain.name) in changed or any(one in scope.nodes for one in domain.settings.gateways):
+        if hash_name(domain.name) in changed or any(
+            gateway in scope.nodes for gateway in domain.settings.gateways
+        ):
             yield RemovalItem("domain", domain.name, f"the domain {domain.name}, which it changed or served")
     changed = list_written(TOPIC_ALERTS, KIND_SUBSCRIPTION)
-    for one in core.subscriptions.list_all():
-        if one.member not in scope.members and (one.id in changed or one.member in affected):
-            text = f"the alert address {one.options.name} of {core.member_name(one.member)}"
-            yield RemovalItem("alert", one.options.name, text)
+    for subscription in core.subscriptions.list_all():
+        if subscription.member not in scope.members and (
+            subscription.id in changed or subscription.member in affected
+        ):
+            text = f"the alert address {subscription.options.name} of {core.member_name(subscription.member)}"
+            yield RemovalItem("alert", subscription.options.name, text)

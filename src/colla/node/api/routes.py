@@ -578,7 +578,7 @@ def _describe_operation(
     if route.request_type is not None and route.reads_query:
         parameters += _describe_query(components[route.request_type.__name__])
     elif route.request_type is not None:
-        needed = any(one.required for one in msgspec.structs.fields(route.request_type))
+        needed = any(field.required for field in msgspec.structs.fields(route.request_type))
         content = {"application/json": {"schema": schema_of[str(route.request_type)]}}
         operation["requestBody"] = {"required": needed, "content": content}
     if parameters:
@@ -595,7 +595,8 @@ def _describe_errors(route: ApiRoute[Any, Any], schema: dict[str, Any]) -> dict[
             codes[status].append(code)
     content = {"application/json": {"schema": schema}}
     named = {
-        status: {"description": ", ".join(each), "content": content} for status, each in sorted(codes.items())
+        status: {"description": ", ".join(status_codes), "content": content}
+        for status, status_codes in sorted(codes.items())
     }
     return {**named, "default": {"description": "Any other error", "content": content}}
 
@@ -603,6 +604,6 @@ def _describe_errors(route: ApiRoute[Any, Any], schema: dict[str, Any]) -> dict[
 def _describe_query(schema: dict[str, Any]) -> list[dict[str, Any]]:
     required = schema.get("required", ())
     return [
-        {"name": name, "in": "query", "required": name in required, "schema": each}
-        for name, each in schema["properties"].items()
+        {"name": name, "in": "query", "required": name in required, "schema": property_schema}
+        for name, property_schema in schema["properties"].items()
     ]

@@ -119,8 +119,10 @@ STATIC_ENVIRONMENT: Final = "static"
 """The environment kind that only serves files and therefore cannot use secrets."""
 PLACEMENT_CHECK_NODES_MAX: Final = 32
 """The placement check is skipped in groups with more executors than this."""
-EXECUTOR_WAIT_S, EXECUTOR_POLL_S = 3.0, 0.05
+EXECUTOR_WAIT_S = 3.0
 """How long the placement check waits for an executor. A node that just started knows of no online nodes."""
+EXECUTOR_POLL_S = 0.05
+"""How often the placement check looks for an executor while it waits."""
 
 routes = RouteTable()
 _SERVICE_WRITE_ERRORS = ("not_found", "not_owner", "no_effect", *WRITE_ERRORS)
@@ -151,7 +153,9 @@ async def list_services(call: ApiContext) -> tuple[ServiceInfo, ...]:
         # Look up the locations of services that this node does not watch yet.
         if service.active and not core.user.is_watching(service.id):
             await _refresh_locations(call, service)
-    reports = [_describe_service(call.node, one) for one in core.catalog.services() if not one.trashed_ms]
+    reports = [
+        _describe_service(call.node, service) for service in core.catalog.services() if not service.trashed_ms
+    ]
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
@@ -297,10 +301,10 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         history=found.history,
         findings=await _check_volume(call, service, status) if status else (),
         failures=await _collect_failures(call, service, found),
-        serving_versions=tuple(one.version for one in found.replicas if one.phase in SERVING),
+        serving_versions=tuple(replica.version for replica in found.replicas if replica.phase in SERVING),
         advice=advice,
         missing_links=tuple(
-            (core.node_name(one), core.node_name(other)) for one, other in core.presence.missing_links()
+            (core.node_name(node), core.node_name(other)) for node, other in core.presence.missing_links()
         ),
         fault_tolerance=tolerance,
     )
@@ -320,8 +324,8 @@ async def _check_volume(call: ApiCall[Any], service: Service, status: VolumeStat
 
 
 def _list_task_failures(call: ApiCall[Any]) -> list[Finding]:
-    recent = [one for one in call.node.task_failures.list_failures() if one.is_recent]
-    return [Finding("problem", "task", one.describe(), fixes=(Fix("run_doctor"),)) for one in recent]
+    recent = [failure for failure in call.node.task_failures.list_failures() if failure.is_recent]
+    return [Finding("problem", "task", failure.describe(), fixes=(Fix("run_doctor"),)) for failure in recent]
 
 
 async def _address_advice(call: ApiCall[Any], service: Service) -> tuple[Finding, ...]:
@@ -341,13 +345,18 @@ async def _collect_failures(
     call: ApiCall[Any], service: Service, found: PlacementExplanation
 ) -> tuple[ReplicaFailureInfo, ...]:
     """Ask the nodes on which the master saw replicas fail for the details of those failures."""
-    nodes = [one.node for one, _ in found.failed if call.core.context.may_run(one.node, service.id)]
+    nodes = [
+        replica.node for replica, _ in found.failed if call.core.context.may_run(replica.node, service.id)
+    ]
     exits = await call.node.replica_rpc.fetch_failures(service.id, nodes) if nodes else {}
     reports = []
     for replica, age_s in found.failed:
         known = exits.get(replica.node, [])
-        known = known if any(one.replica == replica.id for one in known) else []
-        failures = [(age_s + known[-1].at_s - one.at_s, one.text, one.lines, one.code) for one in known]
+        known = known if any(failure.replica == replica.id for failure in known) else []
+        failures = [
+            (age_s + known[-1].at_s - failure.at_s, failure.text, failure.lines, failure.code)
+            for failure in known
+        ]
         name = call.core.node_name(replica.node)
         for ago_s, text, lines, code in failures or [
             (age_s, replica.detail, (), replica.failure or "failed")
@@ -394,7 +403,7 @@ async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None
             return PolicyRefusal("no_answer", "it has just gone offline")
         contributed = entry.announcement.contribution
         member = core.membership.owner_of(node) or me
-        runs_replica = any(one.node == node for one in core.user.locations(service))
+        runs_replica = any(location.node == node for location in core.user.locations(service))
         # Use the contributed environments instead of the running ones, because one may still be starting.
         candidate = PlacementCandidate(
             node,
@@ -434,8 +443,8 @@ async def _stream_logs(call: ApiCall[LogsQuery]) -> AsyncIterator[ServiceLogLine
         with contextlib.suppress(CollaError):  # Without a master, query only the known replicas.
             found: PlacementExplanation = await call.submit(ExplainService(service.id))
             executors = call.core.context.executors_for(service.id)
-            unready = [one.node for one in found.replicas if one.node in executors]
-            failed += [one.node for one, _ in found.failed if one.node in executors]
+            unready = [replica.node for replica in found.replicas if replica.node in executors]
+            failed += [replica.node for replica, _ in found.failed if replica.node in executors]
     lines = call.body.tail
     follow = call.body.follow
     async for line in call.node.replica_rpc.stream_logs(
@@ -461,10 +470,11 @@ async def choose_command_node(call: ApiCall[Any], service: Service, node_name: s
         if node_name:
             raise CollaError("service_down", error.message, error.hint) from None
         has_earlier = call.core.catalog.previous_specification(service.id) is not None
-        hint = (
-            f"Run `colla why {name}` to see why. "
-            + f"If an update broke it, run `colla rollback {name}`. " * has_earlier
-            + 'To run a command before the service starts, write release = "COMMAND" in its colla.toml and '
+        hint = f"Run `colla why {name}` to see why. "
+        if has_earlier:
+            hint += f"If an update broke it, run `colla rollback {name}`. "
+        hint += (
+            'To run a command before the service starts, write release = "COMMAND" in its colla.toml and '
             "deploy it."
         )
         text = f"{name} has no running replica, and a command runs only in one."
@@ -541,7 +551,7 @@ async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChange
     if existing is not None and existing.owner != core.membership.owner_of(core.identity.node):
         existing = None
     listed = existing.specification.domains if existing else ()
-    added = [one for one in specification.domains if one not in listed]
+    added = [domain for domain in specification.domains if domain not in listed]
     core.domains.check_claims(added, existing.id if existing else None)
     specification = msgspec.structs.replace(
         specification, volume=_merge_volume_spec(call, body, specification, existing)
@@ -584,7 +594,7 @@ async def _add_single_sign_on_secrets(
     """Return the deploy's secrets, with those that single sign-on needs."""
     values = body.secrets
     if settings.specification.oidc_redirects:
-        stored = [one.name for one in existing.secrets] if existing else []
+        stored = [secret.name for secret in existing.secrets] if existing else []
         kept = [name for name in stored if SECRET_PREFIX + name not in body.unset]
         values = values | await generate_oidc_secrets([*kept, *values])
     return values
@@ -613,9 +623,9 @@ async def _update_service(
     written = ServiceWritten(existing.id, 1)
     findings = list[Finding]()
     stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
-    unset = [one.name for one in existing.secrets if SECRET_PREFIX + one.name in body.unset]
-    values = {key: one for key, one in secrets.items() if stored.get(key) != one or key in unset}
-    removed = tuple(one for one in unset if one not in values)
+    unset = [secret.name for secret in existing.secrets if SECRET_PREFIX + secret.name in body.unset]
+    values = {key: value for key, value in secrets.items() if stored.get(key) != value or key in unset}
+    removed = tuple(key for key in unset if key not in values)
     has_changes = settings != ServiceSettings.from_service(existing)
     after_failure = has_changes and await is_update_unstarted(call, existing)
     is_new_version = settings.specification != existing.specification
@@ -665,7 +675,9 @@ def _merge_volume_spec(
     source = requested.consistency_source or "owner"
     if before is not None:
         added = [
-            one for one in requested.paths if not any(f"{one}/".startswith(f"{old}/") for old in before.paths)
+            path
+            for path in requested.paths
+            if not any(f"{path}/".startswith(f"{old}/") for old in before.paths)
         ]
         return msgspec.structs.replace(
             requested,
@@ -742,12 +754,14 @@ async def _release_domain(call: ApiCall[None]) -> ServiceChangeResponse:
     """Remove a domain from a service, so that another service can take it."""
     service = call.resolve_service()
     (domain,) = check_domains([call.path["domain"]])
-    others = tuple(one for one in service.specification.domains if canonicalize_domain(one) != domain)
+    others = tuple(
+        listed for listed in service.specification.domains if canonicalize_domain(listed) != domain
+    )
     if others == service.specification.domains:
         hint = f"Run `colla inspect {service.name}` to list its domains."
         raise CollaError("not_found", f"{service.name} does not have the domain {domain}.", hint)
     specification = msgspec.structs.replace(service.specification, domains=others)
-    flags = tuple(one for one in service.origins.flags if others or one != "domains")
+    flags = tuple(flag for flag in service.origins.flags if others or flag != "domains")
     request = ModifyService(service.id, specification, msgspec.structs.replace(service.origins, flags=flags))
     return _build_change_response(call, await call.submit(request))
 
@@ -804,7 +818,9 @@ def _resolve_used_by(call: ApiContext, name: str) -> str:
     core = call.core
     me = core.membership.owner_of(core.identity.node)
     # Prefer services that their owner created, because anyone can transfer a service to a member.
-    for service in sorted(core.catalog.services(), key=lambda one: one.owner != one.specification.owner):
+    for service in sorted(
+        core.catalog.services(), key=lambda candidate: candidate.owner != candidate.specification.owner
+    ):
         names = (service.id.hex(), f"{service.name}--{core.member_name(service.owner)}")
         if name in names or (name == service.name and service.owner == me):
             return service.id.hex()

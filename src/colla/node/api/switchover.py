@@ -57,11 +57,15 @@ async def _wait_for_preparation(call: ApiContext, service: Service, node: NodeId
     """Return why a standby is not ready, or "". A stateful service would pause for an attempt there."""
     until_s = now().boot_s + PREPARATION_WAIT_S
     while service.volume_replicas and (report := await call.node.replica_rpc.fetch_readiness(node)):
-        one = next((one for one in report.services if one.service == service.id), None)
-        if one is None or one.ran_ms or not (one.accepts and one.has_object and one.unprepared):
+        readiness = next((listed for listed in report.services if listed.service == service.id), None)
+        if (
+            readiness is None
+            or readiness.ran_ms
+            or not (readiness.accepts and readiness.has_object and readiness.unprepared)
+        ):
             break
         if now().boot_s >= until_s:
-            return f"it is not ready yet. {one.unprepared}"
+            return f"it is not ready yet. {readiness.unprepared}"
         await asyncio.sleep(PREPARATION_POLL_S)
     return ""
 

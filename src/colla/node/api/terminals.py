@@ -129,9 +129,11 @@ def _find_replica(node: NodeComponents, opening: TerminalOpening) -> tuple[Repli
         raise CollaError("not_running", "The service has no replica on that node.", "Choose another node.")
     # During an update, a node can have two replicas, of which the old one is about to stop.
     versions = {
-        one.id: one.version for one in node.core.executor.replicas() if one.phase == ReplicaPhase.READY
+        replica.id: replica.version
+        for replica in node.core.executor.replicas()
+        if replica.phase == ReplicaPhase.READY
     }
-    replica, client = max(found, key=lambda one: versions.get(one[0], 0))
+    replica, client = max(found, key=lambda candidate: versions.get(candidate[0], 0))
     if ("exec" if opening.command else "terminal") not in client.info.capabilities:
         what = "cannot run commands" if opening.command else "has no terminals"
         raise CollaError("not_supported", f"The service's execution environment {what}.")
@@ -234,19 +236,19 @@ async def _run_session(
 
     async def forward_input() -> None:
         await started.wait()
-        async for one in inputs:
+        async for terminal_input in inputs:
             # A command may take long to read a large input. Its time limit ends the wait.
-            while terminal and not await write(one):
+            while terminal and not await write(terminal_input):
                 await frames.put(TerminalFrame())  # Only sending can reveal that the caller has gone.
 
     await node.core_client.submit(AuditExec(caller, opening.service, opening.command or ("sh", "-i")))
     tasks = [spawn_awaited(forward_output()), spawn_awaited(forward_input())]
     try:
-        while not any(one.done() for one in tasks):
+        while not any(task.done() for task in tasks):
             await asyncio.wait(tasks, timeout=RECHECK_S, return_when=asyncio.FIRST_COMPLETED)
             await _check_permission(node, caller, opening)
-        next(one for one in tasks if one.done()).result()
+        next(task for task in tasks if task.done()).result()
     finally:
-        for one in tasks:
-            one.cancel()
+        for task in tasks:
+            task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

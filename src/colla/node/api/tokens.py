@@ -33,7 +33,7 @@ routes = RouteTable()
 @routes.get("tokens", dashboard="write")
 async def _list_tokens(call: ApiCall[None]) -> tuple[AccessTokenInfo, ...]:
     """List all access tokens of the group, oldest first."""
-    return tuple(_describe_token(call.core, one) for one in call.core.access_tokens.list_all(now()))
+    return tuple(_describe_token(call.core, token) for token in call.core.access_tokens.list_all(now()))
 
 
 @routes.post(
@@ -59,9 +59,13 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
     if domain is not None:
         # Any other gateway that saw this password could act as the member.
         link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
-        links = [one for one in links if one.link == link]
+        links = [candidate for candidate in links if candidate.link == link]
     # The first of equally good links wins, so one that works from anywhere is preferred.
-    best = min(links, key=lambda one: (not one.link, bool(one.findings), one.network == "lan"), default=None)
+    best = min(
+        links,
+        key=lambda candidate: (not candidate.link, bool(candidate.findings), candidate.network == "lan"),
+        default=None,
+    )
     token = _describe_token(call.core, _find_token(call.core, key.public.hex()))
     link, addresses = (best.link, best.addresses) if best else ("", {})
     return TokenCreateResponse(token, password, link, addresses, tuple(links))
@@ -88,33 +92,37 @@ def _find_token(core: Core, text: str) -> AccessToken:
     tokens = core.access_tokens.list_all(now())
     me = core.membership.owner_of(core.identity.node)
     # Match the caller's own token names first, because other members can influence their token ids.
-    found = [one for one in tokens if (one.grant.name, one.member, one.state) == (text, me, "valid")]
-    found = found or [one for one in tokens if len(text) >= ID_CHARS_MIN and one.id.hex().startswith(text)]
+    found = [
+        token for token in tokens if (token.grant.name, token.member, token.state) == (text, me, "valid")
+    ]
+    found = found or [
+        token for token in tokens if len(text) >= ID_CHARS_MIN and token.id.hex().startswith(text)
+    ]
     hint = "Specify the token by id. `colla token ls` lists the ids, and `--json` shows them in full."
     if not found:
         raise CollaError(
             "not_found", f"You have no valid access token named {text!r}, and no token has that id.", hint
         )
-    if len({one.id for one in found}) > 1:
+    if len({token.id for token in found}) > 1:
         raise CollaError("bad_token", f"{text!r} matches several access tokens.", hint)
     return found[0]
 
 
-def _describe_token(core: Core, one: AccessToken) -> AccessTokenInfo:
-    known = [(service, core.catalog.service(service)) for service in one.grant.services]
+def _describe_token(core: Core, token: AccessToken) -> AccessTokenInfo:
+    known = [(service, core.catalog.service(service)) for service in token.grant.services]
     names = tuple(core.display_name(found) if found else short_id(service) for service, found in known)
-    issuer = core.member_name(one.member)
-    user = describe_token_user(core, one).name
+    issuer = core.member_name(token.member)
+    user = describe_token_user(core, token).name
     return AccessTokenInfo(
-        one.id.hex(),
-        one.grant.name,
+        token.id.hex(),
+        token.grant.name,
         issuer,
         names,
-        one.grant.expires_s,
-        one.state,
+        token.grant.expires_s,
+        token.state,
         user,
-        one.grant.operator_domain,
-        one.opens_dashboard,
+        token.grant.operator_domain,
+        token.opens_dashboard,
     )
 
 
@@ -124,18 +132,18 @@ def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
     Each entry is the signed record of the change, which gives its time and author, the kind (`token_created`
     or `token_revoked`), and a description for display.
     """
-    for one in core.access_tokens.list_all(now()):
-        token_info = _describe_token(core, one)
-        description = f"the access token {short_id(one.id)} ({token_info.name})"
+    for token in core.access_tokens.list_all(now()):
+        token_info = _describe_token(core, token)
+        description = f"the access token {short_id(token.id)} ({token_info.name})"
         yield (
-            one.record,
+            token.record,
             "token_created",
             f"{token_info.member} created {description} for {token_info.describe_scope()}",
         )
-        if one.revocation is not None:
-            writer = core.membership.author_of(one.revocation)
+        if token.revocation is not None:
+            writer = core.membership.author_of(token.revocation)
             yield (
-                one.revocation,
+                token.revocation,
                 "token_revoked",
-                f"{core.member_name((writer or one).member)} revoked {description}",
+                f"{core.member_name((writer or token).member)} revoked {description}",
             )

@@ -68,7 +68,7 @@ async def _set_daily_check(call: ApiCall[DailyCheckRequest]) -> UpgradeStatus:
 @routes.get("releases")
 async def _list_releases(call: ApiCall[None]) -> tuple[ReleaseSummary, ...]:
     """List the group's valid releases, newest first."""
-    return tuple(describe_release(call.core, one) for one in call.core.releases.list_valid())
+    return tuple(describe_release(call.core, release) for release in call.core.releases.list_valid())
 
 
 @routes.post(
@@ -86,10 +86,10 @@ async def _publish_release(call: ApiCall[PublishReleaseRequest]) -> PublishRelea
     if not all(path.is_absolute() for path in paths):
         raise CollaError("bad_request", "A path is relative.", "Send absolute paths.")
     published, copies = await call.node.releases.publish(paths)
-    for body in (one.body for one in published):
+    for body in (release.body for release in published):
         if body.platform == get_local_platform() and call.node.releases.consent.current.policy != "never":
             call.node.upgrader.accept(UpgradeOffer(body.version, body))
-    releases = tuple(describe_release(call.core, one) for one in published)
+    releases = tuple(describe_release(call.core, release) for release in published)
     return PublishReleaseResponse(releases, copies, describe_upgrade(call.node))
 
 

@@ -81,14 +81,14 @@ def plan_variable_change(
             flags ^= {key.path}
     # A rollback returns to the current specification, so the secrets that it needs stay for one more change.
     needed = (*specification.secrets, *service.specification.secrets)
-    unused = [one.name for one in service.secrets if one.name.startswith(POD_SECRET_PREFIX)]
+    unused = [secret.name for secret in service.secrets if secret.name.startswith(POD_SECRET_PREFIX)]
     return UpdateService(
         service.id,
         ServiceSettings(
             specification, service.replicas, replace(service.origins, flags=tuple(sorted(flags)))
         ),
-        secrets=tuple((key, SecretText(one)) for key, one in secrets.items() if stored.get(key) != one),
-        removed_secrets=tuple(one for one in unused if one not in needed),
+        secrets=tuple((key, SecretText(value)) for key, value in secrets.items() if stored.get(key) != value),
+        removed_secrets=tuple(key for key in unused if key not in needed),
     )
 
 
@@ -99,16 +99,19 @@ def _find_holders(service: Service, name: str, container: str) -> list[VariableK
 
 def _choose_default(service: Service, request: ChangeVariablesRequest, name: str) -> list[VariableKey]:
     specification = service.specification
-    names = [*(one.container for one in specification.ports), *(one.name for one in specification.containers)]
+    names = [
+        *(port.container for port in specification.ports),
+        *(container.name for container in specification.containers),
+    ]
     return [VariableKey(request.container or names[0] if specification.containers else "", name)]
 
 
 def _check_request(service: Service, request: ChangeVariablesRequest) -> None:
-    containers = [one.name for one in service.specification.containers]
+    containers = [container.name for container in service.specification.containers]
     if request.container and request.container not in containers:
         hint = f"Choose one of {', '.join(containers)}." if containers else "It is not a pod, so name none."
         raise CollaError("not_found", f"{service.name} has no container {request.container!r}.", hint)
-    secrets = (*service.specification.secrets, *(one.name for one in service.secrets))
+    secrets = (*service.specification.secrets, *(secret.name for secret in service.secrets))
     for name, value in request.set.items():
         if not NAME_PATTERN.fullmatch(name):
             hint = "Start with a letter, and use up to 128 letters, digits, underscores, dots and hyphens."
@@ -127,7 +130,7 @@ def _check_request(service: Service, request: ChangeVariablesRequest) -> None:
 
 
 def _not_set_error(service: Service, name: str) -> CollaError:
-    if not service.specification.containers and any(one.name == name for one in service.secrets):
+    if not service.specification.containers and any(secret.name == name for secret in service.secrets):
         text = f"{name} is a secret of {service.name}, not a variable."
         return CollaError("not_found", text, f"Run `colla secret rm {service.name} {name}` to remove it.")
     hint = f"Run `colla env ls {service.name}` to list its variables."

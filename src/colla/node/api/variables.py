@@ -47,7 +47,7 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
         request = replace(request, after_failure=True, removed_secrets=())
     if request.settings != ServiceSettings.from_service(service) or request.secrets:
         written = await call.submit(request)
-    changes = [one for one in describe_changes(call, service) if one.setting != "secrets"]
+    changes = [change for change in describe_changes(call, service) if change.setting != "secrets"]
     if request.secrets and not changes:
         changes = [SettingChange(f"env.{name}", "changed") for name in call.body.set]
     name = core.display_name(service)

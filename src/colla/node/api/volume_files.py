@@ -94,7 +94,7 @@ async def import_initial_data(
 
     authorize_request(call.core, service, call.core.identity.node)
     volume = service.specification.volume
-    targets = tuple(one.target for one in body.sources)
+    targets = tuple(source.target for source in body.sources)
     if volume is None or not targets or not {*targets} <= {*service.pending_imports}:
         raise CollaError("bad_path", f"{service.name} does not wait for this data.", "Deploy it again.")
     for source in body.sources:
@@ -121,12 +121,14 @@ async def _wait_for_standbys(call: ApiContext, service: Service, perform: Import
     deadline_s = 0.0
     while (status := await call.submit(DescribeVolume(service.id))).consistency == "available":
         stored = [
-            one.contents for one in status.replicas if one.contents and one.role in ("voter", "non_voter")
+            volume_replica.contents
+            for volume_replica in status.replicas
+            if volume_replica.contents and volume_replica.role in ("voter", "non_voter")
         ]
-        if (seen := [(one.position, one.disk_bytes) for one in stored]) != last:
+        if (seen := [(contents.position, contents.disk_bytes) for contents in stored]) != last:
             last = seen
             deadline_s = time.monotonic() + STANDBY_STALL_S
-        if all(one.position >= status.confirmed for one in stored) or time.monotonic() > deadline_s:
+        if all(contents.position >= status.confirmed for contents in stored) or time.monotonic() > deadline_s:
             return
         await perform(ImportCall())  # The primary would end an idle import.
         await asyncio.sleep(STANDBY_POLL_S)
@@ -140,7 +142,7 @@ def _resolve_target(service: Service, directory: str) -> bytes:
         (*volume.paths, *([VOLUMES] if service.specification.environment == "container" else []))
     )
     target = to_volume_path(directory)
-    is_inside = any(f"{target}/".startswith(f"{to_volume_path(one)}/") for one in paths)
+    is_inside = any(f"{target}/".startswith(f"{to_volume_path(path)}/") for path in paths)
     if not is_inside or not is_valid_path(os.fsencode(target)):
         hint = f"Choose a directory in {' or '.join(paths)}."
         raise CollaError("bad_path", f"{directory} is not in the volume of {service.name}.", hint)

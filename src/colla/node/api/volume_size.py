@@ -62,10 +62,14 @@ async def _resize_volume(call: ApiCall[VolumeResizeRequest]) -> VolumeResizeResp
         await _check_shrink(call, service, status)
     await call.submit(ResizeVolume(service.id, size_bytes))
     findings = []
-    for one in status.replicas:
-        entry = core.context.presence.entry(one.node) if one.role not in ("witness", "former") else None
+    for volume_replica in status.replicas:
+        entry = (
+            core.context.presence.entry(volume_replica.node)
+            if volume_replica.role not in ("witness", "former")
+            else None
+        )
         if entry and entry.announcement.contribution.disk_bytes < size_bytes:
-            node = core.node_name(one.node)
+            node = core.node_name(volume_replica.node)
             text = f"{node} contributes less disk space than that, so it will be full before the volume is."
             hint = "Run `colla node contribute --disk SIZE` there."
             findings.append(Finding("warning", "disk_too_small", text, hint, service=name, node=node))
@@ -77,7 +81,7 @@ async def _resize_volume(call: ApiCall[VolumeResizeRequest]) -> VolumeResizeResp
 
 
 async def _check_shrink(call: ApiCall[VolumeResizeRequest], service: Service, status: VolumeStatus) -> None:
-    if not status.primary and not all(one.contents for one in status.replicas):
+    if not status.primary and not all(volume_replica.contents for volume_replica in status.replicas):
         text = f"The volume of {service.name} cannot shrink, because some of its nodes are offline."
         raise CollaError("unreachable", text, f"`colla volume inspect {service.name}` shows which.")
     report = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)

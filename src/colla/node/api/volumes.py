@@ -124,9 +124,11 @@ async def _fetch_volume_status(
 def _replicas_with_data(status: VolumeStatus) -> dict[NodeId, VolumeContents]:
     """Return the online volume replicas that hold data: the primary first, then the most recent."""
     found = [
-        (one.node, one.contents) for one in status.replicas if one.contents and one.contents.position.number
+        (volume_replica.node, volume_replica.contents)
+        for volume_replica in status.replicas
+        if volume_replica.contents and volume_replica.contents.position.number
     ]
-    return dict(sorted(found, key=lambda one: (one[0] == status.primary, one[1].position), reverse=True))
+    return dict(sorted(found, key=lambda pair: (pair[0] == status.primary, pair[1].position), reverse=True))
 
 
 def _find_most_recent_node(service: Service, status: VolumeStatus) -> NodeId:
@@ -143,10 +145,10 @@ def _collect_branches(status: VolumeStatus) -> dict[str, tuple[list[NodeId], Vol
     Allowed nodes come first, so that a branch is read from an excluded node only if no other has it.
     """
     reported = [
-        (volume_replica.node, one)
+        (volume_replica.node, branch)
         for volume_replica in status.replicas
         if volume_replica.contents
-        for one in volume_replica.contents.branches
+        for branch in volume_replica.contents.branches
     ]
     found: dict[str, tuple[list[NodeId], VolumeBranch]] = {}
     for node, branch in (*reported, *status.excluded_branches):
@@ -204,7 +206,7 @@ async def _read_secrets(
         )
         if value := current.get(secret.name) if secret in service.secrets else old:
             values[secret.name] = value.text
-    return values, tuple(one.name for one in encrypted if one.name not in values)
+    return values, tuple(secret.name for secret in encrypted if secret.name not in values)
 
 
 async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str, str]) -> None:
@@ -228,7 +230,7 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
         for at in core.user.locations(service.id)[:1]
     ]
     reports = await asyncio.gather(
-        *(fetch_capture_report(call.node.snapshot_service, one.id, node) for one, node in running)
+        *(fetch_capture_report(call.node.snapshot_service, service.id, node) for service, node in running)
     )
     return [
         finding
@@ -240,11 +242,11 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
 
 def list_unsent_write_warnings(core: Core) -> list[Finding]:
     """Return a warning for each node that has reported unsent writes of a service, even if it is offline."""
-    names = {one.id.hex(): core.display_name(one) for one in core.catalog.services()}
+    names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
     return [
-        unsent_writes_warning(names[one.name], core.node_name(NodeId(one.subject)))
-        for one in core.problems.list_open()
-        if one.cause == "unsent" and one.name in names
+        unsent_writes_warning(names[problem.name], core.node_name(NodeId(problem.subject)))
+        for problem in core.problems.list_open()
+        if problem.cause == "unsent" and problem.name in names
     ]
 
 
@@ -260,7 +262,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     # The names are read first, because a snapshot is stored before it gets its name.
     snapshots = call.node.snapshot_service.list_snapshots(service.id)
     holders = await call.node.snapshot_service.find_holders(volume_status)
-    snapshots = [one for one in snapshots if not holders.is_lost(one.metadata.digest)]
+    snapshots = [snapshot for snapshot in snapshots if not holders.is_lost(snapshot.metadata.digest)]
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, volume_status.primary)
     before = core.catalog.previous_specification(service.id, with_volume=True)
     rollback_snapshot = _find_rollback_snapshot(call, service)
@@ -281,13 +283,13 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
             BranchInfo(
                 name,
                 tuple(map(core.node_name, nodes)),
-                one.made_ms / 1000,
-                one.why,
-                one.answers,
-                one.size_bytes,
-                one.until_ms / 1000,
+                branch.made_ms / 1000,
+                branch.why,
+                branch.answers,
+                branch.size_bytes,
+                branch.until_ms / 1000,
             )
-            for name, (nodes, one) in _collect_branches(volume_status).items()
+            for name, (nodes, branch) in _collect_branches(volume_status).items()
         ),
         capture_mode=capture.name,
         capture_reason=capture.text,
@@ -335,10 +337,12 @@ def _describe_snapshot(
 async def _list_trash(call: ApiCall[None]) -> tuple[TrashEntryInfo, ...]:
     """List the removed services whose volumes are still in the trash. Activating one restores it."""
     core = call.core
-    trashed = sorted((one for one in core.catalog.services() if one.trashed_ms), key=core.display_name)
+    trashed = sorted(
+        (service for service in core.catalog.services() if service.trashed_ms), key=core.display_name
+    )
     return tuple(
-        TrashEntryInfo(core.display_name(one), core.member_name(one.owner), purge_at_s(one))
-        for one in trashed
+        TrashEntryInfo(core.display_name(service), core.member_name(service.owner), purge_at_s(service))
+        for service in trashed
     )
 
 
@@ -577,7 +581,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
             "Deploy the version that you want.",
         )
     _refuse_futile_rollback(call, service, before.version)
-    if removed := sorted(set(before.secrets) - {one.name for one in service.secrets}):
+    if removed := sorted(set(before.secrets) - {secret.name for secret in service.secrets}):
         text = f"Version {before.version} of {name} needs secrets that are not set: {', '.join(removed)}."
         hint = (
             f"A rollback does not restore secrets. Run `colla secret set {name} {' '.join(removed)}` first."
@@ -653,7 +657,7 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
     names = (
         f"{service.name[:NAME_STEM_MAX].rstrip('-')}-old{n if n > 1 else ''}" for n in itertools.count(1)
     )
-    name = call.body.name or next(one for one in names if core.catalog.by_name(one) is None)
+    name = call.body.name or next(candidate for candidate in names if core.catalog.by_name(candidate) is None)
     specification = service.specification
     before = core.catalog.previous_specification(service.id)
     volume = _require_volume(service)

@@ -139,18 +139,19 @@ class AppIconCache:
         """Write an icon, and delete the oldest ones that exceed the cache's limits."""
         self._directory.mkdir(parents=True, exist_ok=True)
         write_atomically(path, content)
-        files = [(one.stat(), one) for one in self._directory.iterdir()]
+        files = [(file.stat(), file) for file in self._directory.iterdir()]
         total_bytes = 0
-        for count, (status, one) in enumerate(sorted(files, key=lambda item: -item[0].st_mtime_ns), 1):
+        for count, (status, file) in enumerate(sorted(files, key=lambda item: -item[0].st_mtime_ns), 1):
             total_bytes += status.st_size
             if total_bytes > CACHE_BYTES_MAX or count > CACHE_FILES_MAX:
-                one.unlink(missing_ok=True)
+                file.unlink(missing_ok=True)
 
 
 def _read_cached(path: Path) -> tuple[bytes, bool]:
     """Return a cached icon, which is empty after a failure, and whether it is recent enough to use."""
     try:
-        content, age_s = path.read_bytes(), time.time() - path.stat().st_mtime
+        content = path.read_bytes()
+        age_s = time.time() - path.stat().st_mtime
     except FileNotFoundError:
         return b"", False
     return content, abs(age_s) < (ICON_TTL_S if content else FAILURE_TTL_S)

@@ -185,7 +185,7 @@ class AppInstaller:
                 apps = await asyncio.to_thread(self._app_catalog.list_summaries)
                 # A catalog's URL may contain a password, and the page only asks whether it is Coolify's.
                 coolify = normalize_source(COOLIFY)
-                return [replace(one, source=COOLIFY * (one.source == coolify)) for one in apps]
+                return [replace(app, source=COOLIFY if app.source == coolify else "") for app in apps]
             case "GET", ["apps", name, "icon"]:
                 apps = await asyncio.to_thread(self._app_catalog.list_summaries)
                 return await self._icons.fetch_data_url(find_app(apps, name))
@@ -223,7 +223,7 @@ class AppInstaller:
         """
         origin = ApiContext(self._node).require_service(service).origins.app
         apps = await asyncio.to_thread(self._app_catalog.list_summaries)
-        app = next((one for one in apps if origin and one.name == origin.name), None)
+        app = next((candidate for candidate in apps if origin and candidate.name == origin.name), None)
         return await self._icons.fetch_data_url(app) if app else ""
 
     async def _find_app(self, name: str) -> CatalogApp:
@@ -240,7 +240,7 @@ class AppInstaller:
             existing = self._find_own_service(name, replacing)
             options = replace(options, name=name, app=await asyncio.to_thread(app.describe_origin))
             plan = await asyncio.to_thread(plan_starter_app, app.name, options, existing)
-            secrets = generate_secrets(plan, [one.name for one in existing.secrets] if existing else ())
+            secrets = generate_secrets(plan, [secret.name for secret in existing.secrets] if existing else ())
             written, _ = await deploy_from_dashboard(self._node, plan, secrets, partial(self._report, name))
         # The secrets of a starter app are internal keys, which nobody needs to see.
         return self._describe_result(written, {}, tuple(app.usage.splitlines()))
@@ -248,7 +248,7 @@ class AppInstaller:
     async def _find_installed(self, name: str) -> tuple[ServiceInfo, AppOrigin]:
         call = ApiContext(self._node)
         wanted = call.require_service(name).id.hex()
-        service = next((one for one in await list_services(call) if one.id == wanted), None)
+        service = next((listed for listed in await list_services(call) if listed.id == wanted), None)
         if service is None:
             raise CollaError("in_trash", f"{name} is in the trash.", "Restore it first.")
         return service, require_upgradable(service, call.core.member_name(call.core.context.require_member()))
@@ -335,7 +335,7 @@ class AppInstaller:
 
     def _read_secrets(self, service: Service) -> dict[str, str | None]:
         values = {key: value.text for key, value in self._node.core.keyring.decrypt_all(service.id)}
-        return {one.name: values.get(one.name) for one in service.secrets}
+        return {secret.name: values.get(secret.name) for secret in service.secrets}
 
     def _add_group_context(self, name: str, compose_context: ComposeInputs, replacing: bool) -> ComposeInputs:
         node = self._node

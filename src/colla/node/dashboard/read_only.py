@@ -65,21 +65,29 @@ def _redact(response: object) -> object:
             )
         case HealthResponse():
             # The other findings, the alerts and the backups are those of the node's owner.
-            public = (*RISK_CODES, *(one.code for at in response.fault_tolerance for one in at.findings))
+            public = (
+                *RISK_CODES,
+                *(finding.code for at in response.fault_tolerance for finding in at.findings),
+            )
             return replace(
                 response,
-                causes=tuple(one for one in response.causes if one.code in public),
-                dependencies=tuple(one for one in response.dependencies if one.kind == "phones"),
+                causes=tuple(cause for cause in response.causes if cause.code in public),
+                dependencies=tuple(
+                    dependency for dependency in response.dependencies if dependency.kind == "phones"
+                ),
             )
         case WhyResponse():
             # Failures quote the service's logs, and warnings name files in its volume.
             return replace(response, failures=(), findings=())
         case JobListResponse():
-            jobs = (replace(one, job=replace(one.job, command=one.job.command[:1])) for one in response.jobs)
+            jobs = (
+                replace(job_info, job=replace(job_info.job, command=job_info.job.command[:1]))
+                for job_info in response.jobs
+            )
             return replace(response, jobs=tuple(jobs))
         case RollbackPreview():
             # The old and new values can be commands.
-            return replace(response, changes=tuple(replace(one, values="") for one in response.changes))
+            return replace(response, changes=tuple(replace(change, values="") for change in response.changes))
         case VolumeStatusResponse():
             return replace(response, capture_mode="", capture_reason="", findings=())
         case _:

@@ -49,8 +49,8 @@ async def serve_websocket(node: NodeComponents, request: web.BaseRequest) -> web
         await queue.put(None)
 
     async def read_inputs() -> AsyncIterator[TerminalInput]:
-        while (one := await queue.get()) is not None:
-            yield one
+        while (terminal_input := await queue.get()) is not None:
+            yield terminal_input
         # An error ends the call at once, without waiting for the other node to confirm the end.
         raise CollaError("canceled", "The terminal was closed.")
 

@@ -60,7 +60,7 @@ def plan_upload(
     Raises:
         CollaError: `looks_private`, `not_recognized`, or any error of `plan_deploy`.
     """
-    if found := next((one.path for one in walk(directory) if one.location.name in PRIVATE_NAMES), None):
+    if found := next((entry.path for entry in walk(directory) if entry.location.name in PRIVATE_NAMES), None):
         text = f"{found} looks like a private file, and every member of the group could read it."
         raise CollaError(
             "looks_private",
@@ -99,7 +99,7 @@ def plan_upload(
             "not_recognized", text, "Use `colla deploy PATH` with a Compose file or the built image."
         )
     built = next(
-        (root / each for each in BUILD_OUTPUT_DIRECTORIES if (root / each / "index.html").is_file()), None
+        (root / name for name in BUILD_OUTPUT_DIRECTORIES if (root / name / "index.html").is_file()), None
     )
     if built is not None:
         return plan_path(built, DeployOptions(name=options.name or to_dns_label(root.name)))

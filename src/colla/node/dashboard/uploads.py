@@ -189,11 +189,11 @@ class UploadManager:
 
         async def find_service(name: str) -> ServiceInfo | None:
             services = await list_services(ApiContext(self._node))
-            return next((one for one in services if one.name == name), None)
+            return next((service for service in services if service.name == name), None)
 
         replace = msgspec.structs.replace
         # An upload never gets access to the node's own files.
-        body = replace(body, grants=tuple(one for one in body.grants if not is_local(one)))
+        body = replace(body, grants=tuple(grant for grant in body.grants if not is_local(grant)))
         while True:
             try:
                 if file := await asyncio.to_thread(_find_compose_file, directory):
@@ -204,11 +204,15 @@ class UploadManager:
                     return await self.app_installer.install(file, inputs, replacing=body.replace)
                 return await self._deploy(directory, body)
             except GrantRequiredError as error:
-                names = [one.name for one in error.requests if not is_local(one.name)]
+                names = [request.name for request in error.requests if not is_local(request.name)]
                 if set(names) <= set(body.grants):
                     text = f"The dashboard cannot let the project {error.requests[0].description}."
                     raise CollaError("not_built", text, "Deploy it with `colla deploy PATH`.") from None
-                if new := [one for one in await list_new_requests(error, find_service) if one.name in names]:
+                if new := [
+                    request
+                    for request in await list_new_requests(error, find_service)
+                    if request.name in names
+                ]:
                     asked = GrantRequiredError(error.service, new)
                     hint = "Grant them below, and deploy again."
                     raise CollaError(asked.code, asked.message, hint, asked.details) from None
@@ -223,8 +227,12 @@ class UploadManager:
             )
         now = time.monotonic()
         if upload_id not in self._uploads:
-            old = [one for one, upload in self._uploads.items() if upload.touched_s < now - UPLOAD_TTL_S]
-            stale_directories = [self._uploads.pop(one).directory for one in old]
+            old = [
+                upload_id
+                for upload_id, upload in self._uploads.items()
+                if upload.touched_s < now - UPLOAD_TTL_S
+            ]
+            stale_directories = [self._uploads.pop(upload_id).directory for upload_id in old]
             # Files that exist before the first upload were left by a crash. Later, they may belong to a
             # running deployment.
             stale_directories += [] if self._cleaned_up else [self._directory]
@@ -245,7 +253,7 @@ class UploadManager:
 
     async def _deploy(self, directory: Path, body: DashboardDeployRequest) -> ServiceChangeResponse:
         core = self._node.core
-        deployed = {one.name: one for one in core.catalog.services() if one.has_short_name}
+        deployed = {service.name: service for service in core.catalog.services() if service.has_short_name}
         plan = await asyncio.to_thread(
             call_with_limits, partial(plan_upload, directory, body.name, deployed, body.grants), "The upload"
         )

@@ -132,7 +132,9 @@ class LanGatewayManager:
     async def _announce_mdns(self, ips: tuple[str, ...]) -> None:
         if ips == self._announced_ips:
             return
-        self._announced_ips, before, self._zeroconf = ips, self._zeroconf, None
+        self._announced_ips = ips
+        before = self._zeroconf
+        self._zeroconf = None
         try:
             if before is not None:
                 await before.async_close()

@@ -26,7 +26,10 @@ def list_own_hosts(core: Core, service: Service) -> tuple[str, ...]:
 
 def list_own_ports(specification: Specification, gateway_port: int) -> tuple[int, ...]:
     """Return the default port of gateways and that of this node's, unless the program may need them."""
-    taken = [*ROUTE_PORTS, *(one.number for one in (*specification.ports, *list_extra_ports(specification)))]
+    taken = [
+        *ROUTE_PORTS,
+        *(port.number for port in (*specification.ports, *list_extra_ports(specification))),
+    ]
     ports = (GATEWAY_PORT, gateway_port) if gateway_port >= UNCOMMON_PORT_MIN else (GATEWAY_PORT,)
     free = (port for port in ports if port not in taken and str(port) != specification.env.get("PORT"))
     return () if specification.raw_tcp else tuple(free)

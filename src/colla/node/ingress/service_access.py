@@ -568,7 +568,7 @@ def _may_act_for(core: Core, peer: NodeId, caller: Service, target: Service) -> 
         role is not None
         and role.allows_agent(AgentKind.EXECUTOR)
         and caller.allows_node(peer, core.membership.owner_of(peer))
-        and any(one is not None and one.id == target.id for one in named)
+        and any(used is not None and used.id == target.id for used in named)
     )
 
 
@@ -695,7 +695,8 @@ class GatewayListeners:
         self._proxied = SignInGateway(
             self._resolver, self._tunnels, SystemRandom(), self.access_tokens, self._origins
         )
-        self._proxied.public, self._proxied.dashboard = self.public, self.remote_dashboard
+        self._proxied.public = self.public
+        self._proxied.dashboard = self.remote_dashboard
         self._proxied.terminates_tls = True
         self._proxied.requests = self._local.requests
         self._proxied.deploy_handler = self.deploy_handler

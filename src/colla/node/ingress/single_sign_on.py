@@ -178,7 +178,11 @@ class OidcProviders:
         context = OidcContext(
             issuer,
             origins[0],
-            [origin + one if one.startswith("/") else one for one in redirects for origin in origins],
+            [
+                origin + redirect if redirect.startswith("/") else redirect
+                for redirect in redirects
+                for origin in origins
+            ],
             stored[OIDC_CLIENT_SECRET],
             user,
             functools.partial(_has_access, core),
@@ -201,7 +205,9 @@ class OidcProviders:
             except ValueError:
                 return None
             catalog = self._core().catalog
-            self._providers = {key: one for key, one in self._providers.items() if catalog.service(key)}
+            self._providers = {
+                key: provider for key, provider in self._providers.items() if catalog.service(key)
+            }
             self._providers[service] = loaded
             return loaded
 

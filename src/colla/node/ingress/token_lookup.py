@@ -55,7 +55,7 @@ _decode_session = msgspec.msgpack.Decoder(tuple[bytes, dict[bytes, bytes]]).deco
 
 def list_service_hosts(core: Core, service: Service) -> list[str]:
     """Return the host names that lead to `service`, inside and outside the group's domains."""
-    bound = [one.host for domain in core.domains.list_all() for one in domain.settings.hosts]
+    bound = [binding.host for domain in core.domains.list_all() for binding in domain.settings.hosts]
     names = dict.fromkeys((*service.specification.domains, *bound))
     return [name for name in names if (found := core.domains.find_service(name)) and found.id == service.id]
 
@@ -63,7 +63,7 @@ def list_service_hosts(core: Core, service: Service) -> list[str]:
 def find_sign_in_page(core: Core, service: Service) -> str:
     """Return the URL at which browsers sign in to use `service`, or "" if no domain has it."""
     domains = (core.domains.find(host) for host in list_service_hosts(core, service))
-    return next((f"https://{one.login_host}/" for one in domains if one), "")
+    return next((f"https://{domain.login_host}/" for domain in domains if domain), "")
 
 
 def explain_shared_domain(core: Core, domain: GroupDomain, member: MemberId) -> str:
@@ -74,13 +74,14 @@ def explain_shared_domain(core: Core, domain: GroupDomain, member: MemberId) -> 
     name: its wildcard record or its name servers can lead that name to its own gateways.
     """
     enclosing = list_parent_names(domain.login_host)
-    for one in (each for each in core.domains.list_all() if each.name in enclosing):
-        if one.owner != member:
-            return f"{one.name} belongs to {core.member_name(one.owner)}"
-        for node in (*one.settings.gateways, *one.settings.former_gateways):
+    for enclosing_domain in (listed for listed in core.domains.list_all() if listed.name in enclosing):
+        if enclosing_domain.owner != member:
+            return f"{enclosing_domain.name} belongs to {core.member_name(enclosing_domain.owner)}"
+        for node in (*enclosing_domain.settings.gateways, *enclosing_domain.settings.former_gateways):
             if core.membership.owner_of(node) != member:
                 return (
-                    f"{core.node_name(node)} is or was a gateway of {one.name}, and is not one of your nodes"
+                    f"{core.node_name(node)} is or was a gateway of {enclosing_domain.name}, "
+                    "and is not one of your nodes"
                 )
     return ""
 
@@ -134,11 +135,15 @@ class NodeAccessTokens:
 
     def list_accessible_services(self) -> dict[ServiceId, str]:
         core = self._core()
-        scopes = [one.grant.services for one in core.access_tokens.list_all(now()) if one.state == "valid"]
-        named = {service for one in scopes for service in one}
+        scopes = [
+            token.grant.services for token in core.access_tokens.list_all(now()) if token.state == "valid"
+        ]
+        named = {service for scope in scopes for service in scope}
         grants_all = () in scopes
         return {
-            one.id: core.display_name(one) for one in core.catalog.services() if grants_all or one.id in named
+            service.id: core.display_name(service)
+            for service in core.catalog.services()
+            if grants_all or service.id in named
         }
 
     # -- sessions over HTTPS
@@ -174,9 +179,9 @@ class NodeAccessTokens:
         """Return the nodes, online or not, that have announced a gateway behind a reverse proxy."""
         core = self._core()
         return [
-            one.id
-            for one in core.membership.nodes()
-            if (entry := core.presence.entry(one.id))
+            node.id
+            for node in core.membership.nodes()
+            if (entry := core.presence.entry(node.id))
             and entry.announcement.contribution.gateway
             and entry.announcement.contribution.trusted_proxies
         ]
@@ -194,7 +199,9 @@ class NodeAccessTokens:
     def list_hosted(self, login_host: str) -> dict[str, HostedService]:
         domains = self._core().domains
         hosts = domains.list_hosts(domain) if (domain := domains.find(login_host)) else {}
-        return {host: self._describe_hosted(one) for host, one in hosts.items() if _has_pages(one)}
+        return {
+            host: self._describe_hosted(service) for host, service in hosts.items() if _has_pages(service)
+        }
 
     def _describe_hosted(self, service: Service) -> HostedService:
         return HostedService(service.id, self._core().display_name(service), service.specification.public)
@@ -212,9 +219,11 @@ class NodeAccessTokens:
         has_proxy = bool(self._list_proxied_gateways())
         for domain in core.domains.list_all():
             hosted = reversed(self.list_hosted(domain.login_host).items())
-            urls = {one.name: f"https://{host}/" for host, one in hosted if holder.may_use(one.id)}
+            urls = {
+                service.name: f"https://{host}/" for host, service in hosted if holder.may_use(service.id)
+            }
             serving = core.domains.list_serving(domain, now())
-            works = any(one.has_certificate(domain.login_host, now().wall_s) for one in serving)
+            works = any(gateway.has_certificate(domain.login_host, now().wall_s) for gateway in serving)
             text = f"No gateway serves {domain.login_host} yet."
             fix = Fix("check_domain", domain=domain.name)
             warning = Finding("warning", "domain_not_served", text, fixes=(fix,))
@@ -230,10 +239,10 @@ class NodeAccessTokens:
                     )
                 )
         urls = {
-            core.display_name(one): f"https://{host}/"
-            for one in core.catalog.services()
-            if has_proxy and _has_pages(one) and holder.may_use(one.id)
-            for host in reversed(list_service_hosts(core, one))
+            core.display_name(service): f"https://{host}/"
+            for service in core.catalog.services()
+            if has_proxy and _has_pages(service) and holder.may_use(service.id)
+            for host in reversed(list_service_hosts(core, service))
             if core.domains.find(host) is None
         }
         if urls:

@@ -119,7 +119,9 @@ def _release_scope() -> None:
         cgroup = Path(f"/proc/{pid}/cgroup").read_text().strip().rpartition("::")[2]
         is_alone = Path(f"/sys/fs/cgroup{cgroup}/cgroup.procs").read_text().split() == [str(pid)]
         if process and is_alone and cgroup.endswith(".scope/environment"):
-            others = [one for one in psutil.process_iter(["name"]) if one.info["name"] == "podman"]
+            others = [
+                process for process in psutil.process_iter(["name"]) if process.info["name"] == "podman"
+            ]
             if not others and not engine_images.run_engine("podman", "ps", "--quiet"):
                 kill(process)
 

@@ -108,9 +108,11 @@ def _list_scripts(installers: list[InstallerInfo]) -> dict[str, tuple[InstallerI
 
     An invite names only those that its node had at the time, and must still work when there are more.
     """
-    usable = [one for one in installers if is_shell_script(one)]
-    selections = (one for count in range(len(usable)) for one in itertools.combinations(usable, count + 1))
-    return {build_download_script(one): one for one in selections}
+    usable = [installer for installer in installers if is_shell_script(installer)]
+    selections = (
+        selection for count in range(len(usable)) for selection in itertools.combinations(usable, count + 1)
+    )
+    return {build_download_script(selection): selection for selection in selections}
 
 
 class InstallerServer:
@@ -168,16 +170,20 @@ class InstallerServer:
             offered = await self._bundles.list_installers()
         except OSError as error:
             raise CollaError("no_bundle", f"The installer cannot be read: {error}.", MAKE_HINT) from None
-        chosen = [one for one in offered if (one.platform == platform if platform else is_shell_script(one))]
+        chosen = [
+            installer
+            for installer in offered
+            if (installer.platform == platform if platform else is_shell_script(installer))
+        ]
         if not offered:
             raise CollaError(
                 "no_bundle", "--file needs an installer bundle, and this node has none.", MAKE_HINT
             )
         if not chosen:
-            known = ", ".join(one.platform or "this computer's platform" for one in offered)
+            known = ", ".join(installer.platform or "this computer's platform" for installer in offered)
             raise CollaError("no_bundle", f"This node has installers only for {known}.", PUBLISH_HINT)
         return InstallersResponse(
-            tuple([await self._bundles.fetch(one) for one in chosen]), describe_age(chosen)
+            tuple([await self._bundles.fetch(installer) for installer in chosen]), describe_age(chosen)
         )
 
     async def build_install_command(self, join_token: str) -> InstallCommandInfo | None:
@@ -214,7 +220,7 @@ class InstallerServer:
             PUBLISHED_REQUIREMENTS if published else format_requirements(installers),
             self._error,
             (*warnings, *describe_age(offered)),
-            tuple(one.platform for one in offered if one.platform),
+            tuple(installer.platform for installer in offered if installer.platform),
         )
 
     async def _find_published(self) -> PublishedInstaller | Finding | None:
@@ -227,20 +233,26 @@ class InstallerServer:
         self, offered: list[InstallerInfo]
     ) -> tuple[list[InstallerInfo], list[Finding]]:
         """Return the installers that this node has or is still downloading, and warnings about the others."""
-        fetches = {one: self._bundles.start_fetch(one) for one in offered if not one.file}
+        fetches = {
+            installer: self._bundles.start_fetch(installer) for installer in offered if not installer.file
+        }
         if fetches:
             await asyncio.wait(fetches.values(), timeout=FETCH_WAIT_S)
         installers = []
         warnings = []
-        for one in offered:
-            result = fetches[one].result() if one in fetches and fetches[one].done() else one
+        for installer in offered:
+            result = (
+                fetches[installer].result()
+                if installer in fetches and fetches[installer].done()
+                else installer
+            )
             if isinstance(result, CollaError):
-                text = f"The installer for {one.platform} could not be fetched: {result.message}"
+                text = f"The installer for {installer.platform} could not be fetched: {result.message}"
                 warnings.append(Finding("warning", "installer_missing", text))
                 continue
             installers.append(result)
             if not result.file:
-                text = f"The line works on {one.platform} once this node has fetched that installer."
+                text = f"The line works on {installer.platform} once this node has fetched that installer."
                 warnings.append(Finding("waiting", "installer_pending", text))
         return installers, warnings
 
@@ -332,7 +344,9 @@ class InstallerServer:
             if script and not sha256:
                 head = encode_head("HTTP/1.0 200 OK", [("Content-Length", len(script))])
                 writer.write(head + script.encode())
-            elif installer := next((one for one in installers if one.sha256 == sha256), None):
+            elif installer := next(
+                (candidate for candidate in installers if candidate.sha256 == sha256), None
+            ):
                 await self._send_bundle(installer, writer)
         except CollaError as error:
             log.info("an installer that an invite names is not available: %s", error)

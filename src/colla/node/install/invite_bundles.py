@@ -57,11 +57,17 @@ class InviteBundles:
         """
         local = await asyncio.to_thread(self._read_local)
         published = [
-            InstallerInfo(one.platform, one.version, one.platform, one.bundle.sha256, one.bundle.size_bytes)
-            for one in self._list_published(local)
+            InstallerInfo(
+                release.platform,
+                release.version,
+                release.platform,
+                release.bundle.sha256,
+                release.bundle.size_bytes,
+            )
+            for release in self._list_published(local)
         ]
-        same = [one for one in local if one.version == build_version() or not published]
-        by_platform = {one.platform: one for one in (*published, *same)}
+        same = [installer for installer in local if installer.version == build_version() or not published]
+        by_platform = {installer.platform: installer for installer in (*published, *same)}
         return [by_platform[name] for name in sorted(by_platform, reverse=True)]
 
     async def fetch(self, installer: InstallerInfo) -> InstallerInfo:
@@ -86,7 +92,9 @@ class InviteBundles:
 
     async def _download(self, installer: InstallerInfo) -> InstallerInfo | CollaError:
         releases = self._releases.list_running_release()
-        release = next((one for one in releases if one.bundle.sha256 == installer.sha256), None)
+        release = next(
+            (candidate for candidate in releases if candidate.bundle.sha256 == installer.sha256), None
+        )
         try:
             if release is None:
                 raise CollaError("bad_release", "Its release is no longer valid.", "Create a new invite.")
@@ -108,21 +116,29 @@ class InviteBundles:
         self._hashed = hashed
         # A platform that the last build skipped may have left the bundle of a previous build.
         found = list(hashed.values())
-        return [one for one in found if not any(is_newer(other.version, one.version) for other in found)]
+        return [
+            installer
+            for installer in found
+            if not any(is_newer(other.version, installer.version) for other in found)
+        ]
 
     def _list_published(self, local: Sequence[InstallerInfo]) -> list[ReleaseBody]:
-        trusted = [one.sha256 for one in local]
-        trusted += [one.bundle.sha256 for one in self._releases.consent.current.accepted]
-        running = [one for one in self._core().releases.list_valid() if one.body.version == build_version()]
+        trusted = [installer.sha256 for installer in local]
+        trusted += [release.bundle.sha256 for release in self._releases.consent.current.accepted]
+        running = [
+            release
+            for release in self._core().releases.list_valid()
+            if release.body.version == build_version()
+        ]
         publishers = [
-            one.publisher
-            for one in running
-            if one.body.platform == get_local_platform() and one.body.bundle.sha256 in trusted
+            release.publisher
+            for release in running
+            if release.body.platform == get_local_platform() and release.body.bundle.sha256 in trusted
         ]
         return [
-            one.body
-            for one in running
-            if one.publisher in publishers and one.body.platform in BUNDLE_PLATFORMS
+            release.body
+            for release in running
+            if release.publisher in publishers and release.body.platform in BUNDLE_PLATFORMS
         ]
 
 

@@ -88,7 +88,7 @@ class UnusedFilePruner:
         unused = await asyncio.to_thread(list_prunable_programs, installation)
         before = self._unused_programs
         self._unused_programs = unused
-        for program in (one for one in unused if one in before):
+        for program in (candidate for candidate in unused if candidate in before):
             # A directory with a version's name must always be complete.
             doomed = program.rename(program.with_name(f"{UNPACKING_PREFIX}{os.urandom(4).hex()}"))
             await asyncio.to_thread(shutil.rmtree, doomed)

@@ -57,8 +57,10 @@ REPLY_LATE_S = 1.0
 """Other forwarders are probed after this long without a reply, so that one takes over before leases end."""
 ROUTE_TIMEOUT_S = 5.0
 """A forwarder is given up after this long without a reply, and a route after this long without a need."""
-SEARCH_AFTER_S, SILENT_AFTER_S = 6.0, 7.0
-"""After these times without a packet on a link, a forwarder is sought and the link is replaced.
+SEARCH_AFTER_S = 6.0
+"""After this long without a packet on a link, a forwarder is sought."""
+SILENT_AFTER_S = 7.0
+"""After this long without a packet on a link, the link is replaced.
 
 QUIC sends a keep-alive every 5 s, and would itself close the link only after 30 s.
 """
@@ -345,7 +347,9 @@ class PacketForwarding:
             self._send(current, TO_FORWARDER_STREAM, probe)
             if is_working and now_s - route.replied_s <= REPLY_LATE_S:
                 return
-        others = [one for one in self._policy.list_forwarders(peer) if one not in (peer, current)]
+        others = [
+            forwarder for forwarder in self._policy.list_forwarders(peer) if forwarder not in (peer, current)
+        ]
         linked = list(filter(self._is_neighbor, others))
         for _ in range(min(len(linked), PROBES_PER_ROUND_MAX)):
             route.cursor += 1
@@ -353,8 +357,8 @@ class PacketForwarding:
         # In a large group, a node has no link to most of the nodes that it could reach.
         is_stuck = current is None or not is_working
         if is_stuck and now_s - route.created_s > REPLY_LATE_S and self._policy.is_online(peer):
-            for one in others:
-                if self._dial(one):
+            for candidate in others:
+                if self._dial(candidate):
                     break
 
     def _need_route(self, peer: NodeId) -> _Route | None:
@@ -390,7 +394,7 @@ class PacketForwarding:
             or self._links.path(node) is not None
         ):
             return False
-        self._dialed_s = {one: at_s for one, at_s in self._dialed_s.items() if now_s - at_s < DIAL_PAUSE_S}
+        self._dialed_s = {node: at_s for node, at_s in self._dialed_s.items() if now_s - at_s < DIAL_PAUSE_S}
         self._dialed_s[node] = now_s
         self._dialing[node] = None
         self._tasks.spawn(self._links.dial(node, ())).add_done_callback(lambda _: self._dialing.pop(node))

@@ -88,8 +88,10 @@ LINK_IDLE_S = 30.0
 CLOSE_TIMEOUT_S = 0.5
 DATAGRAMS_WAITING_MAX = 16
 """How many datagrams are buffered while a link is being opened. Older ones are stale anyway."""
-NOT_ACCEPTED, LIMIT_EXCEEDED = 4, 5
-"""Connection close codes, in addition to those in `link.py` and `dialing.py`."""
+NOT_ACCEPTED = 4
+"""The close code for a peer that was not accepted in time. `link.py` and `dialing.py` have more codes."""
+LIMIT_EXCEEDED = 5
+"""The close code for a peer that exceeded the traffic limit before it was accepted."""
 ADDRESS_PROBE_INTERVAL_S = 25.0
 """How often a node without address discovery asks a peer for its own public address."""
 HANDSHAKES_MAX = 256
@@ -374,11 +376,13 @@ class PeerLinkState:
         """
         reported = dict.fromkeys(addresses)
         self.addresses_added_at = [at for at in self.addresses_added_at if at > now - NEW_ADDRESS_WINDOW_S]
-        new = [one for one in reported if one not in self.addresses][
+        new = [address for address in reported if address not in self.addresses][
             : ADDRESSES_MAX - len(self.addresses_added_at)
         ]
         self.addresses_added_at += [now] * len(new)
-        self.remember_addresses(one for one in reported if one in new or one in self.addresses)
+        self.remember_addresses(
+            address for address in reported if address in new or address in self.addresses
+        )
 
     def remember_addresses(self, addresses: Iterable[str]) -> None:
         """Put `addresses` first in the peer's bounded list of addresses to dial, evicting the oldest.

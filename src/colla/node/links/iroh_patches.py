@@ -34,8 +34,10 @@ from colla.tasks import start_thread
 logger = logging.getLogger("colla.links")
 
 IROH_VERSION = "1.2.0"
-SSDP_ADDRESS, SSDP_BLACKHOLE = b"239.255.255.250:1900", b"127.255.255.254:1901"
-"""The UPnP discovery address as it appears in iroh's library, and a loopback address of the same length."""
+SSDP_ADDRESS = b"239.255.255.250:1900"
+"""The UPnP discovery address as it appears in iroh's library."""
+SSDP_BLACKHOLE = b"127.255.255.254:1901"
+"""A loopback address of the same length as `SSDP_ADDRESS`."""
 
 
 def patch_iroh() -> None:
@@ -93,12 +95,12 @@ def install_finalizer_thread() -> None:
         collecting = phase == "start"
 
     def guarded(free: Callable[[Any], None]) -> Callable[[Any], None]:
-        return lambda one: garbage.put((free, one)) if collecting else free(one)
+        return lambda pointer: garbage.put((free, pointer)) if collecting else free(pointer)
 
     def run_finalizers() -> None:
         while True:
-            free, one = garbage.get()
-            free(one)
+            free, pointer = garbage.get()
+            free(pointer)
 
     for kind in list(vars(iroh_ffi).values()):
         if isinstance(kind, type) and "__del__" in vars(kind):
@@ -132,7 +134,7 @@ def _patch_linux_library() -> bool:
         span, permissions, offset, *_, path = line.split(maxsplit=5)
         if not path.endswith("/libiroh_ffi.so") or permissions not in ("r--p", "r-xp"):
             continue
-        begin, end = (int(one, 16) for one in span.split("-"))
+        begin, end = (int(address, 16) for address in span.split("-"))
         before = mmap.PROT_READ | (mmap.PROT_EXEC if "x" in permissions else 0)
         for at in _find_ssdp_offsets(Path(path), int(offset, 16), end - begin):
             pages = (begin + at - at % mmap.PAGESIZE, at % mmap.PAGESIZE + len(SSDP_ADDRESS))

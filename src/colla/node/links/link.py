@@ -57,22 +57,25 @@ eighth of the credit that QUIC may hold back before it tells the peer about clos
 STREAM_WAITERS_MAX = 256
 OPEN_STREAM_TIMEOUT_S = 10.0
 HEADER_TIMEOUT_S = 5.0
-CLOSED_BY_OWNER, MALFORMED = 1, 2
-"""Connection close codes."""
+CLOSED_BY_OWNER = 1
+"""The close code of a connection that was closed on purpose."""
+MALFORMED = 2
+"""The close code of a connection on which the peer sent malformed data."""
 WRITE_BYTES_MAX = 256 * 1024
 """The size of each bulk write. Larger writes gain nothing, and smaller ones cost more calls."""
 READ_BYTES_MAX = 1024 * 1024
 """The maximum size of one read, because iroh allocates the requested size up front."""
 QUIET_READ_BYTES = 16 * 1024
 """The size of a read after a short one. An idle stream holds this buffer for as long as its read waits."""
-CALL_COST_BYTES, TURN_BYTES_MAX = 4 * 1024, 64 * 1024
-"""A stream whose calls never have to wait yields to the event loop after this many bytes.
-
-Each call counts as `CALL_COST_BYTES` more than it has moved.
-"""
+CALL_COST_BYTES = 4 * 1024
+"""Toward `TURN_BYTES_MAX`, each call counts as this many bytes more than it has moved."""
+TURN_BYTES_MAX = 64 * 1024
+"""A stream whose calls never have to wait yields to the event loop after this many bytes."""
 KIND_BYTES_MAX = 64
-ABORTED, REFUSED = 1, 2
-"""Stream reset codes. They only serve to distinguish the cases in a trace."""
+ABORTED = 1
+"""The reset code of an aborted stream. Reset codes only serve to distinguish the cases in a trace."""
+REFUSED = 2
+"""The reset code of a refused stream."""
 FRAMES_MAX = 4096
 QUEUE_BYTES_MAX = 8 * 1024 * 1024
 """Frames for a stalled peer are dropped beyond this limit. Anti-entropy repairs any important loss."""

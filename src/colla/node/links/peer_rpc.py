@@ -172,8 +172,8 @@ class PeerRpc:
 
         async def read_inputs() -> AsyncIterator[object]:
             if inputs is not None:
-                async for one in inputs:
-                    yield one
+                async for message in inputs:
+                    yield message
                     if waiting is not None and timeout_s is not None and not waiting.expired():
                         waiting.reschedule(asyncio.get_running_loop().time() + timeout_s)
 
@@ -255,8 +255,8 @@ class PeerRpc:
 
         async def read_inputs() -> AsyncIterator[object]:
             with self._translate_errors(peer, method):
-                async for one in channel.receive_all(method.inputs, method.input_bytes_max):
-                    yield one
+                async for message in channel.receive_all(method.inputs, method.input_bytes_max):
+                    yield message
 
         async with self._interruptible() as interrupt:
             with self._hold_slot(self._pending, peer, interrupt):
@@ -357,8 +357,8 @@ class _RpcChannel:
 
     async def send_inputs(self, inputs: AsyncIterator[object]) -> None:
         try:
-            async for one in inputs:
-                await self.send("data", one)
+            async for message in inputs:
+                await self.send("data", message)
             await self.send("end")
         except LinkError:
             return  # The server may have left an error to read. Otherwise, reading reports this too.

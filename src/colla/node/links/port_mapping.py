@@ -57,8 +57,10 @@ PMP_PORT = 5351
 SSDP_ADDRESS = ("239.255.255.250", 1900)
 ROUTES = Path("/proc/net/route")
 ROUTES6 = Path("/proc/net/ipv6_route")
-PORT_TAKEN, ONLY_PERMANENT_LEASES = "718", "725"
-"""UPnP error codes."""
+PORT_TAKEN = "718"
+"""The UPnP error code for an external port that is already mapped."""
+ONLY_PERMANENT_LEASES = "725"
+"""The UPnP error code of a router that grants no leases with an expiry."""
 _SERVICE = re.compile(r"urn:schemas-upnp-org:service:WAN(IP|PPP)Connection:\d")
 
 _MappingRequest = Callable[[int], Awaitable[tuple[str, int, int]]]
@@ -163,7 +165,9 @@ class PortMapper:
     async def close(self) -> None:
         """Stop renewing and delete the mapping, waiting only briefly for the router."""
         await self._background.cancel_and_wait()
-        granted, self._granted, self.mapping = self._granted, {}, PortMapping()
+        granted = self._granted
+        self._granted = {}
+        self.mapping = PortMapping()
         await asyncio.gather(
             *(_try_request(asyncio.wait_for, method(0), CLOSE_TIMEOUT_S) for method in granted.values())
         )
@@ -199,12 +203,16 @@ class PortMapper:
         pmp_query = self._background.spawn(_try_request(_pmp_external_ip, route))
         upnp_search = self._background.spawn(_try_request(_find_upnp, route))
         try:
-            method, found, reported_ip = "PCP", await self._try_mapping(4, partial(self._pcp, route)), None
+            method = "PCP"
+            found = await self._try_mapping(4, partial(self._pcp, route))
+            reported_ip = None
             if not found and (reported_ip := await pmp_query):
-                method, found = "NAT-PMP", await self._try_mapping(4, partial(self._pmp, route, reported_ip))
+                method = "NAT-PMP"
+                found = await self._try_mapping(4, partial(self._pmp, route, reported_ip))
             if not found and (control := await upnp_search):
                 reported_ip = control.external_ip
-                method, found = "UPnP", await self._try_mapping(4, partial(self._upnp, route, control))
+                method = "UPnP"
+                found = await self._try_mapping(4, partial(self._upnp, route, control))
         finally:
             pmp_query.cancel()
             upnp_search.cancel()
@@ -354,7 +362,8 @@ async def _find_upnp(route: DefaultRoute) -> _UpnpControl:
     url = await _search(route)
     _, page = await _fetch("GET", url)
     described = [
-        (_element(one, "serviceType"), _element(one, "controlURL")) for one in page.split("<service>")
+        (_element(section, "serviceType"), _element(section, "controlURL"))
+        for section in page.split("<service>")
     ]
     controls = [
         _UpnpControl(urljoin(url, path), kind) for kind, path in described if _SERVICE.fullmatch(kind)

@@ -101,9 +101,9 @@ def list_risks(
     core: Core, observed: GroupObservation, reports: Iterable[FaultToleranceInfo]
 ) -> dict[ServiceId, ServiceAtRisk]:
     """Return the active services that are down or, according to `reports`, may have no spare."""
-    forecasts = {one.service: tuple(one.forecasts.values()) for one in reports}
+    forecasts = {report.service: tuple(report.forecasts.values()) for report in reports}
     risks = {}
-    for service in (one for one in core.catalog.services() if one.active):
+    for service in (listed for listed in core.catalog.services() if listed.active):
         name = core.display_name(service)
         if risk := find_risk(core.context, observed, service, name, forecasts.get(name, ())):
             risks[service.id] = risk
@@ -126,8 +126,8 @@ def find_risk(
             return ServiceAtRisk(name, "down", RiskCause("nodes_offline", offline=offline))
         cause = RiskCause("volume_unavailable" if trouble else "service_down", fixes=explain, reason=trouble)
         return ServiceAtRisk(name, "down", cause)
-    failing = [one for one in forecasts if one.outcome != "survives"]
-    if (worst := min(failing, key=lambda one: one.outcome != "stops", default=None)) is None:
+    failing = [forecast for forecast in forecasts if forecast.outcome != "survives"]
+    if (worst := min(failing, key=lambda forecast: forecast.outcome != "stops", default=None)) is None:
         return None
     used = context.catalog.by_name(worst.dependency) if worst.dependency else None
     found = _find_obstacle(context, observed, used or service, worst)
@@ -159,8 +159,11 @@ def _find_obstacle(
         count = "one node is" if service.volume_replicas == 1 else "two nodes are"
         return RiskCause("few_volume_replicas", f"Only {count} meant to store the data", fixes=(fix,))
     if is_about_volume:
-        candidates = (describe_candidate(context, service, one) for one in context.presence.present())
-        if sum(bool(one and one.stable and one.willing) for one in candidates) >= needed:
+        candidates = (describe_candidate(context, service, node) for node in context.presence.present())
+        if (
+            sum(bool(candidate and candidate.stable and candidate.willing) for candidate in candidates)
+            >= needed
+        ):
             return None  # The copies are still being made, or the volume's own findings say what is wrong.
     if refusal := _find_refusing_node(context, service):
         return refusal
@@ -177,7 +180,7 @@ def _find_refusing_node(context: Context, service: Service) -> RiskCause | None:
         for node in sorted(context.executors_for(service.id), key=context.node_name)
         if (refusal := find_refusal(context, service, node))
     ]
-    return min(causes, key=lambda one: one.code == "node_unfit", default=None)
+    return min(causes, key=lambda cause: cause.code == "node_unfit", default=None)
 
 
 def _describe_refusal(context: Context, service: Service, node: NodeId, refusal: PolicyRefusal) -> RiskCause:
@@ -185,7 +188,7 @@ def _describe_refusal(context: Context, service: Service, node: NodeId, refusal:
     specification = service.specification
     if refusal.code in REFUSAL_FIXES:
         predicate, fix = REFUSAL_FIXES[refusal.code]
-        value = specification.environment * (fix.action == "allow_environment")
+        value = specification.environment if fix.action == "allow_environment" else ""
         clause = f"{name} {predicate.format(environment=value)}"
         return RiskCause("node_setting", clause, fixes=(replace(fix, node=name, value=value),), node=name)
     if refusal.code == "runtime" and (entry := context.presence.entry(node)):
@@ -202,11 +205,11 @@ def group_by_cause(
 ) -> list[Finding]:
     """Return one finding for each cause of `risks`, most urgent first. All offline nodes are one cause."""
     groups: dict[RiskCause, list[ServiceAtRisk]] = {}
-    for risk in sorted(risks, key=lambda one: (list(EFFECTS).index(one.effect), one.name)):
+    for risk in sorted(risks, key=lambda risk: (list(EFFECTS).index(risk.effect), risk.name)):
         groups.setdefault(replace(risk.cause, offline=()), []).append(risk)
     findings = []
     for cause, affected in groups.items():
-        offline = dict.fromkeys(node for one in affected for node in one.cause.offline)
+        offline = dict.fromkeys(node for risk in affected for node in risk.cause.offline)
         is_down = affected[0].effect == "down"
         findings.append(
             _describe(_describe_offline(context, observed, offline, is_down) if offline else cause, affected)
@@ -219,7 +222,7 @@ def _describe_offline(
 ) -> RiskCause:
     names = sorted(map(context.node_name, offline))
     sites = list(dict.fromkeys(map(context.site_of, offline)))
-    fixes = (Fix("explain_service"),) * is_down
+    fixes = (Fix("explain_service"),) if is_down else ()
     code = choose_cause(observed.offline_causes.get(node, "nodes_offline") for node in offline)
     online_sites = map(context.site_of, context.presence.present())
     if code == "nodes_offline" and len(names) > 1 and len(sites) == 1 and sites[0] not in ("", *online_sites):
@@ -234,13 +237,14 @@ def _describe(cause: RiskCause, affected: Sequence[ServiceAtRisk]) -> Finding:
     effects = " and ".join(
         f"{format_names(names, 'apps')} {plural if len(names) > 1 else singular}"
         for effect, (_, singular, plural) in EFFECTS.items()
-        if (names := [one.name for one in affected if one.effect == effect])
+        if (names := [risk.name for risk in affected if risk.effect == effect])
     )
-    because = f", {'each ' * (len(affected) > 1)}because {cause.reason}" if cause.reason else ""
+    conjunction = "each because" if len(affected) > 1 else "because"
+    because = f", {conjunction} {cause.reason}" if cause.reason else ""
     text = f"{cause.clause}, so {effects}." if cause.clause else f"{effects}{because}."
     status = "waiting" if cause.code == "spare_unconfirmed" else EFFECTS[affected[0].effect][0]
-    names = [one.name for one in affected]
+    names = [risk.name for risk in affected]
     subject = (cause.clause and affected[0].dependency) or names[0]
-    fixes = tuple(one if one.node else replace(one, service=subject) for one in cause.fixes)
+    fixes = tuple(fix if fix.node else replace(fix, service=subject) for fix in cause.fixes)
     only = names[0] if len(names) == 1 else ""
     return Finding(status, cause.code, text, cause.hint, fixes, only, cause.node, tuple(names))

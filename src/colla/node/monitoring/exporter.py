@@ -67,9 +67,9 @@ class NodeMetricsCollector(Collector):
         self._requests = requests
         self._history = history
         self._now_ms = now_ms
-        self._listed = [one for one in core.catalog.services() if not one.trashed_ms]
+        self._listed = [service for service in core.catalog.services() if not service.trashed_ms]
         self._services: dict[str, Service] = {
-            core.display_name(one): one for one in self._listed[:SERVICES_MAX]
+            core.display_name(service): service for service in self._listed[:SERVICES_MAX]
         }
 
     def render(self) -> bytes:
@@ -115,21 +115,28 @@ class NodeMetricsCollector(Collector):
     def _collect_group(self) -> Iterator[Metric]:
         core = self._core
         services = self._services
-        online = {one.name: core.presence.is_present(one.id) for one in core.membership.nodes()[:NODES_MAX]}
+        online = {
+            node.name: core.presence.is_present(node.id) for node in core.membership.nodes()[:NODES_MAX]
+        }
         yield _make_family("peer_online", "Whether this node sees that node online.", online, "peer")
         yield _make_gauge(
             "services", "The services of the group, even if not all are listed.", len(self._listed)
         )
-        desired = {name: one.replicas * one.active for name, one in services.items()}
-        ready = {name: len(core.user.locations(one.id)) * one.active for name, one in services.items()}
+        desired = {name: service.replicas if service.active else 0 for name, service in services.items()}
+        ready = {
+            name: len(core.user.locations(service.id)) if service.active else 0
+            for name, service in services.items()
+        }
         yield _make_family("service_desired_replicas", "Replicas that should run. 0 if deactivated.", desired)
         yield _make_family("service_ready_replicas", "Replicas to which this node can route requests.", ready)
         summaries = [
-            summarize_timeline(name, self._history.get_timeline(one.id), self._now_ms, is_active=one.active)
-            for name, one in services.items()
+            summarize_timeline(
+                name, self._history.get_timeline(service.id), self._now_ms, is_active=service.active
+            )
+            for name, service in services.items()
         ]
-        ratios = {one.service: one.uptime_ratio for one in summaries}
-        incidents = {one.service: len(one.incidents) for one in summaries}
+        ratios = {summary.service: summary.uptime_ratio for summary in summaries}
+        incidents = {summary.service: len(summary.incidents) for summary in summaries}
         yield _make_family(
             "service_uptime_ratio", "The share of observed time up in the last 90 days.", ratios
         )
@@ -139,12 +146,14 @@ class NodeMetricsCollector(Collector):
         sampler = self._sampler
         services = self._services
         readings = {
-            name: sampler.readings[one.id] for name, one in services.items() if one.id in sampler.readings
+            name: sampler.readings[service.id]
+            for name, service in services.items()
+            if service.id in sampler.readings
         }
-        cpu = {name: one.cpu_s for name, one in readings.items()}
-        memory = {name: one.memory_bytes for name, one in readings.items()}
-        processes = {name: one.processes for name, one in readings.items()}
-        disk = {name: sampler.current.get(one.id, NO_SAMPLE)[2] for name, one in services.items()}
+        cpu = {name: reading.cpu_s for name, reading in readings.items()}
+        memory = {name: reading.memory_bytes for name, reading in readings.items()}
+        processes = {name: reading.processes for name, reading in readings.items()}
+        disk = {name: sampler.current.get(service.id, NO_SAMPLE)[2] for name, service in services.items()}
         yield _make_family(
             "replica_cpu_seconds", "CPU time of the local replica.", cpu, kind=CounterMetricFamily
         )

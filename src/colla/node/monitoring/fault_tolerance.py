@@ -109,7 +109,7 @@ async def describe_fault_tolerance(
             by_service.setdefault(forecast.service, {})[node] = forecast
         await asyncio.sleep(0)  # A large group must not stall the node.
     fragile = forecast_without_unstable_nodes(core.context, observed)
-    services = [one for one in core.catalog.services() if one.id in by_service]
+    services = [service for service in core.catalog.services() if service.id in by_service]
     reports = await asyncio.gather(
         *(
             _describe_tolerance(local, observed, service, by_service[service.id], fragile.get(service.id, ""))
@@ -166,15 +166,16 @@ def _add_sites(
     be at only one site.
     """
     name = report.service
-    infos = {site: _describe_forecast(core, name, one) for site, one in forecasts.items()}
+    infos = {site: _describe_forecast(core, name, forecast) for site, forecast in forecasts.items()}
     report = replace(report, site_forecasts=infos)
     eligible = list_eligible_sites(core.context, service)
     if len(eligible) < 2 or not shared:
         return report
-    failing = [site for site, one in infos.items() if one.outcome != "survives"]
+    failing = [site for site, info in infos.items() if info.outcome != "survives"]
     if not failing:
-        lossy = any(one.data_loss not in ("", "none") for one in infos.values())
-        text = f"It also survives the loss of any one site{', but may lose its latest writes' * lossy}."
+        lossy = any(info.data_loss not in ("", "none") for info in infos.values())
+        caveat = ", but may lose its latest writes" if lossy else ""
+        text = f"It also survives the loss of any one site{caveat}."
         return replace(report, summary=f"{report.summary} {text}") if report.outcome == "survives" else report
     at_risk = [site for site in failing if site in shared]
     stopping = [site for site in at_risk if infos[site].outcome == "stops"]
@@ -185,9 +186,10 @@ def _add_sites(
         f"{name} {'would' if stopping else 'may'} stop if the site {' or '.join(at_risk[:NODES_NAMED_MAX])} "
         f"failed: {first.reason}."
     )
-    text += " A forced failover may lose its latest writes." * (first.blocked_by == "quorum")
+    if first.blocked_by == "quorum":
+        text += " A forced failover may lose its latest writes."
     if not service.spreads_over_sites:
-        fire = ", so only a backup would survive a fire there" * (first.blocked_by == "data")
+        fire = ", so only a backup would survive a fire there" if first.blocked_by == "data" else ""
         text += f' `spread = "nodes"` keeps its volume at one site{fire}.'
     if not stopping or not service.spreads_over_sites:
         return replace(report, summary=f"{report.summary} {text}")
@@ -228,11 +230,19 @@ def describe_absence(
     `forecast` is for a failure of this node, which hands nothing over.
     """
     stored = (
-        {one.node: one for one in volume.replicas if one.role in ("voter", "non_voter")} if volume else {}
+        {
+            volume_replica.node: volume_replica
+            for volume_replica in volume.replicas
+            if volume_replica.role in ("voter", "non_voter")
+        }
+        if volume
+        else {}
     )
     needed = volume.min_replicas if volume and stored.pop(core.identity.node, None) else 0
     online = sorted(
-        core.node_name(node) for node, one in stored.items() if volume and is_current_replica(volume, one)
+        core.node_name(node)
+        for node, volume_replica in stored.items()
+        if volume and is_current_replica(volume, volume_replica)
     )
     offline = sorted(name for name in map(core.node_name, stored) if name not in online)
     if needed > max(1, len(online)):
@@ -251,7 +261,7 @@ def describe_absence(
 async def observe_group(local: ObservingNode) -> GroupObservation:
     """Ask the online nodes for the facts from which fault tolerance is computed."""
     core = local.core
-    active = [one for one in core.catalog.services() if one.active]
+    active = [service for service in core.catalog.services() if service.active]
 
     async def locate(service: Service) -> None:
         with contextlib.suppress(CollaError):  # The service was removed meanwhile.
@@ -263,11 +273,15 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
             return status
         return None
 
-    await asyncio.gather(*(locate(one) for one in active if not core.user.is_watching(one.id)))
-    locations = {one.id: tuple(at.node for at in core.user.locations(one.id)) for one in active}
+    await asyncio.gather(*(locate(service) for service in active if not core.user.is_watching(service.id)))
+    locations = {service.id: tuple(at.node for at in core.user.locations(service.id)) for service in active}
     preferred = [
         *(node for nodes in locations.values() for node in nodes),
-        *(node for one in active for node in core.context.repositories_for(one.specification.object)[:2]),
+        *(
+            node
+            for service in active
+            for node in core.context.repositories_for(service.specification.object)[:2]
+        ),
     ]
     # Without services, only the ends of a relayed link have something to report.
     relayed = [
@@ -277,11 +291,11 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
     asked = list(dict.fromkeys((core.identity.node, *preferred, *relayed, *others)))[:NODES_ASKED_MAX]
     reports, volumes = await asyncio.gather(
         asyncio.gather(*map(local.replica_rpc.fetch_readiness, asked)),
-        asyncio.gather(*(describe(one) for one in active if one.volume_replicas)),
+        asyncio.gather(*(describe(service) for service in active if service.volume_replicas)),
     )
     return GroupObservation(
         {node: report for node, report in zip(asked, reports, strict=True) if report is not None},
-        {one.service: one for one in volumes if one is not None},
+        {volume.service: volume for volume in volumes if volume is not None},
         locations,
         _observe_domains(core),
         diagnose_offline_nodes(core, local.links),
@@ -293,15 +307,15 @@ def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
     for domain in core.domains.list_all():
         gateways = core.domains.list_gateways(domain)
         is_own_zone = domain.settings.dns == DNS_OWN_ZONE
-        servers = [one.node for one in gateways if one.is_online and one.is_name_server]
+        servers = [gateway.node for gateway in gateways if gateway.is_online and gateway.is_name_server]
         access = DomainAccess(
-            tuple(one.node for one in core.domains.list_serving(domain, now())),
+            tuple(gateway.node for gateway in core.domains.list_serving(domain, now())),
             tuple(servers if is_own_zone else list_writers(domain, gateways)),
             is_own_zone,
             tuple(domain.settings.gateways),
         )
-        hosted = [one.id for one in core.domains.list_hosts(domain).values()]
-        for service in dict.fromkeys((*hosted, *(one.service for one in domain.settings.ports))):
+        hosted = [service.id for service in core.domains.list_hosts(domain).values()]
+        for service in dict.fromkeys((*hosted, *(port.service for port in domain.settings.ports))):
             found[service] = (*found.get(service, ()), access)
     return found
 
@@ -317,25 +331,36 @@ async def _describe_tolerance(
     node_name = local.core.node_name
     volume = observed.volumes.get(service.id)
     involved = [*observed.locations[service.id]]
-    involved += [one.node for one in volume.replicas if one.role != "former"] if volume else []
+    involved += (
+        [volume_replica.node for volume_replica in volume.replicas if volume_replica.role != "former"]
+        if volume
+        else []
+    )
     infos = {
-        node_name(node): _describe_forecast(local.core, name, one)
-        for node, one in forecasts.items()
-        if node in involved or one.outcome != "survives"
+        node_name(node): _describe_forecast(local.core, name, forecast)
+        for node, forecast in forecasts.items()
+        if node in involved or forecast.outcome != "survives"
     }
-    critical = [node for node, one in infos.items() if one.outcome == "stops"]
-    uncertain = [node for node, one in infos.items() if one.outcome == "unknown"]
+    critical = [node for node, info in infos.items() if info.outcome == "stops"]
+    uncertain = [node for node, info in infos.items() if info.outcome == "unknown"]
     if at_risk := critical or uncertain:
+        outcome = "stops" if critical else "unknown"
         verb = "would stop" if critical else "may stop"
-        nodes = " or ".join(at_risk[:NODES_NAMED_MAX]) + " or another node" * (len(at_risk) > NODES_NAMED_MAX)
+        nodes = " or ".join(at_risk[:NODES_NAMED_MAX])
+        if len(at_risk) > NODES_NAMED_MAX:
+            nodes += " or another node"
         where = f"without {at_risk[0]}, " if len(at_risk) > 1 else ""
         summary = f"{name} {verb} if {nodes} failed: {where}{infos[at_risk[0]].reason}."
         if infos[at_risk[0]].blocked_by == "unprepared":
             summary += _describe_unprepared(local.core, observed, service)
     else:
-        lossy = any(one.data_loss not in ("", "none") for one in infos.values())
-        summary = f"{name} survives the failure of any one node{', but may lose its latest writes' * lossy}."
-    unsupported = {node_name(node): one for node, one in list_unsupported_nodes(local.core.context, service)}
+        lossy = any(info.data_loss not in ("", "none") for info in infos.values())
+        caveat = ", but may lose its latest writes" if lossy else ""
+        summary = f"{name} survives the failure of any one node{caveat}."
+        outcome = "survives"
+    unsupported = {
+        node_name(node): platform for node, platform in list_unsupported_nodes(local.core.context, service)
+    }
     unstable = sorted(map(node_name, list_unstable_nodes(local.core.context))) if without_unstable else []
     findings = await _check_volume(local, service, volume) if volume else []
     findings += [_describe_unsupported(name, service, unsupported)] if unsupported else []
@@ -346,7 +371,7 @@ async def _describe_tolerance(
     standbys = list_standbys(local.core, observed, service)
     return FaultToleranceInfo(
         name,
-        "stops" if critical else "unknown" if uncertain else "survives",
+        outcome,
         summary,
         tuple(critical),
         tuple(uncertain),
@@ -372,10 +397,10 @@ def check_availability(name: str, volume: VolumeStatus) -> list[Finding]:
 async def _check_volume(local: ObservingNode, service: Service, volume: VolumeStatus) -> list[Finding]:
     """Return why writes wait, are refused soon, or may be on one disk against the owner's settings."""
     name = local.core.display_name(service)
-    by_code = {one.code: one for one in volume.findings}
+    by_code = {finding.code: finding for finding in volume.findings}
     capture = await fetch_capture_report(local.snapshot_service, service.id, volume.primary)
-    over_limit = [one for one in check_capture(name, capture) if one.code == "over_limit"]
-    has_standby = sum(one.role != "former" for one in volume.replicas) > 1
+    over_limit = [finding for finding in check_capture(name, capture) if finding.code == "over_limit"]
+    has_standby = sum(volume_replica.role != "former" for volume_replica in volume.replicas) > 1
     codes = [] if over_limit else ["volume_nearly_full"]
     if has_standby or "guarantee_pending" in by_code:
         codes += ["single_disk", "guarantee_pending"]
@@ -400,17 +425,21 @@ async def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:
 def _describe_unprepared(core: Core, observed: GroupObservation, service: Service) -> str:
     """Return sentences, each after a space, in which the first few standbys say why they are not ready."""
     reasons = sorted(
-        (not one.has_object, core.node_name(node), "".join(filter(str.isprintable, one.unprepared)))
+        (
+            not readiness.has_object,
+            core.node_name(node),
+            "".join(filter(str.isprintable, readiness.unprepared)),
+        )
         for node, report in observed.reports.items()
-        for one in report.services
-        if one.service == service.id and one.accepts and one.unprepared
+        for readiness in report.services
+        if readiness.service == service.id and readiness.accepts and readiness.unprepared
     )
     return "".join(f" {node}: {text}" for _, node, text in reasons[:NODES_NAMED_MAX])
 
 
 def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) -> Finding:
     """Return a warning that the service needs nodes that are often offline."""
-    more = f" and {len(nodes) - NODES_NAMED_MAX} more" * (len(nodes) > NODES_NAMED_MAX)
+    more = f" and {len(nodes) - NODES_NAMED_MAX} more" if len(nodes) > NODES_NAMED_MAX else ""
     named = ", ".join(nodes[:NODES_NAMED_MAX]) + more
     text = (
         f"{display_name} depends on nodes that are often offline ({named}): "
@@ -423,8 +452,8 @@ def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) ->
 def _describe_unsupported(display_name: str, service: Service, nodes: dict[str, NodePlatform]) -> Finding:
     """Return a warning that names the nodes that cannot run the service's files."""
     platforms = service.specification.platforms
-    named = [f"{name} ({one.describe(platforms)})" for name, one in sorted(nodes.items())]
-    more = f" and {len(named) - NODES_NAMED_MAX} more" * (len(named) > NODES_NAMED_MAX)
+    named = [f"{name} ({platform.describe(platforms)})" for name, platform in sorted(nodes.items())]
+    more = f" and {len(named) - NODES_NAMED_MAX} more" if len(named) > NODES_NAMED_MAX else ""
     text = (
         f"{display_name} cannot run on {', '.join(named[:NODES_NAMED_MAX])}{more}, because its files are "
         f"built for {format_platforms(platforms)}."

@@ -149,7 +149,7 @@ class AvailabilityHistory:
             if spans := core.dispatcher.list_observations(service.id):
                 self._collected[service.id] = spans
                 known = collected.get(service.id, ())
-                self._add_own(service.id, [one for one in spans if one not in known], known)
+                self._add_own(service.id, [span for span in spans if span not in known], known)
             elif is_witness and (span := self._observe_without_master(service, before, now)):
                 if span.state == "down":
                     self._stranded_ms[service.id] = stranded_ms.get(service.id, span.start_ms)
@@ -162,7 +162,10 @@ class AvailabilityHistory:
         self._merge(service, self._core().identity.node, spans)
         for span in spans:
             merge_span(self._unpushed.setdefault(service, []), span)
-            if not any((one.start_ms, one.precedence) == (span.start_ms, span.precedence) for one in known):
+            if not any(
+                (known_span.start_ms, known_span.precedence) == (span.start_ms, span.precedence)
+                for known_span in known
+            ):
                 self._push_due_s = -inf  # This is news, and not just more of the same state.
 
     def _observe_without_master(
@@ -216,7 +219,7 @@ class AvailabilityHistory:
         """Send the observations since the last push to all online nodes. Those that miss them pull later."""
         unpushed = self._unpushed
         self._unpushed = {}
-        spans = [(service, one) for service, timeline in unpushed.items() for one in timeline]
+        spans = [(service, span) for service, timeline in unpushed.items() for span in timeline]
         for first in range(0, len(spans), PUSH_SPANS_MAX):
             request = TimelinePush(spans[first : first + PUSH_SPANS_MAX])
             await asyncio.gather(
@@ -272,9 +275,9 @@ class AvailabilityHistory:
         core = self._core()
         master = core.dispatcher.master_of(service, self._clock()) or core.user.master_of(service)
         peers = sorted(
-            filter(self._may_contribute, core.context.online_peers()), key=lambda one: one != master
+            filter(self._may_contribute, core.context.online_peers()), key=lambda peer: peer != master
         )
-        results = await asyncio.gather(*(self._pull_from(one, service) for one in peers[:PEERS_ASKED_MAX]))
+        results = await asyncio.gather(*(self._pull_from(peer, service) for peer in peers[:PEERS_ASKED_MAX]))
         return [node for node, has_responded in zip(peers, results, strict=False) if not has_responded]
 
     async def _pull_from(self, peer: NodeId, service: ServiceId) -> bool:
@@ -324,8 +327,14 @@ class AvailabilityHistory:
         """Write the changed timelines and delete those of removed services. A failed write is retried."""
         async with self._saving:
             catalog = self._core().catalog
-            removed = [] if only_incidents else [one for one in self._timelines if catalog.is_removed(one)]
-            changed = [one for one, is_urgent in self._unsaved.items() if is_urgent or not only_incidents]
+            removed = (
+                []
+                if only_incidents
+                else [service for service in self._timelines if catalog.is_removed(service)]
+            )
+            changed = [
+                service for service, is_urgent in self._unsaved.items() if is_urgent or not only_incidents
+            ]
             for service in removed:
                 del self._timelines[service]
             for service in dict.fromkeys((*changed, *removed)):
@@ -351,9 +360,11 @@ class AvailabilityHistory:
 
 def _identify_incidents(timeline: list[AvailabilitySpan]) -> list[tuple[int, int, bool]]:
     """Return a value that changes when an incident begins, gets a new cause or ends."""
-    return [(one.start_ms, one.revision, one is timeline[-1]) for one in timeline if one.state == "down"]
+    return [(span.start_ms, span.revision, span is timeline[-1]) for span in timeline if span.state == "down"]
 
 
 def _hash_before(timeline: list[AvailabilitySpan], until_ms: int) -> bytes:
-    spans = [replace(one, end_ms=min(one.end_ms, until_ms)) for one in timeline if one.start_ms < until_ms]
+    spans = [
+        replace(span, end_ms=min(span.end_ms, until_ms)) for span in timeline if span.start_ms < until_ms
+    ]
     return digest(msgspec.msgpack.encode(spans))

@@ -112,7 +112,9 @@ class MonitoringService:
     def describe_outage(self, service: ServiceId) -> str:
         """Return a sentence that says why the service is down, or "" if no current incident is known."""
         now_ms = now().wall_ms
-        for span in [one for one in self.history.get_timeline(service) if one.start_ms <= now_ms][-1:]:
+        for span in [listed for listed in self.history.get_timeline(service) if listed.start_ms <= now_ms][
+            -1:
+        ]:
             if span.state == "down" and now_ms - span.end_ms < 2000 * PUSH_S:
                 return f"No replica is running: {span.description.removesuffix('.')}."
         return ""
@@ -124,7 +126,7 @@ class MonitoringService:
         await asyncio.to_thread(importlib.import_module, "prometheus_client")
         from colla.node.monitoring.exporter import NodeMetricsCollector
 
-        active = [one.id for one in self._core().catalog.services() if one.active][:SERVICES_MAX]
+        active = [service.id for service in self._core().catalog.services() if service.active][:SERVICES_MAX]
         await asyncio.gather(self.sampler.refresh(), *map(self._locate, active))
         return NodeMetricsCollector(
             self._core(), self.sampler, self.requests, self.history, now().wall_ms

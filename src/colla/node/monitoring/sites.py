@@ -20,7 +20,9 @@ from colla.model.ids import NodeId, short_id
 from colla.node.links import Links
 from colla.node.links.addresses import is_on_lan
 
-POLL_S, SEARCH_POLLS = 0.25, 16
+POLL_S = 0.25
+"""The pause between two polls for a neighbor."""
+SEARCH_POLLS = 16
 """A node looks for a neighbor for this many polls, because links need a moment to find their direct path."""
 DIALED_MAX: Final = 64
 """In a larger group, a neighbor is found only by multicast DNS, or if it has sent the invite."""
@@ -54,9 +56,9 @@ async def choose_site(get_core: Callable[[], Core], links: Links, post: Callable
             polls_max = SEARCH_POLLS * (2 if any(node < me.id for node in neighbors) else 1)
             if not site and (polls > polls_max or len(core.membership.nodes()) == 1):
                 nodes = core.membership.nodes()
-                taken = [context.site_of(one.id) for one in nodes]
+                taken = [context.site_of(node.id) for node in nodes]
                 names = [core.member_name(me.member), me.name]
-                own = [one.id for one in nodes if one.member == me.member]
+                own = [node.id for node in nodes if node.member == me.member]
                 if any(node < me.id and not context.site_of(node) for node in own):
                     names = [me.name]  # That node may be taking the member's name now, in another place.
                 site = next((name for name in names if name not in taken), f"{me.name}-{short_id(me.id)}")

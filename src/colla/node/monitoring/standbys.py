@@ -16,7 +16,15 @@ STANDBYS_NAMED_MAX = 3
 def list_volume_nodes(observed: GroupObservation, service: Service) -> list[NodeId]:
     """Return the nodes that are configured to store the service's volume. Witnesses are not among them."""
     volume = observed.volumes.get(service.id)
-    return [one.node for one in volume.replicas if one.role in ("voter", "non_voter")] if volume else []
+    return (
+        [
+            volume_replica.node
+            for volume_replica in volume.replicas
+            if volume_replica.role in ("voter", "non_voter")
+        ]
+        if volume
+        else []
+    )
 
 
 def list_standbys(core: Core, observed: GroupObservation, service: Service) -> tuple[StandbyInfo, ...]:
@@ -24,22 +32,30 @@ def list_standbys(core: Core, observed: GroupObservation, service: Service) -> t
     stored = list_volume_nodes(observed, service)
     found = []
     for node, report in observed.reports.items() if service.replicas == 1 else ():
-        for one in report.services:
-            if one.service != service.id or one.has_replica or not (one.accepts or one.is_doubtful):
+        for readiness in report.services:
+            if (
+                readiness.service != service.id
+                or readiness.has_replica
+                or not (readiness.accepts or readiness.is_doubtful)
+            ):
                 continue
-            if node in stored if service.volume_replicas else one.has_object:
-                is_current = one.version == service.specification.version
-                found.append(StandbyInfo(core.node_name(node), one.ran_ms / 1000 * is_current))
-    return tuple(sorted(found, key=lambda one: one.node))
+            if node in stored if service.volume_replicas else readiness.has_object:
+                is_current = readiness.version == service.specification.version
+                last_ran_s = readiness.ran_ms / 1000 if is_current else 0.0
+                found.append(StandbyInfo(core.node_name(node), last_ran_s))
+    return tuple(sorted(found, key=lambda standby: standby.node))
 
 
 def describe_standbys(name: str, standbys: tuple[StandbyInfo, ...]) -> str:
     """Return when the standbys of the service `name` last ran its version, or "" if it has none."""
     clauses = [
-        f"{one.node} last ran this version on {datetime.fromtimestamp(one.last_ran_s):%Y-%m-%d at %H:%M}"
-        if one.last_ran_s
-        else f"{one.node} has not run this version yet"
-        for one in sorted(standbys, key=lambda one: one.last_ran_s)[:STANDBYS_NAMED_MAX]
+        f"{standby.node} last ran this version on "
+        f"{datetime.fromtimestamp(standby.last_ran_s):%Y-%m-%d at %H:%M}"
+        if standby.last_ran_s
+        else f"{standby.node} has not run this version yet"
+        for standby in sorted(standbys, key=lambda standby: standby.last_ran_s)[:STANDBYS_NAMED_MAX]
     ]
-    advice = "" if all(one.last_ran_s for one in standbys) else f" To test them, run `colla drill {name}`."
+    advice = (
+        "" if all(standby.last_ran_s for standby in standbys) else f" To test them, run `colla drill {name}`."
+    )
     return f"Of its standbys, {', and '.join(clauses)}.{advice}" if standbys else ""

@@ -26,12 +26,12 @@ def summarize_timeline(
     timeline = _drop_overruled_outages(timeline)
     today = datetime.fromtimestamp(now_ms / 1000).date()
     dates = [today - timedelta(days=ago) for ago in range(DAYS - 1, -1, -1)]
-    starts = [int(datetime.combine(one, time()).timestamp() * 1000) for one in dates]
+    starts = [int(datetime.combine(day, time()).timestamp() * 1000) for day in dates]
     days = tuple(map(_summarize_day, [timeline] * DAYS, dates, starts, [*starts[1:], now_ms]))
-    up_s = sum(one.up_s for one in days)
-    down_s = sum(one.down_s for one in days)
+    up_s = sum(day.up_s for day in days)
+    down_s = sum(day.down_s for day in days)
     incidents = list_incidents(timeline, now_ms, is_active=is_active)
-    recent = tuple(one for one in incidents if one.end_s * 1000 > starts[0])
+    recent = tuple(incident for incident in incidents if incident.end_s * 1000 > starts[0])
     return UptimeResponse(name, up_s / (up_s + down_s) if up_s + down_s else None, days, recent)
 
 
@@ -62,7 +62,9 @@ def _summarize_day(timeline: Sequence[AvailabilitySpan], day: date, start_ms: in
             break
         spent_ms[span.state] += min(span.end_ms, end_ms) - max(span.start_ms, start_ms)
     unknown_ms = end_ms - start_ms - sum(spent_ms.values())
-    return UptimeDay(day.isoformat(), *(one / 1000 for one in (*spent_ms.values(), unknown_ms)))
+    return UptimeDay(
+        day.isoformat(), *(duration_ms / 1000 for duration_ms in (*spent_ms.values(), unknown_ms))
+    )
 
 
 def list_incidents(
@@ -71,7 +73,7 @@ def list_incidents(
     """Return the incidents in a timeline, newest first. Consecutive spans of downtime are one incident."""
     incidents: list[IncidentInfo] = []
     spans: list[AvailabilitySpan] = []
-    past = [one for one in timeline if one.start_ms <= now_ms]
+    past = [span for span in timeline if span.start_ms <= now_ms]
     for span, after in zip(past, [*past[1:], None], strict=False):
         if span.state != "down":
             continue
@@ -85,7 +87,7 @@ def list_incidents(
             continue
         else:
             status = "resolved" if after.state == "up" else "deactivated"
-        failures = max(one.failures for one in spans)
+        failures = max(span.failures for span in spans)
         incidents.append(
             IncidentInfo(spans[0].start_ms / 1000, span.end_ms / 1000, status, _join_causes(spans), failures)
         )
@@ -94,5 +96,5 @@ def list_incidents(
 
 
 def _join_causes(spans: Sequence[AvailabilitySpan]) -> str:
-    causes = list(dict.fromkeys(part for one in spans for part in (one.cause, one.later_cause) if part))
+    causes = list(dict.fromkeys(part for span in spans for part in (span.cause, span.later_cause) if part))
     return join_causes(causes if len(causes) <= CAUSES_MAX else [*causes[: CAUSES_MAX - 1], causes[-1]])

@@ -46,8 +46,10 @@ SAVE_S = 3600.0
 FRESH_S: Final = 2.0
 """A sample is reused for this long, which bounds the work that queries and scrapes can cause."""
 STATS_TIMEOUT_S: Final = 2.0
-SERVICES_MAX, HISTORIES_MAX = 256, 64
-"""How many services are measured, and how many of them have their history in one response."""
+SERVICES_MAX = 256
+"""How many services are measured."""
+HISTORIES_MAX = 64
+"""How many services have their history in one response."""
 THIS_NODE: Final = ServiceId(b"")
 
 Sample = Annotated[
@@ -97,7 +99,8 @@ class UsageRing(msgspec.Struct, array_like=True):
         steps = len(values) // FIELDS
         return [
             tuple(
-                None if math.isnan(one) else round(one, 4) for one in values[step % steps * FIELDS :][:FIELDS]
+                None if math.isnan(value) else round(value, 4)
+                for value in values[step % steps * FIELDS :][:FIELDS]
             )
             if self.last_step - steps < step <= self.last_step
             else NO_SAMPLE
@@ -194,7 +197,9 @@ class UsageSampler:
                 return
             services = self._core().catalog.services()
             found = await asyncio.gather(*map(self._read_replica, services))
-            readings = {one.id: reading for one, reading in zip(services, found, strict=True) if reading}
+            readings = {
+                service.id: reading for service, reading in zip(services, found, strict=True) if reading
+            }
             now = self._clock()
             passed_s = now.boot_s - self._sampled_s
             self._sampled_s = now.boot_s
@@ -224,7 +229,7 @@ class UsageSampler:
     def _forget_removed_services(self) -> None:
         is_removed = self._core().catalog.is_removed
         for by_service in (self._rings, self._requests.services):
-            for service in [one for one in by_service if one and is_removed(one)]:
+            for service in [subject for subject in by_service if subject and is_removed(subject)]:
                 del by_service[service]
 
     def _measure(
@@ -251,11 +256,11 @@ class UsageSampler:
         self.totals = (psutil.cpu_count() or 1, memory.total, disk.used + disk.free)
         used = (per_second(self.busy_s, busy_s), memory.total - memory.available, disk.used)
         samples: dict[ServiceId, Sample] = {THIS_NODE: (*used, *(total if interval_s else idle))}
-        for one in services:
-            reading = readings.get(one.id)
-            before = self.readings.get(one.id)
-            disk_bytes = self._measure_disk(one)
-            if len(samples) > SERVICES_MAX or not (reading or disk_bytes or one.id in rates):
+        for measured in services:
+            reading = readings.get(measured.id)
+            before = self.readings.get(measured.id)
+            disk_bytes = self._measure_disk(measured)
+            if len(samples) > SERVICES_MAX or not (reading or disk_bytes or measured.id in rates):
                 continue
             cpu_cores = None
             if reading is not None and before is not None:
@@ -264,7 +269,7 @@ class UsageSampler:
                     reading.cpu_s, before.cpu_s if before.replica == reading.replica else 0
                 )
             memory_bytes = reading.memory_bytes if reading else None
-            samples[one.id] = (cpu_cores, memory_bytes, disk_bytes, *rates.get(one.id, idle))
+            samples[measured.id] = (cpu_cores, memory_bytes, disk_bytes, *rates.get(measured.id, idle))
         return samples
 
     def _measure_disk(self, service: Service) -> int:
@@ -292,11 +297,11 @@ class UsageSampler:
         is_owner = self._has_same_owner(peer)
         await self.refresh()
         subjects = [THIS_NODE] + [
-            one.id
-            for one in core.catalog.services()
-            if one.id in self._rings
-            and query.service in (None, one.id)
-            and (is_owner or (member is not None and may_change(core.membership, member, one.owner)))
+            service.id
+            for service in core.catalog.services()
+            if service.id in self._rings
+            and query.service in (None, service.id)
+            and (is_owner or (member is not None and may_change(core.membership, member, service.owner)))
         ]
         series = [
             (
@@ -320,7 +325,7 @@ class UsageSampler:
             return
         shape = {name: (4 * FIELDS * steps, FIELDS) for name, (_, steps) in PERIODS.items()}
         for subject, rings in stored.items():
-            if {name: (len(one.values), len(one.weights)) for name, one in rings.items()} == shape:
+            if {name: (len(ring.values), len(ring.weights)) for name, ring in rings.items()} == shape:
                 self._rings[subject] = rings
 
     async def save(self) -> None:

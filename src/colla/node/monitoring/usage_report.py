@@ -60,36 +60,40 @@ async def collect_usage(
 
     asked = [core.identity.node, *core.context.online_peers()][:NODES_ASKED_MAX]
     reports = {
-        core.node_name(node): one
-        for node, one in zip(asked, await asyncio.gather(*map(ask, asked)), strict=True)
-        if one
+        core.node_name(node): report
+        for node, report in zip(asked, await asyncio.gather(*map(ask, asked)), strict=True)
+        if report
     }
     nodes: list[NodeUsageInfo] = []
     parts: dict[ServiceId, list[_Part]] = {}
     for name, report in sorted(reports.items()):
-        for subject, (current, history) in {one[0]: one[1:] for one in report.series}.items():
+        for subject, (current, history) in {series[0]: series[1:] for series in report.series}.items():
             if subject == THIS_NODE:
                 nodes.append(NodeUsageInfo(_sum_series(name, [(name, current, history)]), *report.totals))
             else:
                 parts.setdefault(subject, []).append((name, current, history))
     me = core.membership.owner_of(core.identity.node)
     services = []
-    for one in [service] if service else [one for one in core.catalog.services() if not one.trashed_ms]:
-        found = parts.get(one.id, [])
+    for listed in (
+        [service]
+        if service
+        else [candidate for candidate in core.catalog.services() if not candidate.trashed_ms]
+    ):
+        found = parts.get(listed.id, [])
         services.append(
             ServiceUsageInfo(
-                _sum_series(core.display_name(one), found),
+                _sum_series(core.display_name(listed), found),
                 # The history of each part is left out of a list of all services, which would be very long.
                 tuple(_sum_series(name, [(name, now, past if service else [])]) for name, now, past in found),
-                me is None or not may_change(core.membership, me, one.owner),
+                me is None or not may_change(core.membership, me, listed.owner),
             )
         )
     return StatsResponse(
         query.first_step * step_s,
         step_s,
         tuple(nodes),
-        tuple(sorted(services, key=lambda one: one.usage.name)),
-        tuple(sorted(one.name for one in core.membership.nodes() if one.name not in reports)),
+        tuple(sorted(services, key=lambda info: info.usage.name)),
+        tuple(sorted(node.name for node in core.membership.nodes() if node.name not in reports)),
     )
 
 
@@ -101,5 +105,5 @@ def _sum_series(name: str, parts: Sequence[_Part]) -> UsageSeries:
 
 
 def _sum_samples(samples: Sequence[Sample]) -> ResourceUsage:
-    columns = ([one for one in column if one is not None] for column in zip(*samples, strict=True))
+    columns = ([value for value in column if value is not None] for column in zip(*samples, strict=True))
     return ResourceUsage(*(round(sum(values), 4) if values else None for values in columns))

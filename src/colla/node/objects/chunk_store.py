@@ -607,7 +607,10 @@ class ChunkStore:
                     chunks_known = False
         with self._lock:
             if self._index.objects.get(local_object.object) is local_object:
-                local_object.size, local_object.files = content_size(manifest), file_count(manifest)
+                size_bytes = content_size(manifest)
+                files = file_count(manifest)
+                local_object.size = size_bytes
+                local_object.files = files
                 self._index.extend(local_object, chunks)
                 local_object.chunks_known = chunks_known
 

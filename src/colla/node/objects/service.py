@@ -132,7 +132,9 @@ class ObjectTransfer:
         if any(operation.committed for operation in self.operations):
             other.commit()
         else:
-            self.operations = [one for one in self.operations if one.is_connected()] + other.operations
+            self.operations = [
+                operation for operation in self.operations if operation.is_connected()
+            ] + other.operations
 
     def enter_phase(self, phase: str, total_bytes: int = 0) -> None:
         """Start the next phase and reset the byte counts."""
@@ -186,7 +188,7 @@ class TransferRegistry:
         if running is None:
             if (
                 not transfer.by_workload
-                and sum(not one.by_workload for one in self.running()) >= TRANSFERS_MAX
+                and sum(not transfer.by_workload for transfer in self.running()) >= TRANSFERS_MAX
             ):
                 raise CollaError(
                     "busy", "Too many transfers are running on this node.", "Try again when one has finished."
@@ -219,7 +221,7 @@ class TransferRegistry:
 
     async def close(self) -> None:
         """Cancel all transfers and wait for them to end."""
-        tasks = [one.task for one in self._running.values() if one.task is not None]
+        tasks = [transfer.task for transfer in self._running.values() if transfer.task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -270,7 +272,7 @@ class ContentKeyWrapper:
         Raises:
             CollaError: `too_many_recipients` if there are more than `RECIPIENTS_MAX` such nodes.
         """
-        nodes = [one.id for one in membership.nodes() if members is None or one.member in members]
+        nodes = [node.id for node in membership.nodes() if members is None or node.member in members]
         if len(nodes) > RECIPIENTS_MAX:
             raise CollaError(
                 "too_many_recipients",
@@ -307,9 +309,9 @@ class ContentKeyWrapper:
         """
         key_holders = dict.fromkeys(key.node for key in encryption.keys)
         wanted = [
-            one for one in membership.nodes() if encryption.to_group or one.member in encryption.members
+            node for node in membership.nodes() if encryption.to_group or node.member in encryption.members
         ]
-        return [one.id for one in wanted if one.id not in key_holders]
+        return [node.id for node in wanted if node.id not in key_holders]
 
 
 class PutOptions(msgspec.Struct, frozen=True):
@@ -588,7 +590,7 @@ class ObjectService:
         except BaseException as error:
             self._post(PartialObjectLeft(object_id))
             nothing_received = isinstance(error, FetchFailedError) and not any(
-                one.chunks for one in error.holders
+                holder.chunks for holder in error.holders
             )
             if nothing_received and not found.holders.get(object_id):
                 raise core.repository.loss_error(object_id) from error

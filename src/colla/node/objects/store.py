@@ -249,7 +249,9 @@ class PutJournals:
         """
         now_s = time.time() if now_s is None else now_s
         with self._lock:
-            ages = sorted((_modified_s(one.path, now_s), name) for name, one in self._journals.items())
+            ages = sorted(
+                (_modified_s(journal.path, now_s), name) for name, journal in self._journals.items()
+            )
             idle = [(at_s, name) for at_s, name in ages if not self._journals[name].running]
             excess = max(0, len(idle) - JOURNALS_MAX)
             expired = [

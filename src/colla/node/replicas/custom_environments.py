@@ -101,7 +101,7 @@ class CustomEnvironments:
                 "`colla node contribute --environments -KIND`."
             )
             raise CollaError("not_found", f"This node has no custom environment {kind!r}.", hint)
-        environments = tuple(each for each in current.environments if each != kind)
+        environments = tuple(listed for listed in current.environments if listed != kind)
         await self._contribute(msgspec.structs.replace(current, environments=environments))
         self._settings.update(custom_environments=programs)
         await asyncio.to_thread(shutil.rmtree, self._replicas.runtime_directory(kind), ignore_errors=True)
@@ -146,7 +146,9 @@ class CustomEnvironments:
                         "memory_bytes": (capacity.memory_bytes, BYTES_MAX),
                         "replicas_max": (capacity.replicas, CONTRIBUTED_REPLICAS_MAX),
                     }
-                    limits = {key: min(one, most) for key, (one, most) in reported.items() if one is not None}
+                    limits = {
+                        key: min(value, most) for key, (value, most) in reported.items() if value is not None
+                    }
                     current = self._settings.current.contribution
                     if (wanted := msgspec.structs.replace(current, **limits)) != current:
                         await self._contribute(wanted)

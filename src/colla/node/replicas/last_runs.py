@@ -42,7 +42,9 @@ class LastRuns:
             key: (version, now().wall_ms) for key, version in core.executor.take_served_versions().items()
         }
         self._runs = {
-            key: one for key, one in (self._runs | served).items() if not core.catalog.is_removed(key)
+            key: last_run
+            for key, last_run in (self._runs | served).items()
+            if not core.catalog.is_removed(key)
         }
         return self._runs
 
@@ -52,7 +54,7 @@ class LastRuns:
         while True:
             await asyncio.sleep(UPDATE_INTERVAL_S)
             runs = self.update()
-            pairs = [(one, saved.get(key, (0, 0))) for key, one in runs.items()]
+            pairs = [(last_run, saved.get(key, (0, 0))) for key, last_run in runs.items()]
             if any(new[0] != old[0] or new[1] - old[1] > 1000 * SAVE_INTERVAL_S for new, old in pairs):
                 saved = runs
                 try:

@@ -73,15 +73,21 @@ IDLE_STOP_AFTER_S = 30.0
 """A built-in environment that is idle at two checks this far apart is stopped to free memory."""
 PREPARE_IDLE_S_MAX = 900.0
 """How long an environment may prepare an artifact without progress. The core often gives up sooner."""
-START_PERIOD_GROWTH, GROWN_START_PERIOD_S_MAX = 3.0, 900.0
-"""How a start period grows each time that it runs out. A recovery after a crash can take that long."""
+START_PERIOD_GROWTH = 3.0
+"""How a start period grows each time that it runs out."""
+GROWN_START_PERIOD_S_MAX = 900.0
+"""The limit of that growth. A recovery after a crash can take this long."""
 RESPONSE_WAIT_S = 0.7
 """How long the node waits for an environment's response during shutdown."""
 KILL_RETRY_S = 5.0
 CORRUPT_GRACE_S = 5.0
 """The grace period for stopping a replica whose files are corrupt."""
-FAILED_SERVICES_MAX, FAILURE_LINES_MAX, FAILURE_LINE_CHARS_MAX = 64, 100, 400
-"""Limits on the failure history, which keeps the first and last failure of each service."""
+FAILED_SERVICES_MAX = 64
+"""How many services are in the failure history, which keeps the first and last failure of each."""
+FAILURE_LINES_MAX = 100
+"""How many lines of output are kept with a failure."""
+FAILURE_LINE_CHARS_MAX = 400
+"""Each line of a failure is cut to this length."""
 PROGRESS_EVERY_S = 5.0
 """How often the progress of a slow preparation is logged."""
 HIDDEN_DIRECTORY = "hidden"
@@ -728,7 +734,11 @@ class ReplicaManager:
     ) -> None:
         if (tracked := self._tracked.get(replica)) is None:
             return
-        first = [one for one in self._failures.pop(tracked.service, ())[:1] if one.version == tracked.version]
+        first = [
+            failure
+            for failure in self._failures.pop(tracked.service, ())[:1]
+            if failure.version == tracked.version
+        ]
         lines = tuple(line[:FAILURE_LINE_CHARS_MAX] for line in output[-FAILURE_LINES_MAX:])
         self._failures[tracked.service] = (
             *first,
@@ -753,7 +763,9 @@ class ReplicaManager:
         """Return the number of running local replicas, optionally of only one environment kind."""
         if kind is None:
             return len(self._endpoints)
-        return sum(one in self._tracked and self._tracked[one].kind == kind for one in self._endpoints)
+        return sum(
+            replica in self._tracked and self._tracked[replica].kind == kind for replica in self._endpoints
+        )
 
     async def wait_until_empty(self, timeout_s: float) -> bool:
         """Wait until no replica runs on this node. Return False on timeout."""

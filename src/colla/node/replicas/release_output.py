@@ -23,8 +23,10 @@ from colla.model.ids import ServiceId
 
 log = logging.getLogger(__name__)
 
-LINES_MAX, LINE_CHARS_MAX = 1000, 1000
-"""Only the last lines are kept, and each is cut to this length."""
+LINES_MAX = 1000
+"""Only this many of the last lines are kept."""
+LINE_CHARS_MAX = 1000
+"""Each line is cut to this length."""
 PROGRAM_LINES_MAX: Final = 100
 COMMAND_PREFIX = "[release] "
 PROGRAM_PREFIX = "[new version] "

@@ -230,7 +230,7 @@ class ReleasePhaseRunner:
         trial.holds_output = bool(get_main_worker(alone)) and not alone.healthcheck.command
         async with self._run_hidden(launch, trial, "The new version"):
             status = await self._wait_until_healthy(
-                launch, output, check, WORKER_WATCH_S * trial.holds_output
+                launch, output, check, WORKER_WATCH_S if trial.holds_output else 0.0
             )
             await asyncio.wait([snapshot])
             if warning := snapshot.result():
@@ -311,7 +311,7 @@ class ReleasePhaseRunner:
     def _begin_output(self, launch: LaunchReplica) -> ReleaseOutput:
         core = self._core()
         release_id = self._require_service(launch.service).release.applied_id
-        self.outputs.remove_others([one.id for one in core.catalog.services()])
+        self.outputs.remove_others([service.id for service in core.catalog.services()])
         return self.outputs.begin(launch.service, release_id, core.node_name(core.identity.node))
 
     async def _run_release_command(

@@ -215,8 +215,8 @@ class ReplicaRpc:
             for node, failures in (await self.fetch_failures(service, failed)).items():
                 backlog += [
                     line
-                    for one in failures
-                    for line in _format_failure_lines(self._core().node_name(node), one)
+                    for failure in failures
+                    for line in _format_failure_lines(self._core().node_name(node), failure)
                 ]
             release_lines = self._follow_release_output(service)
             backlog += await release_lines()
@@ -268,7 +268,8 @@ class ReplicaRpc:
             if phase == seen and (phase.state != "pending" or now().boot_s < due_s):
                 return []
             after = after if seen and (seen.id, seen.node) == (phase.id, phase.node) else 0
-            seen, due_s = phase, now().boot_s + REPLICA_POLL_S / 2
+            seen = phase
+            due_s = now().boot_s + REPLICA_POLL_S / 2
             lines = await self.fetch_release_output(found, after)
             after = lines[-1].number if lines else after
             return lines
@@ -372,7 +373,7 @@ class ReplicaRpc:
     def choose_node(self, service: ServiceId, node_name: str) -> NodeId:
         """Return the named node, or any node with a replica, preferring one that would run a command."""
         nodes = self._list_replica_nodes(service)
-        for node in sorted(nodes, key=lambda one: not self._allows_exec(one, service)):
+        for node in sorted(nodes, key=lambda candidate: not self._allows_exec(candidate, service)):
             if node_name in ("", self._core().node_name(node)):
                 return node
         what = f"on {node_name}" if node_name else "anywhere"
@@ -461,9 +462,9 @@ class ReplicaRpc:
         core = self._core()
         entries = filter(None, map(core.presence.entry, core.presence.present()))
         relays = {
-            url.rstrip("/"): one.announcement.node
-            for one in entries
-            if (url := one.announcement.contribution.relay)
+            url.rstrip("/"): entry.announcement.node
+            for entry in entries
+            if (url := entry.announcement.contribution.relay)
         }
         indirect = []
         for peer in core.context.online_peers():

@@ -36,8 +36,12 @@ log = logging.getLogger(__name__)
 PREPARED_KINDS: Final = ("process", "container")
 """The environments whose services need more than their files."""
 ROUND_INTERVAL_S: Final = 3.0
-RETRY_FIRST_S, RECHECK_INTERVAL_S, REPAIR_INTERVAL_S = 5.0, 300.0, 7 * 86400.0
-"""When a preparation is repeated: after a failure, in case something was deleted, and to look for damage."""
+RETRY_FIRST_S = 5.0
+"""How soon a preparation is repeated after its first failure."""
+RECHECK_INTERVAL_S = 300.0
+"""How often a preparation is repeated in case something was deleted."""
+REPAIR_INTERVAL_S = 7 * 86400.0
+"""How often a preparation is repeated to look for damage."""
 IN_PROGRESS: Final = "It is still getting the service's files, packages or images."
 NO_SPACE: Final = "Its contributed disk space is too small to keep the service unpacked."
 
@@ -86,7 +90,7 @@ class StandbyPreparer:
 
     def list_pinned(self) -> list[str]:
         """Return the hexadecimal IDs of the objects whose artifacts and images must stay."""
-        return [one.specification.object.hex() for one in self._allocate()]
+        return [service.specification.object.hex() for service in self._allocate()]
 
     def report_readiness(self, runs: StoredRuns) -> ReadinessReport:
         """Return the executor's report with `runs` and what is not prepared, and start on that at once."""
@@ -100,7 +104,12 @@ class StandbyPreparer:
             state = self._states.get(entry.service)
             if not service or not self._needs_preparation(service) or entry.serving_version == entry.version:
                 return entry
-            problem = IN_PROGRESS if state is None else state.problem if state.fits else NO_SPACE
+            if state is None:
+                problem = IN_PROGRESS
+            elif state.fits:
+                problem = state.problem
+            else:
+                problem = NO_SPACE
             return replace(entry, unprepared=problem[:UNPREPARED_CHARS_MAX])
 
         report = self._core().executor.report_readiness(now())
@@ -117,7 +126,7 @@ class StandbyPreparer:
 
     def _publish(self) -> None:
         states = list(self._states.items())[:SERVICES_REPORTED_MAX]
-        versions = {service: 0 if one.problem else one.version for service, one in states}
+        versions = {service: 0 if state.problem else state.version for service, state in states}
         if versions != self._core().own.standby_versions:
             self._post(StandbysChanged(versions))
 
@@ -125,11 +134,16 @@ class StandbyPreparer:
         """Prepare the services that are due and that this node would accept now, the smallest first."""
         for _ in self._allocate():
             self._publish()
-            due = [one for one in self._allocate() if self._states[one.id].due_s <= now().boot_s]
-            if not (due := [one for one in due if self._core().executor.would_accept(one, now())]):
+            due = [service for service in self._allocate() if self._states[service.id].due_s <= now().boot_s]
+            if not (
+                due := [service for service in due if self._core().executor.would_accept(service, now())]
+            ):
                 return
             await self._prepare(
-                min(due, key=lambda one: (self._states[one.id].due_s, one.specification.object_bytes))
+                min(
+                    due,
+                    key=lambda service: (self._states[service.id].due_s, service.specification.object_bytes),
+                )
             )
 
     def _needs_preparation(self, service: Service) -> bool:
@@ -139,11 +153,17 @@ class StandbyPreparer:
     def _allocate(self) -> list[Service]:
         """Update the states, and return the services that fit on the disk. Older ones keep their place."""
         executor = self._core().executor
-        services = {one.id: one for one in executor.standby_services(now()) if self._needs_preparation(one)}
+        services = {
+            service.id: service
+            for service in executor.standby_services(now())
+            if self._needs_preparation(service)
+        }
         self._states = {key: state for key, state in self._states.items() if key in services}
-        for key, one in services.items():
-            if key not in self._states or self._states[key].version != one.specification.version:
-                self._states[key] = StandbyState(one.specification.version, one.specification.object_bytes)
+        for key, service in services.items():
+            if key not in self._states or self._states[key].version != service.specification.version:
+                self._states[key] = StandbyState(
+                    service.specification.version, service.specification.object_bytes
+                )
         free_bytes = executor.capacity().disk_free_bytes - self._warm_bytes() if services else 0
         for state in self._states.values():
             state.fits = state.size_bytes <= free_bytes
@@ -164,11 +184,14 @@ class StandbyPreparer:
         except (CollaError, OSError) as error:
             if str(error) != state.problem:
                 log.warning("could not prefetch %s: %s", specification.name, error)
-            state.problem, state.due_s = str(error) or IN_PROGRESS, now().boot_s + state.retry_s
+            state.problem = str(error) or IN_PROGRESS
+            state.due_s = now().boot_s + state.retry_s
             state.retry_s = min(2 * state.retry_s, RECHECK_INTERVAL_S)
             return
         if state.problem:
             log.info("prefetched %s in case it has to run on this node", specification.name)
-        state.problem, state.due_s, state.retry_s = "", now().boot_s + RECHECK_INTERVAL_S, RETRY_FIRST_S
+        state.problem = ""
+        state.due_s = now().boot_s + RECHECK_INTERVAL_S
+        state.retry_s = RETRY_FIRST_S
         if repair:
             state.repair_due_s = now().boot_s + REPAIR_INTERVAL_S

@@ -273,8 +273,8 @@ class WorkloadApiServer:
                 "not_found", f"There is no service named {name!r}.", "Run `colla ls` to list the services."
             )
         replicas = tuple(
-            protocol.ServiceReplica(replica=one.replica.hex(), node=one.node_name)
-            for one in located.locations
+            protocol.ServiceReplica(replica=location.replica.hex(), node=location.node_name)
+            for location in located.locations
         )
         return _json_response(
             protocol.ServiceLocation(service=located.name, active=located.active, replicas=replicas)
@@ -371,7 +371,9 @@ class WorkloadApiServer:
         """Return the sanitized text of a report. Raises `busy` if the replica exceeds its rate limit."""
         body = await _decode_body(request, protocol.WorkloadReportRequest)
         now = time.monotonic()
-        for old in [one for one, timestamps in self._report_times.items() if now - timestamps[-1] > 60.0]:
+        for old in [
+            reporter for reporter, timestamps in self._report_times.items() if now - timestamps[-1] > 60.0
+        ]:
             del self._report_times[old]
         timestamps = self._report_times.setdefault(replica, deque(maxlen=REPORTS_PER_MINUTE_MAX))
         if len(timestamps) == REPORTS_PER_MINUTE_MAX and now - timestamps[0] < 60.0:

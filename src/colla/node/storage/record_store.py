@@ -200,7 +200,9 @@ class RecordStore:
         batch = self._batch
         self._batch = []
         if batch:
-            outcomes: list[PersistOutcome] = [PersistFailed(one[0].id, self._failure) for one in batch]
+            outcomes: list[PersistOutcome] = [
+                PersistFailed(pending[0].id, self._failure) for pending in batch
+            ]
             batch[0][1].get_loop().call_soon_threadsafe(self._resolve_futures, batch, outcomes)
         if self._closed:
             self._queue.put(None)

@@ -55,10 +55,16 @@ UPSTREAM_AFTER_BYTES = 512 << 10
 """The first standby that has fetched this much of a transfer becomes the upstream."""
 TRANSFER_GAP_S = 5.0
 """After this long without a request, the next request belongs to a new transfer."""
-CASCADE_REPEAT_S, CASCADE_VALID_S = 10.0, 15.0
-"""How often the primary names the upstream during a transfer, and how long a standby remembers it unused."""
-UPSTREAM_TIMEOUT_S, ARRIVAL_WAIT_S, ARRIVAL_WAIT_S_MAX = 3.0, 1.0, 30.0
-"""How long an upstream may be silent; how long it waits for its next chunk, and for a particular one."""
+CASCADE_REPEAT_S = 10.0
+"""How often the primary names the upstream during a transfer."""
+CASCADE_VALID_S = 15.0
+"""How long a standby remembers an upstream that it does not use."""
+UPSTREAM_TIMEOUT_S = 3.0
+"""How long an upstream may be silent."""
+ARRIVAL_WAIT_S = 1.0
+"""How long an upstream waits for its next chunk."""
+ARRIVAL_WAIT_S_MAX = 30.0
+"""How long an upstream waits for a particular chunk."""
 STAGE_FETCHED_AFTER_S = 0.5
 """A slower fetch stages its chunks as they arrive, so that it can resume and other standbys can have them."""
 STAGING_PAUSE_S = 60.0

@@ -106,7 +106,9 @@ class ImportSender:
                 self._record_skipped(entry, verdict)
 
     def _report(self, phase: str) -> DirectoryImportProgress:
-        omitted = tuple(OmittedFiles(one, count, self._examples[one]) for one, count in self._omitted.items())
+        omitted = tuple(
+            OmittedFiles(reason, count, self._examples[reason]) for reason, count in self._omitted.items()
+        )
         return DirectoryImportProgress(
             phase,
             self._total_files,
@@ -152,8 +154,9 @@ class ImportSender:
             )
         else:
             self._wanted.append(entry)
-            self._total_files += _is_counted(entry)
-            self._total_bytes += entry.size * _is_counted(entry)
+            if _is_counted(entry):
+                self._total_files += 1
+                self._total_bytes += entry.size
         return verdict
 
     def _record_skipped(self, entry: FileEntry, verdict: int) -> None:

@@ -109,7 +109,7 @@ async def open_local_import(volumes: VolumeManager, service: ServiceId) -> Async
             raise import_error(str(error)) from error
         if call.step == WRITE or call.added_bytes or call.added_entries:
             await _check_import_fits(ingest, call)
-        if runs := [one.data for one in changes if isinstance(one, protocol.PageWrite)]:
+        if runs := [change.data for change in changes if isinstance(change, protocol.PageWrite)]:
             await transfer.precopy(runs, BACKLOG_S)
         return await channel.exchange(call.step, call.overwrite, call.frames)
 

@@ -63,8 +63,10 @@ GATE_CLOSED_S_MAX = 15
 LAST_BATCH_TIMEOUT_S = 10.0
 """How long to wait for data that is still in the socket after the replica has exited."""
 NOTICE_INTERVAL_S = 60.0
-LOSSES_MAX, LOSS_WINDOW_S = 3, 600.0
-"""A sidecar is reported if it ends this many sessions within this time, until it sends its own status."""
+LOSSES_MAX = 3
+"""A sidecar is reported if it ends this many sessions within `LOSS_WINDOW_S`, until it sends its status."""
+LOSS_WINDOW_S = 600.0
+"""How long an ended session counts toward `LOSSES_MAX`."""
 SIDECAR_FAILING = (
     "Its capture sidecar keeps failing, so new writes are not saved. If the kernel kills the sidecar, raise "
     "the memory in [limits]."
@@ -78,9 +80,13 @@ CAPTURE_LAG_S = 0.6
 LARGE_BODY_LAG_S = 1.0
 """How long the volume counts as lagging after the program has received a piece of a large request body."""
 GATE_POLL_S = 0.25
-LOCAL_COMMIT_S_MAX, GROUP_COMMIT_S_MAX = 0.1, 0.01
-"""How long the next flush barrier waits for the previous one to reach this disk, and then a quorum. Without a
-limit, a write would wait for two round trips to a distant standby, and a stalled one would stop the capture.
+LOCAL_COMMIT_S_MAX = 0.1
+"""How long the next flush barrier waits for the previous one to reach this disk."""
+GROUP_COMMIT_S_MAX = 0.01
+"""How long the next flush barrier then waits for the previous one to reach a quorum.
+
+Without a limit, a write would wait for two round trips to a distant standby, and a stalled one would stop the
+capture.
 """
 BACKGROUND_BACKLOG_S = 0.2
 """The pre-copy of background files queues less than that of an upload, and so gives way to it."""
@@ -539,7 +545,9 @@ class ChangeIngest:
                 raise MalformedMessageError("the sidecar did not start with a hello message")
             await volume_replica.run(volume_replica.store.discard)
             await volume_replica.refresh_and_sync()
-            unrepaired, listed = volume_replica.unrepaired, set(corrupt := volume_replica.store.corrupt_pages)
+            unrepaired = volume_replica.unrepaired
+            corrupt = volume_replica.store.corrupt_pages
+            listed = set(corrupt)
             cached_version = volume_replica.cached_version
             volume_replica.cached_version = None
             if hello.materialized:
@@ -577,7 +585,8 @@ class ChangeIngest:
         finally:
             connection.socket.close()
             self.imports.close()
-            self.sidecar_bytes_max, self.imports = 0, ImportChannel(volume_replica)
+            self.sidecar_bytes_max = 0
+            self.imports = ImportChannel(volume_replica)
             self._connected = False
             self._batch_bytes = 0
             self._precopy_request = None
@@ -674,7 +683,7 @@ class ChangeIngest:
         if self.volume_replica.ballot != ballot:
             return head  # Fenced: the start of this batch may have been discarded.
         with store.transaction():
-            changes = [one for one in batch if isinstance(one, CapturedChange)]
+            changes = [change for change in batch if isinstance(change, CapturedChange)]
             if (trial := self.trial) is not None and trial.marker is not None:
                 changes.append(trial.marker.to_entry())
             store.write(changes, capacity_bytes)
@@ -702,10 +711,8 @@ class ChangeIngest:
                     self._failed_barrier = number
                     self._problem = problem
                 else:
-                    self._completed_barrier, self._barrier_segment = (
-                        number,
-                        self.volume_replica.head.position.number,
-                    )
+                    self._completed_barrier = number
+                    self._barrier_segment = self.volume_replica.head.position.number
                     if number == self._startup_barrier:
                         self._acknowledged_segment = self._barrier_segment
             case protocol.PrecopyData(data) if self._precopy_request is None:
@@ -717,7 +724,8 @@ class ChangeIngest:
             case protocol.ScrubResponse():
                 self._scrub.on_result(message)
             case protocol.WorkloadExited():
-                self._ended, self._barrier_segment = True, self.volume_replica.head.position.number
+                self._ended = True
+                self._barrier_segment = self.volume_replica.head.position.number
             case CaptureStatus(error=capture_error):
                 if capture_error and (
                     self.capture_status is None or capture_error != self.capture_status.error

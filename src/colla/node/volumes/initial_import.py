@@ -62,7 +62,7 @@ class SourceListing(TarListing):
             self._make_attribute_files()
             self.close = stack.pop_all().close
         self.entries = [entry for entry, _ in self._members.values()]
-        self.entries += [one for one in self._attribute_changes if isinstance(one, FileEntry)]
+        self.entries += [change for change in self._attribute_changes if isinstance(change, FileEntry)]
 
     def _list_archive(self, tar: tarfile.TarFile, source: InitialImportSource) -> Iterator[tarfile.TarInfo]:
         for member in tar:
@@ -77,9 +77,13 @@ class SourceListing(TarListing):
         root = Path(source.path)
         first_names = dict[tuple[int, int], str]()
         others = (
-            ((f"/{one.path}", one.location) for one in walk(root, None))
+            ((f"/{entry.path}", entry.location) for entry in walk(root, None))
             if root.is_dir()
-            else ((one, Path(f"{root}{one}")) for one in SQLITE_SUFFIXES if os.path.lexists(f"{root}{one}"))
+            else (
+                (suffix, Path(f"{root}{suffix}"))
+                for suffix in SQLITE_SUFFIXES
+                if os.path.lexists(f"{root}{suffix}")
+            )
         )
         for suffix, path in (("", root), *others):
             member, found = _describe_file(source.target + suffix, path)
@@ -105,7 +109,7 @@ class SourceListing(TarListing):
     def read(self, entry: FileEntry) -> Iterator[FileChange]:
         """Yield one of `entries` with its content."""
         if entry.path not in self._members:
-            yield from (one for one in self._attribute_changes if one.path == entry.path)
+            yield from (change for change in self._attribute_changes if change.path == entry.path)
             return
         yield entry
         member = self._members[entry.path][1]
@@ -163,7 +167,7 @@ class InitialImport(ImportSender):
             yield self._report("replicating")
             with contextlib.closing(await asyncio.to_thread(self._list)) as again:
                 if changed := {*listing.entries} ^ {*again.entries}:
-                    raise _changed_error(max(one.path for one in changed))
+                    raise _changed_error(max(entry.path for entry in changed))
         except ARCHIVE_ERRORS as error:
             text = f"The existing data cannot be copied: {error}."
             raise CollaError("import_failed", text, "Correct that, and deploy again.") from error

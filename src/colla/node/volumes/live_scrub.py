@@ -112,7 +112,9 @@ class LiveScrub:
         self.corrupt_blocks = set()
         for path, hashes in existing.hashes.items() if corrupt else ():
             blocks = enumerate(_split_hashes(hashes))
-            existing.hashes[path] = b"".join(UNKNOWN_HASH if one in corrupt else one[1] for one in blocks)
+            existing.hashes[path] = b"".join(
+                UNKNOWN_HASH if block in corrupt else block[1] for block in blocks
+            )
 
     async def _scrub(self, session: ScrubSession) -> bool:
         """Compare the files with the store at a low rate, and return whether they are intact."""
@@ -140,7 +142,11 @@ class LiveScrub:
     ) -> set[tuple[int, bytes]]:
         """Return the corrupt blocks of a request. `listed` holds the file's hashes when the scrub began."""
         read = await self._read_live(session, request)
-        suspects = {block: one for block, one in _number(request, read) if one != listed[locate_hash(block)]}
+        suspects = {
+            block: block_hash
+            for block, block_hash in _number(request, read)
+            if block_hash != listed[locate_hash(block)]
+        }
         if not suspects:
             return set()
         find_differences = partial(self._find_differences, request.path, suspects)
@@ -152,7 +158,7 @@ class LiveScrub:
             corrupt &= await self._volume_replica.run(partial(find_differences, read.mtime_ns))
             read = await self._read_live(session, request)
             unchanged = {block for block, _ in suspects.items() & _number(request, read)}
-            corrupt = {one for one in corrupt if one[0] in unchanged}
+            corrupt = {suspect for suspect in corrupt if suspect[0] in unchanged}
         return corrupt
 
     async def _read_live(self, session: ScrubSession, request: ScrubRequest) -> ScrubResponse:
@@ -177,7 +183,7 @@ class LiveScrub:
         if (entry := store.get_entry(version, path)) is None or entry.mtime_ns < mtime_ns:
             return set()
         differences = set()
-        for block in (one for one in live if one < count_blocks(entry.size)):
+        for block in (live_block for live_block in live if live_block < count_blocks(entry.size)):
             size_bytes = min(BLOCK_BYTES, entry.size - block * BLOCK_BYTES)
             if (stored := hash_block(store.read(version, path, block * BLOCK_PAGES, size_bytes))) != live[
                 block

@@ -340,7 +340,7 @@ class VolumeManager:
 
     def count_warm_bytes(self) -> int:
         """Return the disk space that the warm caches take."""
-        return sum(one.size_bytes for one in self._warm_caches.values())
+        return sum(cache.size_bytes for cache in self._warm_caches.values())
 
     def _ensure_warm_cache(self, volume_replica: VolumeReplica) -> None:
         def free_bytes() -> int:
@@ -508,7 +508,7 @@ class VolumeManager:
             trial: The trial to which the instance belongs. Its changes are stored only if that is committed.
         """
         if replica not in self._ingests:
-            for old in [one for one, ingest in self._ingests.items() if ingest.finished][
+            for old in [replica_id for replica_id, ingest in self._ingests.items() if ingest.finished][
                 :-ENDED_REPLICAS_MAX
             ]:
                 del self._ingests[old]

@@ -165,7 +165,7 @@ class ReplicationSender:
         volume_replica = self._volume_replica
         while True:
             position = VolumePosition(self._ballot, (await channel.receive(wire.SegmentAck, None)).number)
-            indexes = [index for index, one in enumerate(self._sent) if one.position == position]
+            indexes = [index for index, version in enumerate(self._sent) if version.position == position]
             if not indexes:
                 raise MalformedMessageError("the standby acknowledged a segment that was not sent")
             self._unpin(indexes[-1])

@@ -54,8 +54,10 @@ SMALL_BODY_BYTES = 64 << 10
 UPLOAD_BYTES_MIN = 256 << 10
 """A smaller body goes straight to the program, and what it writes travels with the log."""
 STEP_BYTES = 4 * BLOCK_BYTES
-SPOOLED_BACKLOG_S, STREAMED_BACKLOG_S = 1.0, 0.4
-"""How much transfer time may be queued for the fastest standbys before a body has to wait."""
+SPOOLED_BACKLOG_S = 1.0
+"""How much transfer time may be queued for the fastest standbys before a spooled body has to wait."""
+STREAMED_BACKLOG_S = 0.4
+"""The same limit for a streamed body."""
 PART_HEAD_BYTES_MAX = 16 << 10
 LARGE_BODY_BYTES = 16 << 20
 """From this size on, reading a file again for each consistency point takes noticeable time."""
@@ -470,7 +472,8 @@ class SpooledUpload(StreamedUpload):
         self._delivery: asyncio.Task[None] | None = None
         self._spool = Spool(client, self._evict)
         self._is_evicted = False
-        self._own_response, self._has_head = b"", asyncio.Event()
+        self._has_head = asyncio.Event()
+        self._own_response = b""
         """What the node sends in place of the program: 100 Continue, or the refusal after an eviction."""
         try:
             self._file = tempfile.TemporaryFile(dir=ingest.volume_replica.directory)  # noqa: SIM115
@@ -521,7 +524,9 @@ class SpooledUpload(StreamedUpload):
         except OSError as error:
             raise _disk_full_error() from error
         # The program still has to write its own copy of the body.
-        disk_bytes = usage.free + sum(one.size_bytes for one in ingest.spools) - self._length - RESERVE_BYTES
+        disk_bytes = (
+            usage.free + sum(spool.size_bytes for spool in ingest.spools) - self._length - RESERVE_BYTES
+        )
         await self._check_open()
         if disk_bytes < self._length:
             raise _disk_full_error()
@@ -549,7 +554,7 @@ class SpooledUpload(StreamedUpload):
             await self._check_node_room(self._length)
             await self._check_open()
             _check_room(ingest, self._length)
-            total_bytes = sum(one.reserved_bytes for one in ingest.spools) + self._length
+            total_bytes = sum(spool.reserved_bytes for spool in ingest.spools) + self._length
             fits = total_bytes <= _count_free_bytes(ingest) and not _count_lacking_bytes(ingest, total_bytes)
             if fits or total_bytes == self._length:
                 break

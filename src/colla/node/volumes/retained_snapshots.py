@@ -75,7 +75,9 @@ class RetainedSnapshots:
 
     def find(self, digest: bytes) -> VolumeVersion | None:
         """Return the version of the snapshot with this digest, or None if it is not retained here."""
-        return next((one for one in self.volume_replica.snapshots if one.totals.digest == digest), None)
+        return next(
+            (snapshot for snapshot in self.volume_replica.snapshots if snapshot.totals.digest == digest), None
+        )
 
     # -- retaining and pruning ------------------------------------------------------------------------------
 
@@ -112,17 +114,19 @@ class RetainedSnapshots:
             store = self.volume_replica.store
             await self.volume_replica.run(
                 lambda: store.set_snapshots(
-                    one for one in store.snapshots if one.totals.digest not in digests
+                    snapshot for snapshot in store.snapshots if snapshot.totals.digest not in digests
                 )
             )
 
     async def release_unnamed(self, awake_s: float) -> None:
         """Release the snapshots that have not been in `named` for an hour of the monotonic time `awake_s`."""
         self._unnamed_since_s = {
-            one: self._unnamed_since_s.get(one, awake_s) for one in self.digests if one not in self.named
+            digest: self._unnamed_since_s.get(digest, awake_s)
+            for digest in self.digests
+            if digest not in self.named
         }
         await self.release(
-            [one for one, at_s in self._unnamed_since_s.items() if awake_s - at_s >= UNNAMED_S]
+            [digest for digest, at_s in self._unnamed_since_s.items() if awake_s - at_s >= UNNAMED_S]
         )
         store = self.volume_replica.store
         is_partial = store.backfill.metadata.uncommitted is not None
@@ -134,7 +138,9 @@ class RetainedSnapshots:
     def _clear_unused_backfill(self) -> None:
         store = self.volume_replica.store
         store.backfill.discard()
-        if store.backfill.metadata.head.totals.entries and all(one.number >= 0 for one in store.snapshots):
+        if store.backfill.metadata.head.totals.entries and all(
+            snapshot.number >= 0 for snapshot in store.snapshots
+        ):
             store.backfill.clear()
 
     def find_prunable(self) -> VolumeVersion | None:
@@ -143,8 +149,10 @@ class RetainedSnapshots:
         A snapshot that equals the head takes no space and is never chosen.
         """
         head = self.volume_replica.head
-        found = [one for one in self.volume_replica.snapshots if one.number != head.number]
-        return min(found, key=lambda one: one.totals.digest not in self._unnamed_since_s, default=None)
+        found = [snapshot for snapshot in self.volume_replica.snapshots if snapshot.number != head.number]
+        return min(
+            found, key=lambda snapshot: snapshot.totals.digest not in self._unnamed_since_s, default=None
+        )
 
     async def prune(self, version: VolumeVersion, reason: str) -> None:
         """Delete this node's copy of a snapshot now, and decline offers of it for a day."""
@@ -307,19 +315,19 @@ class RetainedSnapshots:
         """Start the backfill from a local version near the snapshot, so that only the difference is sent."""
         volume_replica = self.volume_replica
         store = self.volume_replica.store
-        older = [one for one in store.snapshots if one.position <= offer.position]
+        older = [snapshot for snapshot in store.snapshots if snapshot.position <= offer.position]
         base = older[-1] if older else next(iter(store.snapshots), volume_replica.head)
         batches = wire.PlanBatches[PlannedChange](store.plan_changes(0, base.number))
 
         def copy_batch(capacity_bytes: int) -> None:
             changes: list[FileChange | ChunkWrite] = []
-            for one in batches.current():
-                if isinstance(one, PageSpan) and (
-                    name := store.get_chunk_name(base.number, one.path, one.first)
+            for change in batches.current():
+                if isinstance(change, PageSpan) and (
+                    name := store.get_chunk_name(base.number, change.path, change.first)
                 ):
-                    changes.append(ChunkWrite(one.path, one.first, name))
+                    changes.append(ChunkWrite(change.path, change.first, name))
                 else:
-                    changes += store.load_changes(base.number, [one])
+                    changes += store.load_changes(base.number, [change])
             store.backfill.write(changes, capacity_bytes)
 
         with volume_replica.pinned(base):
@@ -337,7 +345,9 @@ class RetainedSnapshots:
         def apply(capacity_bytes: int) -> list[bytes]:
             changes = wire.decode_part(backfill, part)
             # This check and the write are one step on the store's thread, so no chunk is collected meanwhile.
-            if not (missing := [one for one in backfill.find_missing_chunks(changes) if one not in fetched]):
+            if not (
+                missing := [chunk for chunk in backfill.find_missing_chunks(changes) if chunk not in fetched]
+            ):
                 backfill.write(changes, capacity_bytes, list(fetched.values()))
             return missing
 
@@ -361,7 +371,7 @@ async def prune_for_space(volumes: Iterable[RetainedSnapshots]) -> bool:
     a volume are spared if they share practically all content with its head, as in a library that only grows.
     """
     candidates = []
-    for snapshots in [one for one in volumes if one.volume_replica.exists]:
+    for snapshots in [candidate for candidate in volumes if candidate.volume_replica.exists]:
         volume_replica = snapshots.volume_replica
         if volume_replica.store.backfill.metadata.uncommitted is not None:
             await snapshots.abandon_backfill()
@@ -370,6 +380,6 @@ async def prune_for_space(volumes: Iterable[RetainedSnapshots]) -> bool:
         if version and await volume_replica.run(volume_replica.store.measure_old_bytes) >= PRUNE_BYTES_MIN:
             candidates.append((snapshots, version))
     if candidates:
-        snapshots, version = min(candidates, key=lambda one: one[1].written_ms)
+        snapshots, version = min(candidates, key=lambda candidate: candidate[1].written_ms)
         await snapshots.prune(version, "a write needed the disk space")
     return bool(candidates)

@@ -683,7 +683,7 @@ class VolumeStore:
             hashes = (
                 self.chunks.get_page_hashes(value[:HASH_BYTES]) if _is_chunk_row(value, page) else [value]
             )
-            self._size += sign * PAGE_BYTES * sum(one != ZERO_PAGE_HASH for one in hashes or ())
+            self._size += sign * PAGE_BYTES * sum(page_hash != ZERO_PAGE_HASH for page_hash in hashes or ())
 
     def collect_garbage(self, wanted: Collection[int], *, including_staged: bool = False) -> bool:
         """Do one step of freeing the disk space of old versions, and return whether to call this again.
@@ -748,14 +748,14 @@ class VolumeStore:
 
     def find_missing_chunks(self, changes: Iterable[object]) -> list[bytes]:
         """Return the hashes of the chunks that must be supplied with `changes`: missing or corrupt ones."""
-        named = [one for one in changes if isinstance(one, ChunkWrite)]
+        named = [change for change in changes if isinstance(change, ChunkWrite)]
         corrupt = self._list_corrupt_blocks()
         return list(
             {
-                one.chunk: None
-                for one in named
-                if (one.path, one.first // BLOCK_PAGES) in corrupt
-                or self.chunks.get_page_hashes(one.chunk) is None
+                write.chunk: None
+                for write in named
+                if (write.path, write.first // BLOCK_PAGES) in corrupt
+                or self.chunks.get_page_hashes(write.chunk) is None
             }
         )
 
@@ -806,10 +806,12 @@ class VolumeStore:
             CorruptPageError: A page does not match its hash.
         """
         return [
-            PageWrite(one.path, one.first, self.read(version, one.path, one.first, one.size_bytes))
-            if isinstance(one, PageSpan)
-            else one
-            for one in plan
+            PageWrite(
+                change.path, change.first, self.read(version, change.path, change.first, change.size_bytes)
+            )
+            if isinstance(change, PageSpan)
+            else change
+            for change in plan
         ]
 
     def find_page(self, name: PageKey) -> bytes:
@@ -849,14 +851,14 @@ class VolumeStore:
         self.corrupt_pages.pop(name, None)
         return True
 
-    def _rows(self, where: str, one: int, other: int = 0) -> Iterator[tuple[bytes, int, bytes]]:
+    def _rows(self, where: str, version: int, base: int = 0) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield the matching rows in key order, without keeping a query open between batches."""
         after = (b"", ENTRY_PAGE, 0)
         query = (
             "SELECT path, page, born, value FROM items WHERE (path, page, born) > (?3, ?4, ?5) "
             f"AND ({where}) ORDER BY path, page, born LIMIT ?6"
         )
-        while rows := self._db.execute(query, (one, other, *after, BATCH_ROWS)).fetchall():
+        while rows := self._db.execute(query, (version, base, *after, BATCH_ROWS)).fetchall():
             for row in rows:
                 if tuple(map(type, row)) != (bytes, int, int, bytes) or row[:3] <= after:
                     raise CorruptStoreError("its rows are out of order or have invalid types")
@@ -898,8 +900,8 @@ class VolumeStore:
                 else:
                     if invalidate_corrupt and self.corrupt_pages:
                         values = {
-                            at: b"" if (path, at, one) in self.corrupt_pages else one
-                            for at, one in values.items()
+                            at: b"" if (path, at, value) in self.corrupt_pages else value
+                            for at, value in values.items()
                         }
                     within = range(block * BLOCK_PAGES, min(pages, (block + 1) * BLOCK_PAGES))
                     hashes[locate_hash(block)] = combine_page_hashes(
@@ -931,7 +933,7 @@ class VolumeStore:
             delta_base = path if old and old.size else self._find_delta_base(base, version, entry)
             changed = self._list_changed_pages(base, path, keys)
             pages = (page for page in changed if page * PAGE_BYTES < entry.size)
-            for _, run in groupby(enumerate(pages), lambda one: (one[1] - one[0], one[1] // BLOCK_PAGES)):
+            for _, run in groupby(enumerate(pages), lambda pair: (pair[1] - pair[0], pair[1] // BLOCK_PAGES)):
                 first, *more = (page for _, page in run)
                 yield PageSpan(
                     path,

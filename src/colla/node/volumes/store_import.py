@@ -48,7 +48,9 @@ UNCONFIRMED_MAX: Final = 32
 
 def _is_within(path: bytes, targets: Sequence[bytes]) -> bool:
     """Return whether `path` is a target, lies in one, or is an auxiliary file of a SQLite database."""
-    return any(path.startswith(one + b"/") or one in (path, strip_sqlite_suffix(path)) for one in targets)
+    return any(
+        path.startswith(target + b"/") or target in (path, strip_sqlite_suffix(path)) for target in targets
+    )
 
 
 def _make_marker(target: bytes) -> bytes:
@@ -61,8 +63,8 @@ class StoreImporter:
     def __init__(self, volume_replica: VolumeReplica, volume: VolumeSpec, targets: Sequence[str]) -> None:
         self._volume_replica = volume_replica
         self._position = volume_replica.head.position
-        self._scope = VolumeScope([to_volume_path(one) for one in volume.paths], volume.exclude)
-        self._targets = [os.fsencode(to_volume_path(one)) for one in targets]
+        self._scope = VolumeScope([to_volume_path(path) for path in volume.paths], volume.exclude)
+        self._targets = [os.fsencode(to_volume_path(target)) for target in targets]
         self._kept: list[bytes] = []
         """The targets in which the volume has data of its own."""
         self._entries: dict[bytes, FileEntry] = {}
@@ -84,12 +86,13 @@ class StoreImporter:
             for target in self._targets
             if _make_marker(target) not in entries and any(_is_within(path, [target]) for path in content)
         ]
-        self._entries, self._targets = entries, [one for one in self._targets if one not in self._kept]
+        self._entries = entries
+        self._targets = [target for target in self._targets if target not in self._kept]
         self._has_other_data = any(
             parent_path(path) != METADATA_DIR and not _is_within(path, self._targets) for path in content
         )
         self._obsolete = dict.fromkeys(filter(self._is_writable, entries))
-        markers = [FileEntry(_make_marker(one), FILE) for one in self._targets]
+        markers = [FileEntry(_make_marker(target), FILE) for target in self._targets]
         volume_replica.generation += 1
         await volume_replica.run(partial(revoke_stat_cache, volume_replica.directory))
         await self._commit([FileEntry(METADATA_DIR, DIRECTORY, 0o700), *markers])
@@ -98,7 +101,7 @@ class StoreImporter:
         """Perform a step and return its verdicts. Raises `MalformedMessageError` for invalid frames."""
         changes = CaptureFrameDecoder().feed(frames)
         if step == COMPARE:
-            return bytes(self._compare(one) for one in changes if isinstance(one, FileEntry))
+            return bytes(self._compare(change) for change in changes if isinstance(change, FileEntry))
         if step == WRITE:
             return await self._write(changes)
         if self._unfinished:
@@ -124,10 +127,10 @@ class StoreImporter:
                 return DIFFERENT
             return SAME if known or path == METADATA_DIR else ADDED  # It is a parent of a target.
         self._obsolete.pop(path, None)
+        if known is None:
+            return ADDED
         # An attribute file has no modification time that would show a change.
-        return (
-            ADDED if known is None else SAME if known == entry and not path.startswith(PREFIX) else REPLACED
-        )
+        return SAME if known == entry and not path.startswith(PREFIX) else REPLACED
 
     async def _write(self, changes: Sequence[object]) -> bytes:
         written: list[FileChange] = []
@@ -139,7 +142,8 @@ class StoreImporter:
                 entry = change
                 end = 0
                 # A file gets its time after its last page, so that the next attempt recognizes a partial one.
-                written += [dataclasses.replace(entry, mtime_ns=MTIME_NS_MIN)] * bool(entry.size)
+                if entry.size:
+                    written.append(dataclasses.replace(entry, mtime_ns=MTIME_NS_MIN))
             elif isinstance(change, PageWrite) and self._unfinished and self._unfinished.path == change.path:
                 entry = self._unfinished
                 end = change.first_page * PAGE_BYTES + len(change.data)

@@ -64,11 +64,13 @@ log = logging.getLogger(__name__)
 
 STORE_FILE = "store.db"
 CORRUPT_STORE_FILE = "corrupt.db"
-RECENT_MAX, RECENT_S = 64, 20.0
-"""How many recent versions are retained, and for how long.
+RECENT_MAX = 64
+"""How many recent versions are retained.
 
 A peer at one of them needs no full comparison, even after a failover.
 """
+RECENT_S = 20.0
+"""How long a recent version is retained."""
 BRANCHES_MAX = 256
 MAINTENANCE_INTERVAL_S = 1.0
 EXPIRE_INTERVAL_S = 600.0
@@ -468,9 +470,9 @@ class VolumeReplica:
         """
         return next(
             (
-                one
-                for one in (EMPTY_VERSION, *self._retained_versions(), *pinned)
-                if one.totals.digest == digest
+                version
+                for version in (EMPTY_VERSION, *self._retained_versions(), *pinned)
+                if version.totals.digest == digest
             ),
             None,
         )
@@ -550,7 +552,7 @@ class VolumeReplica:
                         return branch.name
                 remaining = list(self.branches)
                 if len(remaining) >= BRANCHES_MAX:
-                    expiring = next((one for one in remaining if one[0].until_ms), None)
+                    expiring = next((saved for saved in remaining if saved[0].until_ms), None)
                     if expiring is None:
                         hint = "List them with `colla snapshot ls` and delete some with `colla snapshot rm`."
                         raise CollaError(
@@ -573,7 +575,7 @@ class VolumeReplica:
     async def drop_branches(self, predicate: Callable[[VolumeBranch], bool]) -> None:
         """Delete the branches (saved, diverged states of the volume) for which `predicate` is true."""
         async with self._branch_lock:
-            remaining = tuple(one for one in self.branches if not predicate(one[0]))
+            remaining = tuple(saved for saved in self.branches if not predicate(saved[0]))
             if remaining != self.branches:
                 await self._store_branches(remaining)
 
@@ -631,9 +633,9 @@ class VolumeReplica:
         return {
             # Higher ones belong to an earlier file.
             *(number for number in self.pins if number <= self.head.number),
-            *(one.number for one in self._retained_versions()),
-            *(one.number for _, one in self.branches),
-            *(one.number for one in self.snapshots),
+            *(version.number for version in self._retained_versions()),
+            *(version.number for _, version in self.branches),
+            *(snapshot.number for snapshot in self.snapshots),
             self.store.backfill.metadata.head.number,
         }
 
@@ -759,9 +761,9 @@ async def _run_together(awaitables: tuple[Awaitable[object], ...], return_when: 
     try:
         done, _ = await asyncio.wait(running, return_when=return_when)
     finally:
-        for one in running:
-            one.cancel()
+        for task in running:
+            task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
-    for one in running:
-        if one in done:
-            one.result()
+    for task in running:
+        if task in done:
+            task.result()

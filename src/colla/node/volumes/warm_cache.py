@@ -124,7 +124,8 @@ class WarmCache:
 
     def _discard(self) -> None:
         self._set_cached(None)
-        self.size_bytes, self._tree = 0, WarmTree(self._root)
+        self.size_bytes = 0
+        self._tree = WarmTree(self._root)
         self._delete_in_background(self._root)
 
     async def promote(self, on_progress: Callable[[], None] = lambda: None) -> VolumeVersion | None:
@@ -168,9 +169,9 @@ class WarmCache:
             return version
 
     def _set_cached(self, cached: tuple[VolumeStore, VolumeVersion] | None) -> None:
-        for one, step in ((cached, 1), (self._cached, -1)):
-            if one is not None:
-                self._volume_replica.pins[one[1].number] += step
+        for pinned, step in ((cached, 1), (self._cached, -1)):
+            if pinned is not None:
+                self._volume_replica.pins[pinned[1].number] += step
         self._cached = cached
 
     async def _catch_up(self) -> VolumeVersion:

@@ -113,7 +113,8 @@ class WarmTree:
                 os.chmod(path, change.mode & 0o777 | 0o700)  # noqa: PTH101
 
     def _write_entry(self, path: bytes, entry: FileEntry, found: os.stat_result | None) -> None:
-        self._entry, file = entry, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        self._entry = entry
         try:
             if found is None or found.st_ctime_ns <= self._saved_ns:
                 self.unsaved_bytes += stat_cache.measure_read_cost(found.st_size if found else 0, 1)

@@ -427,12 +427,12 @@ class PlanBatches(Generic[C]):
         has ended, so the last batch may be empty.
         """
         while self._size_bytes < PART_BYTES and not self.exhausted:
-            if (one := next(self._plan, None)) is None:
+            if (change := next(self._plan, None)) is None:
                 self.exhausted = True
             else:
-                self._batch.append(one)
+                self._batch.append(change)
                 self._size_bytes += max(
-                    protocol.PAGE_BYTES, one.size_bytes if isinstance(one, PageSpan) else 0
+                    protocol.PAGE_BYTES, change.size_bytes if isinstance(change, PageSpan) else 0
                 )
         return self._batch
 
@@ -451,16 +451,19 @@ def name_chunks(
     replaces other data stays in the segment, where it is compressed against that data.
     """
     new_bytes = 0
-    for one in plan:
-        if not (isinstance(one, PageSpan) and (name := store.get_chunk_name(version, one.path, one.first))):
-            yield one
+    for change in plan:
+        if not (
+            isinstance(change, PageSpan)
+            and (name := store.get_chunk_name(version, change.path, change.first))
+        ):
+            yield change
         elif store.chunks.is_shared(name):
-            yield ChunkWrite(one.path, one.first, name)
-        elif store.has_data_at(base, one.delta_base, one.first):
-            yield one
+            yield ChunkWrite(change.path, change.first, name)
+        elif store.has_data_at(base, change.delta_base, change.first):
+            yield change
         else:
-            new_bytes += one.size_bytes
-            yield one if new_bytes <= INLINE_BYTES_MAX else ChunkWrite(one.path, one.first, name)
+            new_bytes += change.size_bytes
+            yield change if new_bytes <= INLINE_BYTES_MAX else ChunkWrite(change.path, change.first, name)
 
 
 @functools.lru_cache(maxsize=4)
@@ -483,8 +486,8 @@ def encode_part(
     Raises:
         CorruptPageError: A page of `version` is corrupt.
     """
-    spans = [one for one in plan if isinstance(one, PageSpan)]
-    new = b"".join([store.read(version, one.path, one.first, one.size_bytes) for one in spans])
+    spans = [change for change in plan if isinstance(change, PageSpan)]
+    new = b"".join([store.read(version, span.path, span.first, span.size_bytes) for span in spans])
     encoded_plan, pages = _compress_part(store, base, plan, new, 0)
     if len(pages) > SMALL_PART_BYTES and len(new) <= LEAD_PAGES_MAX * protocol.PAGE_BYTES:
         return _compress_part(store, base, plan, new, LEAD_PAGES_MAX // len(spans))
@@ -496,18 +499,18 @@ def _compress_part(
 ) -> tuple[bytes, bytes]:
     encoded_plan: list[bytes | PageSpan] = []
     old = []
-    for one in plan:
-        if isinstance(one, ChunkWrite):
-            encoded_plan.append(CHUNK_WRITE_KIND + msgspec.msgpack.encode(one))
-        elif not isinstance(one, PageSpan):
-            encoded_plan.append(protocol.encode(one)[protocol.LENGTH.size :])
+    for change in plan:
+        if isinstance(change, ChunkWrite):
+            encoded_plan.append(CHUNK_WRITE_KIND + msgspec.msgpack.encode(change))
+        elif not isinstance(change, PageSpan):
+            encoded_plan.append(protocol.encode(change)[protocol.LENGTH.size :])
         else:
-            span = msgspec.structs.replace(one, lead_pages=min(lead_pages, one.first))
+            span = msgspec.structs.replace(change, lead_pages=min(lead_pages, change.first))
             try:
                 old.append(_read_reference(store, base, span))
                 encoded_plan.append(span)
             except CorruptPageError:
-                encoded_plan.append(PageSpan(one.path, one.first, one.size_bytes))
+                encoded_plan.append(PageSpan(change.path, change.first, change.size_bytes))
     return compress(msgspec.msgpack.encode(encoded_plan)), compress(new, b"".join(old))
 
 
@@ -534,7 +537,7 @@ def decode_part(store: VolumeStore, part: SegmentPart) -> list[FileChange | Chun
         plan: list[bytes | PageSpan] = _PLAN_DECODER.decode(decompress(part.plan))
     except DECODE_ERRORS as error:
         raise MalformedMessageError("the part's plan cannot be decoded") from error
-    spans = [one for one in plan if isinstance(one, PageSpan)]
+    spans = [change for change in plan if isinstance(change, PageSpan)]
     size_bytes = sum(span.size_bytes for span in spans)
     if (
         size_bytes > PART_BYTES_MAX
@@ -551,13 +554,13 @@ def decode_part(store: VolumeStore, part: SegmentPart) -> list[FileChange | Chun
     if len(data) != size_bytes:
         raise MalformedMessageError("the part's page data does not match its plan")
     decoded: list[FileChange | ChunkWrite] = []
-    for one in plan:
-        if isinstance(one, PageSpan):
-            decoded.append(PageWrite(one.path, one.first, data[at : at + one.size_bytes]))
-            at += one.size_bytes
-        elif one.startswith(CHUNK_WRITE_KIND):
-            decoded.append(_decode_chunk_write(one))
-        elif isinstance(change := protocol.decode(one), FileEntry | PathDeletion):
+    for planned in plan:
+        if isinstance(planned, PageSpan):
+            decoded.append(PageWrite(planned.path, planned.first, data[at : at + planned.size_bytes]))
+            at += planned.size_bytes
+        elif planned.startswith(CHUNK_WRITE_KIND):
+            decoded.append(_decode_chunk_write(planned))
+        elif isinstance(change := protocol.decode(planned), FileEntry | PathDeletion):
             decoded.append(change)
         else:
             raise MalformedMessageError(f"unexpected {type(change).__name__} in the part's plan")

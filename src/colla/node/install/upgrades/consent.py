@@ -59,6 +59,6 @@ class ConsentStore:
 
     def accept(self, release: ReleaseBody, running_version: str) -> None:
         """Record the owner's consent to a release, and keep the consent to the version that is running."""
-        others = [one for one in self.current.accepted if one.version != release.version]
-        others.sort(key=lambda one: one.version != running_version)
+        others = [accepted for accepted in self.current.accepted if accepted.version != release.version]
+        others.sort(key=lambda accepted: accepted.version != running_version)
         self.update(accepted=(release, *others)[:VERSIONS_KEPT])

@@ -25,7 +25,9 @@ from colla.version import build_version
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 24 * 3600
-FIRST_POLL_S, POLL_S = 60.0, 3600.0
+FIRST_POLL_S = 60.0
+"""How long after its start the node first looks whether a check is due."""
+POLL_S = 3600.0
 """The node polls the wall clock, because it may be restarted or asleep when a check is due."""
 FAILING_DAYS_MAX = 3
 
@@ -81,8 +83,10 @@ class DailyReleaseCheck:
         if (last := self.get_result()) is None:
             return ""
         releases = self._core().releases
-        known = [build_version(), *(one.body.version for one in releases.list_valid())]
-        is_new = all(is_newer(last.version, one) for one in known) and not releases.is_withdrawn(last.version)
+        known = [build_version(), *(release.body.version for release in releases.list_valid())]
+        is_new = all(is_newer(last.version, version) for version in known) and not releases.is_withdrawn(
+            last.version
+        )
         return last.version if is_new else ""
 
     def list_findings(self, node: str = "") -> list[Finding]:

@@ -233,7 +233,7 @@ def read_last_line(path: Path) -> str:
     with path.open("rb") as output:
         output.seek(max(0, path.stat().st_size - OUTPUT_TAIL_BYTES))
         lines = output.read().decode(errors="replace").strip().splitlines() or ["it printed nothing"]
-    line = next((one for one in reversed(lines) if one.startswith(ERROR_LABEL)), lines[-1])
+    line = next((candidate for candidate in reversed(lines) if candidate.startswith(ERROR_LABEL)), lines[-1])
     return escape_controls(line.removeprefix(ERROR_LABEL)[:REASON_CHARS_MAX]).rstrip(".")
 
 

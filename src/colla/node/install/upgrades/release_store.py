@@ -61,7 +61,11 @@ class ReleaseStore:
 
     def list_running_release(self) -> list[ReleaseBody]:
         """Return the valid releases of the version that this node runs, one per platform, for invites."""
-        return [one.body for one in self._core().releases.list_valid() if one.body.version == build_version()]
+        return [
+            release.body
+            for release in self._core().releases.list_valid()
+            if release.body.version == build_version()
+        ]
 
     async def fetch_bundle(self, release: ReleaseBody) -> Path:
         """Return a local file with the bundle of a release for any platform, downloading it if necessary.
@@ -102,10 +106,16 @@ class ReleaseStore:
         registry = self._core().releases
         version = build_version()
         consent = self.consent.current
-        releases = [one for one in consent.accepted if one.version == version and registry.is_in_force(one)]
+        releases = [
+            release
+            for release in consent.accepted
+            if release.version == version and registry.is_in_force(release)
+        ]
         if consent.policy == "automatic" and (published := registry.find(get_local_platform(), version)):
             releases.append(published.body)
-        return next(((one, file) for one in releases for file in one.files if file.name == name), None)
+        return next(
+            ((release, file) for release in releases for file in release.files if file.name == name), None
+        )
 
     async def _fetch(self, release: ReleaseBody, file: ReleaseFile, name: str) -> Path:
         path = self._cache / release.version / release.platform / name
@@ -172,7 +182,9 @@ class ReleaseStore:
                 files = {file.name: file for file in earlier.body.files if is_own} | files
             bodies.append(ReleaseBody(version, platform, bundle, me, tuple(files.values())))
         await self._submit(PublishRelease(tuple(bodies)))
-        return [one for one in self._core().releases.list_valid() if one.body in bodies], min(copies)
+        return [release for release in self._core().releases.list_valid() if release.body in bodies], min(
+            copies
+        )
 
 
 def _group_by_platform(paths: Sequence[Path]) -> tuple[str, dict[str, dict[str, Path]]]:

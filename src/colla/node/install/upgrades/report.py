@@ -54,7 +54,7 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
     (phase, offer) = upgrader.get_phase()
     checked = node.releases.daily_check.get_result()
     if offer is None:
-        newest = next((one.body.version for one in core.releases.list_valid()), "")
+        newest = next((release.body.version for release in core.releases.list_valid()), "")
         text = "No newer release has been published in this group."
         if is_newer(newest, build_version()):
             text = f"The release {newest} has no bundle for {get_local_platform()}. Ask an administrator."
@@ -82,7 +82,7 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
         "draining": f"This node is draining, and then restarts with colla {offer.version}.",
     }
     if core.own.leaving and any(
-        one.is_sending_last_writes(now()) for one in core.volumes.controllers.values()
+        controller.is_sending_last_writes(now()) for controller in core.volumes.controllers.values()
     ):
         sent_mib = (node.volumes.sent_bytes - upgrader.sent_before_bytes) / 2**20
         texts["draining"] += f" It is sending the last writes of its programs: {sent_mib:.1f} MiB so far."
@@ -114,13 +114,16 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
         Finding(
             "warning",
             "release_not_in_force",
-            f"This node accepted colla {one.version} from the node {describe_publishing_node(core, one)}. "
+            f"This node accepted colla {release.version} from the node "
+            f"{describe_publishing_node(core, release)}. "
             "That release was withdrawn, or that node no longer belongs to an administrator.",
             "If you do not trust it, reinstall this account, because the release could change anything in "
             "it. Otherwise ask an administrator for a new release.",
         )
-        for one in accepted
-        if not is_newer(build_version(), one.version) and core.joined and not core.releases.is_in_force(one)
+        for release in accepted
+        if not is_newer(build_version(), release.version)
+        and core.joined
+        and not core.releases.is_in_force(release)
     ]
 
 

@@ -178,7 +178,9 @@ class NodeUpgrader:
         """Change the policy. `never` also withdraws the consent to releases that are not running yet."""
         accepted = self._consent.current.accepted
         if policy == "never":
-            accepted = tuple(one for one in accepted if not is_newer(one.version, build_version()))
+            accepted = tuple(
+                release for release in accepted if not is_newer(release.version, build_version())
+            )
             self._accepted_installed = ""
         self._consent.update(policy=policy, accepted=accepted)
         self._changed.set()
@@ -193,7 +195,7 @@ class NodeUpgrader:
         if is_newer(self._accepted_installed, build_version()):
             return UpgradeOffer(self._accepted_installed, None)
         platform = get_local_platform()
-        for release in (one.body for one in self._node.core.releases.list_valid()):
+        for release in (published.body for published in self._node.core.releases.list_valid()):
             if release.platform != platform:
                 continue
             # Going on to releases before the failed one would make two broken ones alternate forever.
@@ -294,7 +296,7 @@ class NodeUpgrader:
     async def _drain(self) -> None:
         """Move the replicas away. The drain is not saved, so it ends with the restart, even after a crash."""
         node = self._node
-        if any(one != node.core.identity.node for one in node.core.context.executors()):
+        if any(executor != node.core.identity.node for executor in node.core.context.executors()):
             await node.core_client.submit(SetContribution(replace(node.core.contribution, draining=True)))
             await node.replicas.wait_until_empty(DRAIN_S)
         self.sent_before_bytes = node.volumes.sent_bytes
@@ -324,7 +326,9 @@ class NodeUpgrader:
         core = self._node.core
         if not core.record_set.is_writable(TOPIC_CATALOG):
             return False
-        for service in [one for one in core.catalog.services() if one.active and one.volume_replicas]:
+        for service in [
+            listed for listed in core.catalog.services() if listed.active and listed.volume_replicas
+        ]:
             try:
                 status: VolumeStatus = await self._node.core_client.submit(DescribeVolume(service.id))
             except CollaError:

@@ -225,7 +225,7 @@ class JobRunner:
             await self._node.core_client.submit(FetchJobLedger(service))
         due_s = self._unconfirmed_skips.get((service, name))
         runs = self._get_history(service, name).runs
-        if due_s and any(one.scheduled_s >= due_s for one in runs) and runs[-1].state != "running":
+        if due_s and any(run.scheduled_s >= due_s for run in runs) and runs[-1].state != "running":
             del self._unconfirmed_skips[service, name]
             if runs[-1].state == "succeeded":
                 self._report(service, name, runs[-1])
@@ -244,7 +244,7 @@ class JobRunner:
             for key in (*keys, deployment_key(KIND_DEPLOYMENT, service))
             for record in self._node.core.context.records.versions(TOPIC_CATALOG, key)
         ]
-        known_s += [one.scheduled_s for one in history.runs if one.scheduled_s <= now_s]
+        known_s += [run.scheduled_s for run in history.runs if run.scheduled_s <= now_s]
         times = iterate_times(job, min(max(known_s, default=now_s), now_s))
         missed = takewhile(lambda at_s: at_s < now_s - MISSED_AFTER_S, islice(times, MISSED_TIMES_MAX))
         return max((at_s for at_s in missed if not history.is_spent(at_s)), default=0)
@@ -368,7 +368,7 @@ class JobRunner:
         """Report the latest run if it was lost, because its own node cannot."""
         ledger = self._node.core.jobs.replicas.get(service)
         key = (service, history.name)
-        last = next((one for one in reversed(history.runs) if one.state != "skipped"), None)
+        last = next((run for run in reversed(history.runs) if run.state != "skipped"), None)
         if ledger and ledger.is_first_voter and last and last.state == "lost":
             self._reported_lost[key] = last.token
             if reported.get(key) != last.token:
@@ -401,7 +401,9 @@ class JobRunner:
     def _find_replica(self, service: ServiceId) -> tuple[ReplicaId, EnvironmentClient] | None:
         """Return a local replica that may receive requests, and the client of its environment."""
         node = self._node
-        ready = [one.id for one in node.core.executor.replicas() if one.phase == ReplicaPhase.READY]
+        ready = [
+            replica.id for replica in node.core.executor.replicas() if replica.phase == ReplicaPhase.READY
+        ]
         for replica, client in node.replicas.list_for_service(service):
             if replica in ready and not node.volumes.gate_closed_reason(service, replica):
                 return replica, client

@@ -33,7 +33,7 @@ def describe_jobs(core: Core, service: Service) -> JobListResponse:
             problems.append(f"The job {job_name} never runs: {error.message}")
         runs = replica.ledger.get_history(job_name).runs if replica else ()
         is_by_command = JOB_PREFIX + job_name in service.origins.flags
-        described = tuple(_describe_run(core, one) for one in reversed(runs))
+        described = tuple(_describe_run(core, run) for run in reversed(runs))
         next_s = next_s if service.active else 0
         jobs.append(JobInfo(job_name, job, "command" if is_by_command else "files", next_s, described))
     voters = replica.ledger.voters if replica else ()
@@ -66,7 +66,11 @@ def list_job_problems(core: Core, service: Service, now_s: float) -> list[str]:
         return []
     problems = []
     for job in service.specification.jobs:
-        ahead = [one for one in replica.ledger.get_history(job).spent if one[1] > now_s + CLOCK_SKEW_S_MAX]
+        ahead = [
+            time_range
+            for time_range in replica.ledger.get_history(job).spent
+            if time_range[1] > now_s + CLOCK_SKEW_S_MAX
+        ]
         if ahead:
             first, last = (
                 time.strftime("%Y-%m-%d %H:%M", time.gmtime(min(max(at_s, now_s), TIME_SHOWN_S_MAX)))
@@ -79,7 +83,7 @@ def list_job_problems(core: Core, service: Service, now_s: float) -> list[str]:
             )
     voters = [node for node in replica.ledger.voters if node not in replica.missing_voters]
     needed = [
-        node for node in voters if not replica.ledger.has_quorum([one for one in voters if one != node])
+        node for node in voters if not replica.ledger.has_quorum([voter for voter in voters if voter != node])
     ]
     # With a single node that can run the service, users already know that everything depends on it.
     if needed and any(node != needed[0] for node in core.context.executors_for(service.id)):

@@ -32,7 +32,7 @@ class JobService:
         try:
             while True:
                 now_s = time.time()
-                if any(one.specification.jobs for one in self._node.core.catalog.services()):
+                if any(service.specification.jobs for service in self._node.core.catalog.services()):
                     self._get_runner().start_due_jobs(checked_s, now_s)
                 checked_s = now_s
                 await asyncio.sleep(60 - now_s % 60)

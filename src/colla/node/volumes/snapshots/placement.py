@@ -56,15 +56,24 @@ class SnapshotHolders:
 
 
 def _list_current_nodes(status: VolumeStatus) -> list[NodeId]:
-    return [one.node for one in status.replicas if one.role in ("voter", "non_voter")]
+    return [
+        volume_replica.node
+        for volume_replica in status.replicas
+        if volume_replica.role in ("voter", "non_voter")
+    ]
 
 
 async def find_holders(local: RetainedSnapshots, status: VolumeStatus) -> SnapshotHolders:
     """Ask the online volume replicas in `status`, including former ones, which snapshots they retain."""
     replicas = [
-        one for one in status.replicas if one.role != "witness" or (one.contents and one.contents.disk_bytes)
+        volume_replica
+        for volume_replica in status.replicas
+        if volume_replica.role != "witness"
+        or (volume_replica.contents and volume_replica.contents.disk_bytes)
     ]
-    holders = SnapshotHolders(is_complete=bool(replicas) and all(one.contents for one in replicas))
+    holders = SnapshotHolders(
+        is_complete=bool(replicas) and all(volume_replica.contents for volume_replica in replicas)
+    )
 
     async def ask(node: NodeId) -> None:
         try:
@@ -74,8 +83,14 @@ async def find_holders(local: RetainedSnapshots, status: VolumeStatus) -> Snapsh
             log.info("cannot list the snapshots on %s: %r", short_id(node), error)
             holders.is_complete = False
 
-    await asyncio.gather(*(ask(one.node) for one in replicas if one.contents))
-    holders.digests = {one.node: holders.digests[one.node] for one in replicas if one.node in holders.digests}
+    await asyncio.gather(
+        *(ask(volume_replica.node) for volume_replica in replicas if volume_replica.contents)
+    )
+    holders.digests = {
+        volume_replica.node: holders.digests[volume_replica.node]
+        for volume_replica in replicas
+        if volume_replica.node in holders.digests
+    }
     return holders
 
 
@@ -149,7 +164,9 @@ async def reconcile(
             if version and is_due and not await _offer(local, node, version):
                 break
     if current and volume_replica.context.node not in current and volume_replica.role == "fenced":
-        await local.release([one for one in local.digests if set(current) <= set(holders.get_nodes(one))])
+        await local.release(
+            [digest for digest in local.digests if set(current) <= set(holders.get_nodes(digest))]
+        )
 
 
 async def _enforce_size_limit(local: RetainedSnapshots) -> None:

@@ -83,7 +83,9 @@ def list_snapshots(names: ObjectNames, service: ServiceId) -> list[VolumeSnapsho
     found = []
     for entry in names.entries(_directory(service)):
         binding, node = next(
-            (one.binding, one.node) for one in (entry.current, *entry.conflicts) if one.binding
+            (version.binding, version.node)
+            for version in (entry.current, *entry.conflicts)
+            if version.binding
         )
         try:
             found.append(
@@ -91,7 +93,9 @@ def list_snapshots(names: ObjectNames, service: ServiceId) -> list[VolumeSnapsho
             )
         except DECODE_ERRORS:
             continue  # Someone stored a file here manually. It is not a snapshot.
-    return sorted(found, key=lambda one: (one.metadata.sequence, one.metadata.position), reverse=True)
+    return sorted(
+        found, key=lambda snapshot: (snapshot.metadata.sequence, snapshot.metadata.position), reverse=True
+    )
 
 
 def next_sequence(snapshots: Iterable[VolumeSnapshot], position: VolumePosition) -> int:
@@ -99,7 +103,7 @@ def next_sequence(snapshots: Iterable[VolumeSnapshot], position: VolumePosition)
 
     It is at least the position's number, because a new primary may not know the latest snapshots yet.
     """
-    return min(max([position.number, *(one.metadata.sequence + 1 for one in snapshots)]), COUNT_MAX)
+    return min(max([position.number, *(snapshot.metadata.sequence + 1 for snapshot in snapshots)]), COUNT_MAX)
 
 
 def next_snapshot_path(names: ObjectNames, service: ServiceId, node: NodeId) -> str:
@@ -119,11 +123,15 @@ def select_expired(snapshots: Sequence[VolumeSnapshot]) -> list[VolumeSnapshot]:
     within those weeks, the newest five for each reason for taking one (hourly, manual and so on). After a
     clock jump, all are kept until five more have been taken.
     """
-    times_s = [one.metadata.at_s for one in snapshots]
+    times_s = [snapshot.metadata.at_s for snapshot in snapshots]
     wanted = select_retained(times_s, RETENTION)
     weeks = list(dict.fromkeys(at_s // WEEK_S for at_s in times_s))[: dict(RETENTION)[WEEK_S]]
-    for trigger in dict.fromkeys(one.metadata.trigger for one in snapshots):
-        same_trigger = [index for index, one in enumerate(snapshots) if one.metadata.trigger == trigger]
-        wanted.update(one for one in same_trigger[:RECENT_PER_TRIGGER] if times_s[one] // WEEK_S in weeks)
+    for trigger in dict.fromkeys(snapshot.metadata.trigger for snapshot in snapshots):
+        same_trigger = [
+            index for index, snapshot in enumerate(snapshots) if snapshot.metadata.trigger == trigger
+        ]
+        wanted.update(
+            index for index in same_trigger[:RECENT_PER_TRIGGER] if times_s[index] // WEEK_S in weeks
+        )
     is_postponed = has_recent_clock_jump(times_s, HOUR_S) and len(snapshots) <= POSTPONED_SNAPSHOTS_MAX
-    return [one for index, one in enumerate(snapshots) if not is_postponed and index not in wanted]
+    return [snapshot for index, snapshot in enumerate(snapshots) if not is_postponed and index not in wanted]

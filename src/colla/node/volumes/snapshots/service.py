@@ -194,13 +194,14 @@ class SnapshotService:
 
     async def _reconcile(self, service: Service, awake_s: float) -> None:
         try:
-            core, retained = self._core(), self._volumes.get_snapshots(service.id)
-            named = {one.metadata.digest for one in self.list_snapshots(service.id)}
+            core = self._core()
+            retained = self._volumes.get_snapshots(service.id)
+            named = {snapshot.metadata.digest for snapshot in self.list_snapshots(service.id)}
             status: VolumeStatus = await self._submit(DescribeVolume(service.id))
             allowed = [
-                one.id
-                for one in core.membership.nodes()
-                if service.allows_node(one.id, core.membership.owner_of(one.id))
+                node.id
+                for node in core.membership.nodes()
+                if service.allows_node(node.id, core.membership.owner_of(node.id))
             ]
             await placement.reconcile(retained, named, status, allowed, awake_s)
         except CollaError as error:
@@ -241,7 +242,7 @@ class SnapshotService:
             for volume_replica in status.replicas
             if volume_replica.role != "former" and core.membership.node(volume_replica.node)
         ]
-        required_nodes = volume_replicas or [one.id for one in core.membership.nodes()]
+        required_nodes = volume_replicas or [node.id for node in core.membership.nodes()]
         return (
             all(map(core.presence.is_present, required_nodes)) and core.catalog.service(service.id) == service
         )
@@ -258,8 +259,15 @@ class SnapshotService:
         before = self._core().catalog.previous_specification(service.id)
         if before is None or service.release.state != "pending" or not head.number:
             return ""
-        taken = (one.metadata for one in self.list_snapshots(service.id) if one.metadata.trigger == "update")
-        if any((one.version, one.position.number) == (before.version, head.number) for one in taken):
+        taken = (
+            snapshot.metadata
+            for snapshot in self.list_snapshots(service.id)
+            if snapshot.metadata.trigger == "update"
+        )
+        if any(
+            (metadata.version, metadata.position.number) == (before.version, head.number)
+            for metadata in taken
+        ):
             return ""
         try:
             await self._take_snapshot(msgspec.structs.replace(service, specification=before), "update")
@@ -358,7 +366,9 @@ class SnapshotService:
         return decode_index(encoded)
 
     async def _read_tree(self, service: ServiceId, snapshot_name: str) -> AsyncIterator[FileChange]:
-        snapshot = next((one for one in self.list_snapshots(service) if one.name == snapshot_name), None)
+        snapshot = next(
+            (listed for listed in self.list_snapshots(service) if listed.name == snapshot_name), None
+        )
         if snapshot is None:
             await self._volumes.capture_pending_writes(service)
         async with (

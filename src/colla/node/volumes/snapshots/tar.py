@@ -133,7 +133,8 @@ def _tar_header(entry: FileEntry, *, is_first: bool) -> bytes:
     info.mode = entry.mode
     info.uid = entry.uid
     info.gid = entry.gid
-    info.size, info.linkname = entry.size, entry.target.decode(*PATH_ENCODING)
+    info.size = entry.size
+    info.linkname = entry.target.decode(*PATH_ENCODING)
     info.mtime = entry.mtime_ns // 10**9 if entry.kind == FILE else int(time.time())
     if entry.mtime_ns % 10**9:
         info.pax_headers = {"mtime": f"{Decimal(entry.mtime_ns).scaleb(-9):f}"}
@@ -178,7 +179,8 @@ async def write_archive(
             async for batch in validated_batches(tree):
                 # A workload must not be able to choose the secrets that it is restored with.
                 await asyncio.to_thread(
-                    writer.write, [one for one in batch if one.path.partition(b"/")[0] != SECRETS_FILE]
+                    writer.write,
+                    [change for change in batch if change.path.partition(b"/")[0] != SECRETS_FILE],
                 )
             size_bytes = await asyncio.to_thread(writer.finish)
         _check_target(target)
