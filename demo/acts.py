@@ -9,8 +9,10 @@ from demo.cluster import DemoCluster
 from demo.metrics import ActResult
 from demo.observer import MASTER_CHANGED, MASTER_ELECTED
 
-REPLICA_TARGET_S, MASTER_TARGET_S = 6.0, 8.0
-"""How long an idle computer takes at most to replace a replica, without and with the loss of its master."""
+REPLICA_TARGET_S = 6.0
+"""How long an idle computer takes at most to replace a replica whose master survives."""
+MASTER_TARGET_S = 8.0
+"""How long an idle computer takes at most to replace a replica whose master is lost too."""
 
 
 async def begin_act(cluster: DemoCluster, name: str, target_s: float | None = None) -> ActResult:

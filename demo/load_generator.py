@@ -96,7 +96,8 @@ async def send_request(
     try:
         async with session.request(method, f"http://{gateway}{path}", headers=headers, data=data) as response:
             body = await response.read()
-            status, replica = response.status, response.headers.get("X-Colla-Replica", "")
+            status = response.status
+            replica = response.headers.get("X-Colla-Replica", "")
         if status != 200:
             error = response.headers.get("X-Colla-Error", "") or f"status {status} for {path}"
         elif digest and hash_body(body) != digest:

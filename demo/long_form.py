@@ -137,6 +137,16 @@ def pick_victim(cluster: DemoCluster, score: Callable[[str, GroupStatusResponse]
     return max((item.name for item in cluster.contributors), key=lambda name: (score(name, view), name))
 
 
+def pick_master(cluster: DemoCluster) -> str:
+    """Return the name of a node that many services depend on, with a strong preference for a master."""
+
+    def score(name: str, view: GroupStatusResponse) -> int:
+        bonus = 10 if count_mastered_services(name, view) else 0
+        return bonus + count_dependent_services(cluster, name, view)
+
+    return pick_victim(cluster, score)
+
+
 def count_dependent_services(cluster: DemoCluster, name: str, view: GroupStatusResponse) -> int:
     """Count the services that would have too few replicas without the node `name`."""
     return sum(
@@ -204,12 +214,7 @@ async def kill_master_node(cluster: DemoCluster) -> None:
     cluster.screen.print_line(
         "A master is the node that places a service's replicas. Another node must take over."
     )
-    victim = pick_victim(
-        cluster,
-        lambda name, view: (
-            10 * bool(count_mastered_services(name, view)) + count_dependent_services(cluster, name, view)
-        ),
-    )
+    victim = pick_master(cluster)
     await kill_and_await_recovery(cluster, act, victim)
     await cluster.restart(victim)
 
@@ -217,12 +222,7 @@ async def kill_master_node(cluster: DemoCluster) -> None:
 async def kill_two_nodes(cluster: DemoCluster) -> None:
     """Kill a master's node and another node that runs replicas at the same time."""
     act = await begin_act(cluster, "Kill two nodes at once", MASTER_TARGET_S)
-    master = pick_victim(
-        cluster,
-        lambda name, view: (
-            10 * bool(count_mastered_services(name, view)) + count_dependent_services(cluster, name, view)
-        ),
-    )
+    master = pick_master(cluster)
     other = pick_victim(
         cluster, lambda name, view: -1 if name == master else count_dependent_services(cluster, name, view)
     )
@@ -320,7 +320,7 @@ async def drain_and_refuse(cluster: DemoCluster) -> None:
     name = pick_victim(
         cluster,
         lambda name, view: (
-            (cluster.nodes[name].owner != "ana") * (1 + count_dependent_services(cluster, name, view))
+            0 if cluster.nodes[name].owner == "ana" else 1 + count_dependent_services(cluster, name, view)
         ),
     )
     owner = cluster.nodes[name].owner

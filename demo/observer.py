@@ -29,10 +29,15 @@ from demo.hosts import DemoHost
 RECONNECT_S = 0.3
 """The delay before reconnecting to a node that did not respond."""
 EVENTS_MAX = 20_000
-MASTER_ELECTED, NODE_OFFLINE = "master_elected", "node_offline"
-"""Kinds of events that nodes report."""
-KILLED, REPLICAS_CHANGED, MASTER_CHANGED = "killed", "replicas_changed", "master_changed"
-"""Kinds of events that the demo creates. A node's new status, such as `offline`, is also a kind."""
+
+# Kinds of events that nodes report.
+MASTER_ELECTED = "master_elected"
+NODE_OFFLINE = "node_offline"
+
+# Kinds of events that the demo creates. A node's new status, such as `offline`, is also a kind.
+KILLED = "killed"
+REPLICAS_CHANGED = "replicas_changed"
+MASTER_CHANGED = "master_changed"
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):

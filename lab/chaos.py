@@ -406,7 +406,7 @@ class ChaosScenarioGenerator:
         other_side = names[middle + cut :]
         return [
             actions.PartialPartition(
-                at_s=at_s, one=tuple(side), other=tuple(other_side), lasts_s=self._draw_duration_s(10.0)
+                at_s=at_s, first=tuple(side), other=tuple(other_side), lasts_s=self._draw_duration_s(10.0)
             )
         ]
 

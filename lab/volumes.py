@@ -303,7 +303,7 @@ class VolumeScenarioGenerator:
         lasts_s = self._draw_duration_s()
         source, target = rng.sample(actions.ROLE_ALIASES[: len(self._nodes)], 2)
         return self._one_of(
-            actions.PartialPartition(at_s=at_s, one=(source,), other=(target,), lasts_s=lasts_s),
+            actions.PartialPartition(at_s=at_s, first=(source,), other=(target,), lasts_s=lasts_s),
             actions.OneWayPartition(at_s=at_s, sources=(source,), targets=(target,), lasts_s=lasts_s),
             actions.Partition(
                 at_s=at_s, side=tuple(rng.sample(self._nodes, len(self._nodes) // 2)), lasts_s=lasts_s

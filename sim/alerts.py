@@ -58,8 +58,10 @@ class SimAlertService:
         if isinstance(effect, DeliverAlert):
             host.world.after(self._rng.uniform(*DELIVERY_STEP_S), self._deliver, effect, process)
             return
-        stateful = [one for one in host.core.catalog.services() if one.active and one.volume_replicas]
-        requests = [host.submit(DescribeVolume(one.id)) for one in stateful]
+        stateful = [
+            service for service in host.core.catalog.services() if service.active and service.volume_replicas
+        ]
+        requests = [host.submit(DescribeVolume(service.id)) for service in stateful]
         host.world.after(SURVEY_S, self._finish_survey, effect, process, requests)
 
     def _deliver(self, effect: DeliverAlert, process: SimProcess) -> None:
@@ -78,26 +80,36 @@ class SimAlertService:
             return
         core = self._host.core
         peers = [self._find_host(node) for node in core.presence.present() if core.context.can_reach(node)]
-        active = [one.id for one in core.catalog.services() if one.active]
+        active = [listed.id for listed in core.catalog.services() if listed.active]
         observed = GroupObservation(
             {
-                one.node: one.core.executor.report_readiness(one.clock.now())
-                for one in peers
-                if one and one.is_up
+                peer.node: peer.core.executor.report_readiness(peer.clock.now())
+                for peer in peers
+                if peer and peer.is_up
             },
-            {one.result.service: one.result for one in requests if isinstance(one.result, VolumeStatus)},
+            {
+                request.result.service: request.result
+                for request in requests
+                if isinstance(request.result, VolumeStatus)
+            },
             {service: tuple(at.node for at in core.user.locations(service)) for service in active},
         )
         forecasts = [
-            one for node in core.presence.present() for one in forecast_failure(core.context, observed, node)
+            forecast
+            for node in core.presence.present()
+            for forecast in forecast_failure(core.context, observed, node)
         ]
         risks = []
         for service in active:
-            own = [(one.outcome, one.blocked_by) for one in forecasts if one.service == service]
+            own = [
+                (forecast.outcome, forecast.blocked_by)
+                for forecast in forecasts
+                if forecast.service == service
+            ]
             trouble = observed.volumes[service].trouble if service in observed.volumes else ""
             # In the daemon, the master pushes its observations to all nodes.
-            hosts = [one for one in peers if one and one.is_up]
-            spans = [span for one in hosts for span in one.core.dispatcher.list_observations(service)]
+            hosts = [peer for peer in peers if peer and peer.is_up]
+            spans = [span for peer in hosts for span in peer.core.dispatcher.list_observations(service)]
             incident = find_incident_cause(spans, self._host.clock.now().wall_ms)
             tolerance = classify_tolerance(own) if own else ""
             known = core.catalog.service(service)

@@ -308,7 +308,7 @@ class SafetyChecker(HostObserver):
                 records_by_log.setdefault(record.log.id, []).append(record)
             names = {frontier.log: frontier.number for frontier in record_set.summary((topic,))}
             for log, held in records_by_log.items():
-                forged = [one for one in held if one.digest not in self._records.get(log, {})]
+                forged = [record for record in held if record.digest not in self._records.get(log, {})]
                 if forged and forged[0].log.node in self._get_authors():
                     text = f"{host.name} holds record {forged[0].number} of {forged[0].log.topic}"
                     self._raise_violation(f"{text}, which its author never persisted", host)
@@ -318,9 +318,9 @@ class SafetyChecker(HostObserver):
                 if retention_count:
                     # A stream retains only its newest records. An author may retain fewer of its own, and
                     # declares that in `seen`.
-                    floor = max(one.number for one in [*existing, *held]) - retention_count
-                    claims = [seen.number for one in existing for seen in one.seen if seen.log == log]
-                    existing = [one for one in existing if one.number > max([floor, *claims])]
+                    floor = max(record.number for record in [*existing, *held]) - retention_count
+                    claims = [seen.number for record in existing for seen in record.seen if seen.log == log]
+                    existing = [record for record in existing if record.number > max([floor, *claims])]
                 # The frontier does not cover a superseded record, even if its successor has not arrived yet:
                 # a peer that already had the successor sent only the live records up to this frontier.
                 lost = find_missing_records(

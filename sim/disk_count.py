@@ -38,8 +38,10 @@ from sim.volumes import Notes, SimVolumeState
 GRACE_S = 5.0
 """How long the nodes of an undisturbed group may take to act on a complete copy."""
 STATUS_INTERVAL_S = 0.5
-DELAY_S_MAX, LOSS_MAX = 0.06, 0.02
-"""The worst connection that still counts as undisturbed. Its bandwidth does not matter."""
+DELAY_S_MAX = 0.06
+"""The highest delay of a connection that still counts as undisturbed. Its bandwidth does not matter."""
+LOSS_MAX = 0.02
+"""The highest loss rate of a connection that still counts as undisturbed."""
 
 
 def wants_two_disks(volume: VolumeSpec | None) -> bool:
@@ -190,7 +192,9 @@ class DiskCountCheck(HostObserver):
     def list_excluded_hosts(self) -> list[SimHost]:
         """Return the hosts that some online member knows to be removed or disallowed."""
         members = get_live_members(self._group)
-        return [host for host in self._group.hosts if any(self.is_excluded(host, one) for one in members)]
+        return [
+            host for host in self._group.hosts if any(self.is_excluded(host, member) for member in members)
+        ]
 
     # -- counting -------------------------------------------------------------------------------------------
 
@@ -202,7 +206,9 @@ class DiskCountCheck(HostObserver):
             broken, or "".
         """
         is_new = is_write and host.is_up
-        excluded = [one for one in self._group.hosts if is_new and self.is_excluded(one, host)]
+        excluded = [
+            other_host for other_host in self._group.hosts if is_new and self.is_excluded(other_host, host)
+        ]
         return partial(self._check_release, host, self._group.world.now_s, excluded)
 
     def _check_release(self, primary: SimHost, sent_s: float, excluded: list[SimHost], notes: Notes) -> str:

@@ -36,16 +36,18 @@ OUTAGE_S = 25.0
 def observe_group(group: SimGroup, viewer: SimHost) -> GroupObservation:
     """Collect what the API of `viewer` would: the reports of the nodes that it reaches, and the volumes."""
     core = viewer.core
-    active = [one for one in core.catalog.services() if one.active]
-    volumes = [group.call(viewer, DescribeVolume(one.id)) for one in active if one.volume_replicas]
+    active = [service for service in core.catalog.services() if service.active]
+    volumes = [
+        group.call(viewer, DescribeVolume(service.id)) for service in active if service.volume_replicas
+    ]
     return GroupObservation(
         {
             host.node: host.core.executor.report_readiness(host.clock.now())
             for host in group.get_up_hosts()
             if core.presence.has_link(viewer.node, host.node)
         },
-        {one.service: one for one in volumes if isinstance(one, VolumeStatus)},
-        {one.id: tuple(at.node for at in core.user.locations(one.id)) for one in active},
+        {status.service: status for status in volumes if isinstance(status, VolumeStatus)},
+        {service.id: tuple(at.node for at in core.user.locations(service.id)) for service in active},
     )
 
 
@@ -68,8 +70,8 @@ class GeneratedGroup:
             self._deploy(f"service-{number}", rng.choice(group.hosts))
         group.run(3.0)
         if len(group.hosts) > 2 and rng.random() < 0.25:
-            one, other = rng.sample(group.hosts, 2)
-            group.partition([one], [other])
+            first, other = rng.sample(group.hosts, 2)
+            group.partition([first], [other])
             group.run(SETTLE_S)
         if rng.random() < 0.3:
             self._change_contribution(rng.choice(group.hosts))
@@ -86,7 +88,9 @@ class GeneratedGroup:
         return replace(
             DEFAULT_CONTRIBUTION,
             agents=tuple(
-                one for one in ALL_AGENTS if one in (AgentKind.USER, AgentKind.GROUP) or rng.random() < 0.8
+                agent
+                for agent in ALL_AGENTS
+                if agent in (AgentKind.USER, AgentKind.GROUP) or rng.random() < 0.8
             ),
             environments=DEFAULT_CONTRIBUTION.environments if rng.random() < 0.9 else (),
             memory_bytes=rng.choice((300, 600, 8192)) * MIB,
@@ -102,7 +106,7 @@ class GeneratedGroup:
         volume = VolumeSpec(
             consistency=rng.choice((None, "consistent", "available")), replicas=rng.choice((1, 2, 3, 3))
         )
-        allowed = tuple(one.node.hex() for one in group.hosts if rng.random() < 0.7)
+        allowed = tuple(host.node.hex() for host in group.hosts if rng.random() < 0.7)
         specification = replace(
             group.make_specification(name, host),
             volume=volume if rng.random() < 0.5 else None,
@@ -145,13 +149,13 @@ class GeneratedGroup:
         group = self.group
         viewer = self._rng.choice(self.group.hosts)
         observed = observe_group(group, viewer)
-        names = ", ".join(one.name for one in victims)
-        forecasts = forecast_failure(viewer.core.context, observed, *(one.node for one in victims))
+        names = ", ".join(victim.name for victim in victims)
+        forecasts = forecast_failure(viewer.core.context, observed, *(victim.node for victim in victims))
         group.crash(*victims)
         group.run(6.0)  # The old lease and the cached locations prove nothing.
         since_s = group.world.now_s
         watch_active_services(group, renew=True)
-        for forecast in (one for one in forecasts if one.outcome == "survives"):
+        for forecast in (forecast for forecast in forecasts if forecast.outcome == "survives"):
             what = f"{group.services[forecast.service]} survives without {names}: {forecast}"
             group.run_until(partial(self._is_available, forecast.service, since_s), RECOVERY_S, what)
             if forecast.data_loss == "none":
@@ -160,7 +164,11 @@ class GeneratedGroup:
                 if any(note not in notes for note in clients.confirmed_notes):
                     group.fail(f"a confirmed write was lost although {what}")
         # A missing link cuts only some nodes off, so the service still runs.
-        stopping = [one for one in forecasts if one.outcome == "stops" and one.blocked_by != "links"]
+        stopping = [
+            forecast
+            for forecast in forecasts
+            if forecast.outcome == "stops" and forecast.blocked_by != "links"
+        ]
         if stopping:
             group.run(max(0.0, since_s + OUTAGE_S - group.world.now_s))
         for forecast in stopping:
@@ -176,7 +184,7 @@ def check_each_site_failure(seed: int) -> list[ServiceForecast]:
     for site in dict.fromkeys(site for site in layout if layout.count(site) > 1):
         generated = GeneratedGroup(seed, layout)
         forecasts += generated.check_failure(
-            *(one for one in generated.group.hosts if one.contribution.site == site)
+            *(host for host in generated.group.hosts if host.contribution.site == site)
         )
     return forecasts
 

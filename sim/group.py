@@ -374,7 +374,12 @@ class SimGroup:
             f"{self.replay_command or '-'}"
         ]
         for host in hosts:
-            status = "up" if host.is_up else ("asleep" if host.asleep else "down")
+            if host.is_up:
+                status = "up"
+            elif host.asleep:
+                status = "asleep"
+            else:
+                status = "down"
             parts.append(f"--- {host.name} {host.node.hex()[:10]}: {status}")
             for at_s, notice in list(host.notices)[-15:]:
                 parts.append(f"    {at_s:9.3f} {notice.kind}: {notice.text}")
@@ -513,7 +518,9 @@ class SimGroup:
 
     def block_one_way(self, sources: Iterable[SimHost], targets: Iterable[SimHost]) -> NetworkRule:
         """Drop all packets from `sources` to `targets`, but not the reverse, and return the rule."""
-        return self.network.add_rule(OneWayRule([one.name for one in sources], [one.name for one in targets]))
+        return self.network.add_rule(
+            OneWayRule([source.name for source in sources], [target.name for target in targets])
+        )
 
     def heal(self) -> None:
         """Remove all network fault rules."""
@@ -546,7 +553,7 @@ class SimGroup:
         masters = self.get_masters(service)
         if not masters:
             self.fail(f"{self.services.get(service, service.hex())} has no master")
-        return max(masters, key=lambda one: one.core.dispatcher.ballot_of(service) or NO_BALLOT)
+        return max(masters, key=lambda host: host.core.dispatcher.ballot_of(service) or NO_BALLOT)
 
     def get_catalog_fingerprints(self) -> list[bytes]:
         """Return the distinct catalog fingerprints of the hosts that are up.

@@ -425,7 +425,8 @@ class SimHost:
         self.process = self.links = None
         self.reachability.on_process_ended()
         for pending in list(self._pending_requests.values()):
-            pending.answered, pending.result = True, RequestRefusal("killed", "The node died.")
+            pending.answered = True
+            pending.result = RequestRefusal("killed", "The node died.")
         self._pending_requests.clear()
         self.network.notify_changed()
 
@@ -541,7 +542,8 @@ class SimHost:
         """Submit an API request to the core without waiting, and return a handle for the response."""
         pending = SimRequest(request)
         if self.process is None:
-            pending.answered, pending.result = True, RequestRefusal("not_running", "No node runs here.")
+            pending.answered = True
+            pending.result = RequestRefusal("not_running", "No node runs here.")
             return pending
         self._last_request_id += 1
         self._pending_requests[self._last_request_id] = pending
@@ -640,7 +642,8 @@ class SimHost:
     def on_core_restarted(self, reason: str) -> None:
         """Fail pending requests, close all links, and tell the new core its addresses and environments."""
         for pending in list(self._pending_requests.values()):
-            pending.answered, pending.result = True, RequestRefusal("disk_failed", reason)
+            pending.answered = True
+            pending.result = RequestRefusal("disk_failed", reason)
         self._pending_requests.clear()
         if self.links is not None:
             self.links.close_all("the node starts again")

@@ -56,14 +56,16 @@ def draw_missing_links(rng: Random, nodes: list[str], until_s: float) -> list[Mi
         node: order[{"star": 0, "line": place - 1, "tree": rng.randrange(place)}[shape]]
         for place, node in enumerate(order[1:], 1)
     }
-    optional = [(one, other) for one, other in combinations(order, 2) if parents[other] != one]
+    optional = [(earlier, later) for earlier, later in combinations(order, 2) if parents[later] != earlier]
     count = rng.choice((1, rng.randint(1, len(optional)), len(optional))) if optional else 0
     together_s = rng.choice((0.0, rng.uniform(0.0, until_s), None))
     found = []
     for pair in rng.sample(optional, count):
-        one, other = rng.sample(pair, 2)
+        first, other = rng.sample(pair, 2)
         at_s = min(until_s, round(rng.uniform(0.0, until_s) if together_s is None else together_s, 2))
-        found.append(MissingLink(at_s=at_s, one=one, other=other, one_way=rng.random() < ONE_WAY_PROBABILITY))
+        found.append(
+            MissingLink(at_s=at_s, first=first, other=other, one_way=rng.random() < ONE_WAY_PROBABILITY)
+        )
     return found
 
 
@@ -72,7 +74,9 @@ class MissingLinksCheck:
 
     def __init__(self, group: SimGroup, clients: Iterable[VolumeClients] = ()) -> None:
         self._group = group
-        self._clients: Mapping[ServiceId, VolumeClients] = {one.service: one for one in clients}
+        self._clients: Mapping[ServiceId, VolumeClients] = {
+            volume_clients.service: volume_clients for volume_clients in clients
+        }
         self._since_s = group.world.now_s
 
     def run(self, within_s: float, stable_for_s: float) -> float:
@@ -82,7 +86,7 @@ class MissingLinksCheck:
             SimulationFailedError: They did not begin to hold within `within_s` seconds.
         """
         # Volume replicas are never all in sync while the clients keep writing.
-        intervals_s = [(one, one.write_interval_s) for one in self._clients.values()]
+        intervals_s = [(clients, clients.write_interval_s) for clients in self._clients.values()]
         for clients, _ in intervals_s:
             clients.write_interval_s = None
         took_s = run_until_consistent(self._group, within_s, None, stable_for_s, self.find_problems)
@@ -103,12 +107,16 @@ class MissingLinksCheck:
         return [f"with missing links: {text}" for text in found]
 
     def _linked_to(self, host: SimHost, others: list[SimHost]) -> list[SimHost]:
-        return [one for one in others if one is host or self._group.network.is_connected(host, one)]
+        return [
+            other_host
+            for other_host in others
+            if other_host is host or self._group.network.is_connected(host, other_host)
+        ]
 
     def _are_connected(self, hosts: list[SimHost]) -> bool:
         reached = hosts[:1]
         for host in reached:
-            reached += [one for one in self._linked_to(host, hosts) if one not in reached]
+            reached += [neighbor for neighbor in self._linked_to(host, hosts) if neighbor not in reached]
         return bool(hosts) and len(reached) == len(hosts)
 
     def _check_service(
@@ -123,22 +131,24 @@ class MissingLinksCheck:
         if not usable:
             return []
         serving = [host for host in members if host.is_serving(service.id)]
-        replicas = [one for host in serving for one in host.environment.get_replicas(service.id)]
-        if not any(one.specification.version == service.specification.version for one in replicas):
+        replicas = [replica for host in serving for replica in host.environment.get_replicas(service.id)]
+        if not any(replica.specification.version == service.specification.version for replica in replicas):
             return [f"(f) {service.name} does not run, although {usable[0].name} could run it"]
         found = []
         for host in members:
             live = {
-                one.replica: None
+                replica.replica: None
                 for near in self._linked_to(host, serving)
-                for one in near.environment.get_replicas(service.id)
+                for replica in near.environment.get_replicas(service.id)
             }
             returned = any(at.replica in live for at in host.core.user.locations(service.id))
             if live and not returned and host.contribution.has_agent(AgentKind.USER):
                 found.append(f"(g) {host.name} returns no reachable location of {service.name}")
         hubs = [host for host in members if self._linked_to(host, members) == members]
         if any(host in usable for host in hubs) and any(host in dispatchers for host in hubs):
-            gateways = [one for one in members if hubs[0].core.context.may_master(service.id, one.node)]
+            gateways = [
+                member for member in members if hubs[0].core.context.may_master(service.id, member.node)
+            ]
             if not any(self._linked_to(host, gateways) == gateways for host in serving):
                 found.append(f"(h) {service.name} does not run on a node that all gateways reach")
             if usable == willing and service.specification.volume is None:
@@ -150,21 +160,27 @@ class MissingLinksCheck:
 
     def _can_start(self, host: SimHost, service: Service, members: list[SimHost]) -> bool:
         near = self._linked_to(host, members)
-        sources = [one for one in near if one is host or one.contribution.has_agent(AgentKind.REPOSITORY)]
-        if not any(service.specification.object in one.objects.sizes for one in sources):
+        sources = [
+            neighbor
+            for neighbor in near
+            if neighbor is host or neighbor.contribution.has_agent(AgentKind.REPOSITORY)
+        ]
+        if not any(service.specification.object in source.objects.sizes for source in sources):
             return False
         if not (has_capacity(host) or host.environment.get_replicas(service.id)):
             return False
         if service.specification.volume is None:
             return True
-        controllers = [one.core.volumes.controllers.get(service.id) for one in members]
-        statuses = [one.voter.state.configuration for one in controllers if one is not None]
-        configuration = max(filter(None, statuses), key=lambda one: one.version, default=None)
-        nodes = [one.node for one in near]
+        controllers = [member.core.volumes.controllers.get(service.id) for member in members]
+        statuses = [
+            controller.voter.state.configuration for controller in controllers if controller is not None
+        ]
+        configuration = max(filter(None, statuses), key=lambda candidate: candidate.version, default=None)
+        nodes = [neighbor.node for neighbor in near]
         if configuration is None or configuration.ballot.epoch != service.origin.epoch:
             # Only the bootstrap node may begin an epoch, and after a restart it must hear from every node.
-            first = [one for one in members if one.node == service.origin.bootstrap_node]
-            return all(self._linked_to(one, members) == members for one in (host, *first))
+            first = [member for member in members if member.node == service.origin.bootstrap_node]
+            return all(self._linked_to(starter, members) == members for starter in (host, *first))
         if configuration.consistent:
             return quorum.has_joint_quorum(configuration, nodes)
         return all(node in nodes for node in configuration.data_nodes)

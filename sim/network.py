@@ -232,9 +232,9 @@ class PartitionRule(NetworkRule):
         self._side_of = {name: number for number, side in enumerate(sides) for name in side}
 
     def blocks(self, source: str, target: str) -> bool:
-        one = self._side_of.get(source)
-        other = self._side_of.get(target)
-        return one is not None and other is not None and one != other
+        source_side = self._side_of.get(source)
+        target_side = self._side_of.get(target)
+        return source_side is not None and target_side is not None and source_side != target_side
 
 
 class OneWayRule(NetworkRule):
@@ -427,17 +427,17 @@ class SimNetwork:
             return NetworkPath(
                 blocked, 2 * LAN.delay_s, 2 * LAN.jitter_s, 0.0, None, LAN.upload_bytes_s, LAN.upload_bytes_s
             )
-        one = source.network_profile if here is None else here.network_profile
-        other = target.network_profile if there is None else there.network_profile
+        source_profile = source.network_profile if here is None else here.network_profile
+        target_profile = target.network_profile if there is None else there.network_profile
         name = source.name if here is None else f"site {here.number}"
         return NetworkPath(
             blocked,
-            one.delay_s + other.delay_s,
-            one.jitter_s + other.jitter_s,
-            one.loss + other.loss,
+            source_profile.delay_s + target_profile.delay_s,
+            source_profile.jitter_s + target_profile.jitter_s,
+            source_profile.loss + target_profile.loss,
             self._uplinks.setdefault(name, Uplink()),
-            one.upload_bytes_s,
-            min(one.upload_bytes_s, other.download_bytes_s),
+            source_profile.upload_bytes_s,
+            min(source_profile.upload_bytes_s, target_profile.download_bytes_s),
         )
 
     def is_open(self, source: NetworkEndpoint, target: NetworkEndpoint, via: SimRelay | None = None) -> bool:
@@ -451,9 +451,9 @@ class SimNetwork:
             return works and self.is_open(source, relay) and self.is_open(relay, target)
         return source.is_awake and target.is_awake and not self.get_path(source, target).blocked
 
-    def is_connected(self, one: NetworkEndpoint, other: NetworkEndpoint) -> bool:
+    def is_connected(self, first: NetworkEndpoint, other: NetworkEndpoint) -> bool:
         """Return whether packets can pass between the two hosts in both directions."""
-        return self.is_open(one, other) and self.is_open(other, one)
+        return self.is_open(first, other) and self.is_open(other, first)
 
     def filter_packet(self, packet: SimPacket) -> PacketVerdict:
         """Return the combined verdict of all rules on a packet.
@@ -609,12 +609,12 @@ class SimNetwork:
             target.name, source.name, port_known, self.world.now_s
         )
 
-    def can_hole_punch(self, one: NetworkEndpoint, other: NetworkEndpoint) -> bool:
+    def can_hole_punch(self, first: NetworkEndpoint, other: NetworkEndpoint) -> bool:
         """Return whether the hosts' NAT types let them connect by dialing each other simultaneously.
 
         Fault rules are not considered.
         """
-        sites = [site for endpoint in (one, other) if (site := self.get_site(endpoint)) is not None]
+        sites = [site for endpoint in (first, other) if (site := self.get_site(endpoint)) is not None]
         if len(sites) < 2 or sites[0] is sites[1] or any(site.nat is NatType.FORWARDING for site in sites):
             return True
         return all(site.nat is NatType.PORT_PRESERVING for site in sites)
@@ -722,21 +722,23 @@ class SimLink:
         network = self._network
         ends = self.ends
         target = ends[1] if source is ends[0] else ends[0]
-        one = source.links.endpoint
-        other = target.links.endpoint
+        sender = source.links.endpoint
+        receiver = target.links.endpoint
         source.used_s = self._world.now_s
         network.count_sent(len(frame), datagram)
         verdict = PASS
         if network.has_packet_filters:
-            verdict = network.filter_packet(SimPacket(one.name, other.name, message, len(frame), datagram))
+            verdict = network.filter_packet(
+                SimPacket(sender.name, receiver.name, message, len(frame), datagram)
+            )
         for _ in range(verdict.copies):
             if datagram:
-                delay_s = network.transmit_datagram(one, other, len(frame), self.via)
+                delay_s = network.transmit_datagram(sender, receiver, len(frame), self.via)
                 if delay_s is not None:
                     self._world.after(delay_s + verdict.delay_s, self._arrive, target, frame, -1)
                 continue
             target.frame_count += 1
-            if target.blocked_frames or not network.is_open(one, other, self.via):
+            if target.blocked_frames or not network.is_open(sender, receiver, self.via):
                 self._hold(target, frame, target.frame_count)
                 self._acknowledge(target)
             else:
@@ -787,10 +789,10 @@ class SimLink:
         """
         source.up = False
         target = self.get_other_end(source)
-        one = source.links.endpoint
-        other = target.links.endpoint
-        if target.up and self._network.is_open(one, other, self.via):
-            delay_s = self._network.draw_reliable_delay_s(one, other, self.via)
+        sender = source.links.endpoint
+        receiver = target.links.endpoint
+        if target.up and self._network.is_open(sender, receiver, self.via):
+            delay_s = self._network.draw_reliable_delay_s(sender, receiver, self.via)
             target.last_arrival_s = max(target.last_arrival_s, self._world.now_s + delay_s)
             self._world.at(target.last_arrival_s, self._close_end, target, reason)
         else:
@@ -811,11 +813,11 @@ class SimLink:
 
     def go_direct(self) -> None:
         """Switch a relayed link to a direct path if hole punching between its hosts is possible."""
-        one, other = (end.links.endpoint for end in self.ends)
+        first, other = (end.links.endpoint for end in self.ends)
         if (
             not self.is_closed
-            and self._network.can_hole_punch(one, other)
-            and self._network.is_connected(one, other)
+            and self._network.can_hole_punch(first, other)
+            and self._network.is_connected(first, other)
         ):
             self.via = None
             self.recheck_connectivity()
@@ -1152,8 +1154,8 @@ class SimLinks:
 
     def on_frame_arrived(self, link: SimLink, frame: bytes) -> None:
         """Pass a received frame to the node process, unless its link has been closed or replaced."""
-        one, other = link.ends
-        peer = other.links.node if one.links is self else one.links.node
+        first, other = link.ends
+        peer = other.links.node if first.links is self else first.links.node
         if self._peers[peer].link is link:
             self._network.delivered += 1
             self._listener.on_frame_received(peer, frame)

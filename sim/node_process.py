@@ -247,7 +247,8 @@ class SimProcess:
 
     def _release(self) -> None:
         """Perform the effects that no longer wait for an earlier `Persist`."""
-        self._processing, before = True, self._processing
+        before = self._processing
+        self._processing = True
         for released in self._barrier.release_ready():
             if isinstance(released, PersistFailed):
                 self.restart(released.why)

@@ -171,8 +171,9 @@ class SimObjectStore:
             self._world.after(DIAL_TIMEOUT_S, self._retry, transfer)
             return
         round_trips_s = [
-            self._network.draw_delay_s(self._endpoint, one) + self._network.draw_delay_s(one, self._endpoint)
-            for one in answering
+            self._network.draw_delay_s(self._endpoint, holder)
+            + self._network.draw_delay_s(holder, self._endpoint)
+            for holder in answering
         ]
         first = round_trips_s.index(min(round_trips_s))
         holder = answering[first]

@@ -281,9 +281,9 @@ def format_scenario(scenario: Scenario) -> str:
 def _drop_none_values(value: Any) -> Any:
     """Remove None values from nested dictionaries, because TOML has no null."""
     if isinstance(value, dict):
-        return {name: _drop_none_values(each) for name, each in value.items() if each is not None}
+        return {name: _drop_none_values(child) for name, child in value.items() if child is not None}
     if isinstance(value, list | tuple):
-        return [_drop_none_values(each) for each in value]
+        return [_drop_none_values(child) for child in value]
     return value
 
 
@@ -300,10 +300,13 @@ def find_scenario_errors(scenario: Scenario) -> Iterator[str]:
     named: list[tuple[str, tuple[str, ...], tuple[str, ...]]] = [
         ("$.laptops", scenario.laptops, ()),
         ("$.site_labels", tuple(scenario.site_labels), ()),
-        *((f"$.sites[{n}]", one.nodes, ()) for n, one in enumerate(scenario.sites)),
-        *((f"$.contributions[{n}]", (one.node,), ()) for n, one in enumerate(scenario.contributions)),
-        *((f"$.services[{n}]", (one.node,), ()) for n, one in enumerate(scenario.services)),
-        *((f"$.presence[{n}]", one.nodes, ()) for n, one in enumerate(scenario.presence)),
+        *((f"$.sites[{n}]", site.nodes, ()) for n, site in enumerate(scenario.sites)),
+        *(
+            (f"$.contributions[{n}]", (contribution.node,), ())
+            for n, contribution in enumerate(scenario.contributions)
+        ),
+        *((f"$.services[{n}]", (service.node,), ()) for n, service in enumerate(scenario.services)),
+        *((f"$.presence[{n}]", presence.nodes, ()) for n, presence in enumerate(scenario.presence)),
         *(
             (f"$.actions[{n}]", action.nodes(), action.services())
             for n, action in enumerate(scenario.actions)
@@ -432,7 +435,10 @@ class ScenarioRun:
             self.group.run_until(
                 context.restart_stopped, RECOVERY_TIMEOUT_S, "the nodes that were stopping are back"
             )
-        if not any(one.disk_lost or one.disk_count.list_excluded_hosts() for one in clients):
+        if not any(
+            volume_clients.disk_lost or volume_clients.disk_count.list_excluded_hosts()
+            for volume_clients in clients
+        ):
             stable_for_s = max(self.scenario.stable_for_s, MISSING_LINKS_STABLE_S)
             MissingLinksCheck(self.group, clients).run(self.scenario.consistent_within_s, stable_for_s)
         context.missing_links.clear()
@@ -467,8 +473,8 @@ class ScenarioRun:
                     "the owner's node knows the service, so that it can force a failover",
                 )
             new_primary = max(
-                (one for one in self.group.get_up_hosts() if one not in excluded),
-                key=lambda one: one.volumes.get_state(clients.service).position,
+                (host for host in self.group.get_up_hosts() if host not in excluded),
+                key=lambda host: host.volumes.get_state(clients.service).position,
             )
             context.perform(Failover(at_s=0.0, service=name, to=new_primary.name))
         if not activated:
@@ -480,7 +486,7 @@ class ScenarioRun:
 
     def _activate_if_inactive(self, name: str, clients: VolumeClients) -> bool:
         """Activate the service if any node considers it inactive, and return whether one did."""
-        held = [one.core.catalog.service(clients.service) for one in self.group.get_up_hosts()]
+        held = [host.core.catalog.service(clients.service) for host in self.group.get_up_hosts()]
         if all(service is None or service.active for service in held):
             return False
         clients.try_settle(OPERATOR_DELAY_S)
@@ -529,9 +535,9 @@ class ScenarioRun:
                 service.name, service.replicas, host, active=service.active, volume=volume
             )
             context.register_service(service.name, deployed, host, volume)
-        for one in scenario.contributions:
-            host = group[int(one.node[1:])]
-            host.contribute(one.contribution.apply_to(host.settings.contribution))
+        for node_contribution in scenario.contributions:
+            host = group[int(node_contribution.node[1:])]
+            host.contribute(node_contribution.contribution.apply_to(host.settings.contribution))
         for host in group.hosts:
             context.save_initial_state(host)
         group.run(WARM_UP_S)
@@ -573,20 +579,23 @@ class ScenarioRun:
         held = first.core.record_set
         found = []
         known = {info.id: None for info in first.core.membership.nodes()}
-        for one in self.group.get_up_hosts():
-            inside = one in members
-            excused = self.context.removal_requested or self.context.is_join_token_unusable(one.name, members)
-            if inside != (one.node in known) or not (inside or excused):
-                found.append(f"{one.name} is not a member")
-        for one in others:
-            record_set = one.core.record_set
+        for up_host in self.group.get_up_hosts():
+            inside = up_host in members
+            excused = self.context.removal_requested or self.context.is_join_token_unusable(
+                up_host.name, members
+            )
+            if inside != (up_host.node in known) or not (inside or excused):
+                found.append(f"{up_host.name} is not a member")
+        for other_host in others:
+            record_set = other_host.core.record_set
             differing_topics = [
                 topic
                 for topic in record_set.topics
                 if record_set.content_hash(topic) != held.content_hash(topic)
             ]
             found += [
-                f"{one.name} has different {topic} records than {first.name}" for topic in differing_topics
+                f"{other_host.name} has different {topic} records than {first.name}"
+                for topic in differing_topics
             ]
         return found
 
@@ -607,9 +616,9 @@ class ScenarioRun:
             consistent_s=self.consistent_s,
             writes=len(self.checker.acknowledged),
             trace=self.group.world.trace.digest(),
-            notes=sum(len(one.confirmed_notes) for one in clients),
-            primary_ballots=sum(len(one.primary_ballots) for one in clients),
-            branches=sum(len(one.get_branches()) for one in clients),
+            notes=sum(len(volume_clients.confirmed_notes) for volume_clients in clients),
+            primary_ballots=sum(len(volume_clients.primary_ballots) for volume_clients in clients),
+            branches=sum(len(volume_clients.get_branches()) for volume_clients in clients),
         )
 
     def format_report(self, failure: str) -> str:

@@ -250,13 +250,13 @@ class ScenarioContext:
         clients = next(iter(self.clients.values()), None)
         if clients is None:
             return action
-        aliases = dict(zip(ROLE_ALIASES, (one.name for one in clients.rank_hosts()), strict=False))
+        aliases = dict(zip(ROLE_ALIASES, (host.name for host in clients.rank_hosts()), strict=False))
         named = {
-            field: tuple(aliases.get(one, one) for one in value)
+            field: tuple(aliases.get(name, name) for name in value)
             if isinstance(value, tuple)
             else aliases.get(value, value)
             for field, value in msgspec.structs.asdict(action).items()
-            if field in ("node", "via", "by", "to", "side", "one", "other", "sources", "targets")
+            if field in ("node", "via", "by", "to", "side", "first", "other", "sources", "targets")
         }
         return msgspec.structs.replace(action, **named)
 
@@ -282,7 +282,7 @@ class ScenarioContext:
         """Return the host with this name, or None if it does not exist or has left the group."""
         if name in self.departed:
             return None
-        return next((one for one in self.group.hosts if one.name == name), None)
+        return next((host for host in self.group.hosts if host.name == name), None)
 
     def get_member_host(self, name: str) -> SimHost | None:
         """Return the host with this name if its node is up and has joined the group, and otherwise None."""
@@ -291,7 +291,7 @@ class ScenarioContext:
 
     def get_other_names(self, names: Sequence[str]) -> tuple[str, ...]:
         """Return the names of all hosts that are not in `names`."""
-        return tuple(one.name for one in self.group.hosts if one.name not in names)
+        return tuple(host.name for host in self.group.hosts if host.name not in names)
 
     def start(self, host: SimHost) -> bool:
         """Start the host's node and return True, or return False if the host has left the group."""
@@ -307,16 +307,20 @@ class ScenarioContext:
             Whether no host is still shutting down or paused.
         """
         none_paused = all(
-            one.is_up or not one.is_running or one.name in self.departed for one in self.group.hosts
+            host.is_up or not host.is_running or host.name in self.departed for host in self.group.hosts
         )
         return none_paused and all(
-            not self.start(one) or one.start_count > start for one, start in self.stopping.items()
+            not self.start(host) or host.start_count > start for host, start in self.stopping.items()
         )
 
     def set_known_peers(self, host: SimHost) -> None:
         """Put all other hosts' addresses into the host's settings, as if it were a long-time member."""
-        others = [one for one in self.group.hosts if one is not host and one.name not in self.departed]
-        host.settings.peers = tuple((one.node, (one.address,)) for one in others)
+        others = [
+            other_host
+            for other_host in self.group.hosts
+            if other_host is not host and other_host.name not in self.departed
+        ]
+        host.settings.peers = tuple((other_host.node, (other_host.address,)) for other_host in others)
 
     def set_network_profile(self, host: SimHost, network_profile: NetworkProfile) -> None:
         """Change the delay, loss and bandwidth of the host's connection."""
@@ -370,9 +374,9 @@ class ScenarioContext:
         if service is None:
             return []
         return [
-            (one, service)
-            for one in self.group.hosts
-            if node in (None, one.name) and one.environment.get_replicas(service)
+            (host, service)
+            for host in self.group.hosts
+            if node in (None, host.name) and host.environment.get_replicas(service)
         ]
 
     def register_service(
@@ -437,7 +441,8 @@ class ScenarioContext:
         person = self.group.get_owner(inviter) if own else None
         contribution = overrides.apply_to(self.get_initial_contribution(inviter))
         joiner = self.group.prepare_join(pending.result.text, contribution, member=person, name=name)
-        self.invited_by[name], self.join_tokens[name] = inviter.name, decode_join_token(pending.result.text)
+        self.join_tokens[name] = decode_join_token(pending.result.text)
+        self.invited_by[name] = inviter.name
         self.save_initial_state(joiner)
         joiner.start()
 
@@ -460,10 +465,10 @@ class ScenarioContext:
             return True
         key = SecretKey(join_token.seed).public
         unknown = all(
-            one.core.membership.join_token_status(join_token.author, key) is None for one in members
+            member.core.membership.join_token_status(join_token.author, key) is None for member in members
         )
         return inviter in self.departed or (
-            unknown and any(one.disk_losses for one in members if one.name == inviter)
+            unknown and any(member.disk_losses for member in members if member.name == inviter)
         )
 
     def leave(self, host: SimHost, drain_s: float) -> None:
@@ -771,16 +776,16 @@ class Partition(NetworkFault, frozen=True, kw_only=True):
 
 
 class PartialPartition(NetworkFault, frozen=True, kw_only=True):
-    """An action that partitions the hosts in `one` from those in `other`. The remaining hosts reach both."""
+    """An action that partitions the hosts in `first` from those in `other`. All the rest reach both."""
 
-    one: tuple[NodeName, ...]
+    first: tuple[NodeName, ...] = msgspec.field(name="one")
     other: tuple[NodeName, ...]
 
     def nodes(self) -> tuple[str, ...]:
-        return self.one + self.other
+        return self.first + self.other
 
     def make_rule(self, context: ScenarioContext) -> NetworkRule:
-        return PartitionRule(self.one, self.other)
+        return PartitionRule(self.first, self.other)
 
 
 class OneWayPartition(NetworkFault, frozen=True, kw_only=True):
@@ -797,20 +802,20 @@ class OneWayPartition(NetworkFault, frozen=True, kw_only=True):
 
 
 class MissingLink(Action, frozen=True, kw_only=True):
-    """An action that blocks packets between two hosts, or with `one_way` only those from `one` to `other`.
+    """An action that blocks packets between two hosts, or with `one_way` only those from `first` to `other`.
 
     The link stays missing when all other faults end, until the conditions of `sim.missing_links` have held.
     """
 
-    one: NodeName
+    first: NodeName = msgspec.field(name="one")
     other: NodeName
     one_way: bool = False
 
     def nodes(self) -> tuple[str, ...]:
-        return (self.one, self.other)
+        return (self.first, self.other)
 
     def apply(self, context: ScenarioContext) -> bool:
-        ends = ((self.one,), (self.other,))
+        ends = ((self.first,), (self.other,))
         rule = network.OneWayRule(*ends) if self.one_way else PartitionRule(*ends)
         context.missing_links.append(context.group.network.add_rule(rule))
         return True
@@ -1300,7 +1305,9 @@ class PostMessage(MemberAction, frozen=True, kw_only=True):
         recipients = [found for name in self.to if (found := context.get_host(name)) is not None]
         if len(recipients) < len(self.to):
             return False
-        host.submit(SendMessage(tuple(context.group.get_owner(one).id for one in recipients), self.text))
+        host.submit(
+            SendMessage(tuple(context.group.get_owner(recipient).id for recipient in recipients), self.text)
+        )
         return True
 
 

@@ -111,7 +111,9 @@ class VolumeClients(HostObserver):
         check = self.disk_count
         members = get_live_members(self.group)
         excluded = check.list_excluded_hosts()
-        lost = [one for one in self.group.hosts if one.disk_losses or one in (*check.data_losses, *excluded)]
+        lost = [
+            host for host in self.group.hosts if host.disk_losses or host in (*check.data_losses, *excluded)
+        ]
         service = members[0].core.catalog.service(self.service) if members else None
         is_protected = (
             self.strict
@@ -254,10 +256,11 @@ class VolumeClients(HostObserver):
             and (effect.notice.kind, effect.notice.service) == ("volume_consistent", self.service)
             and self.switched_s is None
         ):
-            self.switched_s, self.strict = self.group.world.now_s, not self._may_diverge
+            self.switched_s = self.group.world.now_s
+            self.strict = not self._may_diverge
             self._histories = {}
             self._excluded_at_switch = [
-                one for one in self.disk_count.list_excluded_hosts() if one is not host
+                excluded for excluded in self.disk_count.list_excluded_hosts() if excluded is not host
             ]
             self.group.world.after(0.0, self._on_gate_set, host)
 

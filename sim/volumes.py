@@ -600,7 +600,11 @@ class SimVolumeReplica:
     def _release(self) -> None:
         if not self._held or not self.is_gate_open:
             return
-        for held in [one for one in self._held if one.number is not None and self._is_confirmed(one.number)]:
+        for held in [
+            response
+            for response in self._held
+            if response.number is not None and self._is_confirmed(response.number)
+        ]:
             self._held.remove(held)
             if len(held.notes) > held.program.answered:
                 held.program.answered = len(held.notes)

@@ -152,7 +152,8 @@ class SimClock:
 
     def set_drift(self, ppm: float) -> None:
         """Set the oscillator's error from now on, in parts per million."""
-        self._boot_s, self._true_s = self.boot_s(), self._world.now_s
+        self._boot_s = self.boot_s()
+        self._true_s = self._world.now_s
         self._rate = 1.0 + ppm / 1e6
 
     def jump(self, seconds: float) -> None:
@@ -162,5 +163,6 @@ class SimClock:
     def reboot(self) -> None:
         """Reset the boot clock to zero after power-on. The battery-backed wall clock keeps its time."""
         wall_s = self.now().wall_s
-        self._boot_s, self._true_s = 0.0, self._world.now_s
+        self._boot_s = 0.0
+        self._true_s = self._world.now_s
         self._wall_offset_s = wall_s

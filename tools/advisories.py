@@ -49,17 +49,19 @@ def audit(program: Sequence[str] = PIP_AUDIT, seconds: float = AUDIT_TIMEOUT_S) 
         with tempfile.TemporaryDirectory() as directory:
             probe = Path(directory) / "probe.txt"
             probe.write_text(KNOWN_BAD, "utf-8")
-            if not any(one.get("vulns") for one in run_pip_audit(program, probe, seconds)):
+            if not any(package.get("vulns") for package in run_pip_audit(program, probe, seconds)):
                 raise AuditUnavailableError("the index offers no advisories")
         packages = run_pip_audit(program, LOCK, seconds)
     except AuditUnavailableError as why:
         print(f"advisories: dependencies were NOT audited: {why}")
         return 0
-    bad = [one for one in packages if one.get("vulns")]
-    skipped = [one["name"] for one in packages if "vulns" not in one]
-    for one in bad:
-        ids = ", ".join(each["id"] for each in one["vulns"])
-        print(f"advisories: {one['name']} {one['version']}: {ids}; upgrade with `make lock UPGRADE=1`")
+    bad = [package for package in packages if package.get("vulns")]
+    skipped = [package["name"] for package in packages if "vulns" not in package]
+    for package in bad:
+        ids = ", ".join(vulnerability["id"] for vulnerability in package["vulns"])
+        print(
+            f"advisories: {package['name']} {package['version']}: {ids}; upgrade with `make lock UPGRADE=1`"
+        )
     if skipped:
         print(f"advisories: NOT audited, unknown to the index: {', '.join(skipped)}")
     print(f"advisories: {len(bad)} of {len(packages) - len(skipped)} audited packages are vulnerable")

@@ -86,7 +86,7 @@ def copy_local_python(prefix: Path, python: str) -> None:
     standard = Path(sysconfig.get_path("stdlib"))
     shutil.copytree(standard, libraries / python, ignore=EXCLUDED)
     # Run ldd on the originals, because the copies may not find libraries that lie beside the originals.
-    modules = [standard / each.relative_to(libraries / python) for each in find_binaries(prefix)]
+    modules = [standard / binary.relative_to(libraries / python) for binary in find_binaries(prefix)]
     for name, path in sorted(set(re.findall(r"(\S+) => (/.+) \(0x", run("ldd", interpreter(), *modules)))):
         if not SYSTEM_LIBRARIES.search(name):
             shutil.copy(path, libraries / Path(name).name)
@@ -154,7 +154,7 @@ def find_glibc_minor(binary: Path) -> int:
 
 def check_glibc(binaries: list[Path]) -> None:
     """Raise `BuildUnavailableError` if an ELF file needs a newer glibc than colla itself."""
-    if found := [one.name for one in binaries if find_glibc_minor(one) > GLIBC_MINOR_MIN]:
+    if found := [binary.name for binary in binaries if find_glibc_minor(binary) > GLIBC_MINOR_MIN]:
         raise BuildUnavailableError(
             f"these files need a glibc newer than 2.{GLIBC_MINOR_MIN}: {', '.join(found)}. Pin older builds."
         )

@@ -93,7 +93,7 @@ def make_minimal_root() -> None:
     )
     # Third-party repositories use release names too, so each source is tried.
     sources = subprocess.run(asked, capture_output=True, text=True).stdout.split()
-    mirrors = [one for one in dict.fromkeys(sources) if one.startswith(("http:", "https:", "file:"))]
+    mirrors = [source for source in dict.fromkeys(sources) if source.startswith(("http:", "https:", "file:"))]
     proxy = 'eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"'
     through = ("sh", "-c", f'set -a; {proxy}; exec "$@"', "sh")
     fresh = CACHE / "fresh"

@@ -34,7 +34,7 @@ async def check_apps(apps: list[CatalogApp], results: dict[str, list[str]], dire
         except Exception as error:
             results[app.name] = [repr(error)]
         await asyncio.to_thread(RESULTS_PATH.write_text, json.dumps(results))
-        lines = [f"\n    {one[:600]}" for one in results[app.name]]
+        lines = [f"\n    {difference[:600]}" for difference in results[app.name]]
         print(f"{app.name} ({time.monotonic() - began_s:.0f} s):", *lines or ["faithful"], flush=True)
 
 
@@ -46,10 +46,10 @@ def main() -> int:
     if problem := oci.problem() or ("" if templates.CATALOG.exists() else templates.MISSING):
         parser.error(problem)
     apps = read_catalog(str(templates.CATALOG)).apps
-    accepted = [one for one in apps if not one.unsupported]
+    accepted = [app for app in apps if not app.unsupported]
     results = json.loads(RESULTS_PATH.read_text()) if RESULTS_PATH.exists() and not options.anew else {}
     left = [
-        one for one in accepted if (one.name in options.apps if options.apps else results.get(one.name) != [])
+        app for app in accepted if (app.name in options.apps if options.apps else results.get(app.name) != [])
     ]
     # Podman writes to its directory again five minutes after each health check.
     with (
@@ -57,9 +57,9 @@ def main() -> int:
         isolated_podman(Path(directory)),
     ):
         asyncio.run(check_apps(left, results, Path(directory)))
-    matching = sum(results.get(one.name) == [] for one in accepted)
+    matching = sum(results.get(app.name) == [] for app in accepted)
     print(f"Of {len(apps)} apps, {len(accepted)} are accepted and {matching} match their Compose file.")
-    return any(results[one.name] for one in left)
+    return any(results[app.name] for app in left)
 
 
 if __name__ == "__main__":

@@ -53,7 +53,7 @@ class StateMachine:
     @property
     def states(self) -> tuple[str, ...]:
         """All named states, in table order."""
-        named = [state for one in self.transitions for state in (one.before, one.after)]
+        named = [state for transition in self.transitions for state in (transition.before, transition.after)]
         return tuple(dict.fromkeys(state for state in named if state != NO_STATE))
 
 
@@ -122,12 +122,12 @@ def _transitions(module: str, row: str) -> list[Transition]:
 def render_mermaid(machine: StateMachine) -> str:
     """Return a Mermaid state diagram. Events between the same two states share one arrow."""
     arrows: dict[tuple[str, str], list[str]] = {}
-    for one in machine.transitions:
-        if one.before == one.after == NO_STATE:
+    for transition in machine.transitions:
+        if transition.before == transition.after == NO_STATE:
             continue
-        events = arrows.setdefault((one.before, one.after), [])
-        if one.event not in events:
-            events.append(one.event)
+        events = arrows.setdefault((transition.before, transition.after), [])
+        if transition.event not in events:
+            events.append(transition.event)
     lines = ["stateDiagram-v2"]
     for (before, after), events in arrows.items():
         text = "; ".join(events).replace("`", "").replace(":", " –")
@@ -148,8 +148,9 @@ def render_state_machines() -> str:
         parts.append(f"{machine.summary} Source: `core/{machine.module}`.\n")
         parts.append(f"```mermaid\n{render_mermaid(machine)}\n```\n")
         rows = [
-            f"| {one.before} | {one.event} | {one.after} | {one.remark} |".replace("| - |", "| – |")
-            for one in machine.transitions
+            f"| {transition.before} | {transition.event} | {transition.after} | {transition.remark} |"
+            for transition in machine.transitions
         ]
+        rows = [row.replace("| - |", "| – |") for row in rows]
         parts.append("| From | Event | To | Notes |\n| --- | --- | --- | --- |\n" + "\n".join(rows) + "\n")
     return "\n".join(parts)

@@ -106,7 +106,12 @@ BOUNDED = {
 def type_text(kind: Any) -> str:
     """Return a type as it is written in the source, without module names."""
     plain = isinstance(kind, type) and not hasattr(kind, "__origin__")
-    text = kind if isinstance(kind, str) else kind.__name__ if plain else str(kind)
+    if isinstance(kind, str):
+        text = kind
+    elif plain:
+        text = kind.__name__
+    else:
+        text = str(kind)
     text = re.sub(rf"\b_({'|'.join(BOUNDED)})\b", lambda found: BOUNDED[found[1]], text)
     text = re.sub(r"\bAnnotated\[(.+?), [\w.]*Meta\(.*?\)\]", r"\1", text)
     return re.sub(r"\b[\w.]+\.(?=\w)", "", text).removesuffix(" | UnsetType")
@@ -138,9 +143,9 @@ def fields(struct: type[msgspec.Struct]) -> list[tuple[str, str, str]]:
         if base.__module__.startswith("colla.model."):  # Its evaluated types are cluttered with bounds.
             lines = parse_classes(base.__module__)[base.__name__].body
             declared = {
-                ast.unparse(one.target): ast.unparse(one.annotation)
-                for one in lines
-                if isinstance(one, ast.AnnAssign)
+                ast.unparse(statement.target): ast.unparse(statement.annotation)
+                for statement in lines
+                if isinstance(statement, ast.AnnAssign)
             }
         annotations |= {name: type_text(kind) for name, kind in declared.items()}
     infos = {field.name: field for field in msgspec.structs.fields(struct)}
@@ -218,22 +223,32 @@ def commands() -> Iterator[tuple[str, Any]]:
 
 def command_line() -> str:
     sections: dict[str, list[str]] = {}
-    for name, each in commands():
+    for name, command in commands():
         noun = name.split()[1]
         title = f"colla {noun}\n\n{COMMAND_GROUPS[noun]}" if noun in COMMAND_GROUPS else "Other commands"
-        sections.setdefault(title, []).append(command_section(name, each))
+        sections.setdefault(title, []).append(command_section(name, command))
     return "\n".join(f"## {title}\n\n" + "\n".join(parts) for title, parts in sections.items())
 
 
 def command_section(name: str, command: Any) -> str:
-    options = [each for each in command.params if each.opts[0].startswith("-")]
-    places = [each for each in command.params if each not in options and not getattr(each, "hidden", False)]
-    own = [each for each in options if each.rich_help_panel != GLOBAL_OPTIONS_PANEL and each.name != "help"]
-    usage = " ".join([name, *(["[OPTIONS]"] if options else []), *(format_argument(each) for each in places)])
+    options = [parameter for parameter in command.params if parameter.opts[0].startswith("-")]
+    places = [
+        parameter
+        for parameter in command.params
+        if parameter not in options and not getattr(parameter, "hidden", False)
+    ]
+    own = [
+        option
+        for option in options
+        if option.rich_help_panel != GLOBAL_OPTIONS_PANEL and option.name != "help"
+    ]
+    usage = " ".join(
+        [name, *(["[OPTIONS]"] if options else []), *(format_argument(place) for place in places)]
+    )
     examples = [line.removeprefix("  $ ") for line in command.epilog.splitlines()[1:]]
     text = f"### {name}\n\n{command.help}\n\n    {usage}\n\n"
-    rows = [(code(format_argument(each)), each.help or "") for each in places]
-    rows += [(code(format_option(each)), format_option_help(each)) for each in own]
+    rows = [(code(format_argument(place)), place.help or "") for place in places]
+    rows += [(code(format_option(option)), format_option_help(option)) for option in own]
     if rows:
         text += table(("argument or option", "meaning"), rows) + "\n"
     return text + "Examples:\n\n" + "".join(f"    $ {line}\n" for line in examples)
@@ -244,7 +259,8 @@ def exit_codes() -> str:
         (
             code(str(number)),
             text,
-            ", ".join(code(one) for one in EXIT_CODES if EXIT_CODES[one] == number) or "–",
+            ", ".join(code(error_code) for error_code in EXIT_CODES if EXIT_CODES[error_code] == number)
+            or "–",
         )
         for number, text in EXIT_CODE_MEANINGS.items()
     ]
@@ -263,13 +279,13 @@ def client_calls() -> dict[tuple[str, str], str]:
         if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
             continue
         named = {
-            target.id: each.value
-            for each in ast.walk(function)
-            if isinstance(each, ast.Assign)
-            for target in each.targets
+            target.id: assignment.value
+            for assignment in ast.walk(function)
+            if isinstance(assignment, ast.Assign)
+            for target in assignment.targets
             if isinstance(target, ast.Name)
         }
-        for call in (one for one in ast.walk(function) if isinstance(one, ast.Call)):
+        for call in (node for node in ast.walk(function) if isinstance(node, ast.Call)):
             if ast.unparse(call.func) in senders and isinstance(call.args[0], ast.Constant):
                 found[call.args[0].value, path_text(call.args[1], named)] = function.name
     return found
@@ -281,7 +297,7 @@ def path_text(node: ast.AST, named: dict[str, ast.AST]) -> str:
         case ast.Name(id=name) if name in named:
             return path_text(named[name], named)
         case ast.JoinedStr(values=pieces):
-            return "".join(path_text(one, named) for one in pieces)
+            return "".join(path_text(piece, named) for piece in pieces)
         case ast.Constant(value=text):
             return str(text)
     return "{}"
@@ -327,16 +343,20 @@ def environment_calls(calls: dict[str, protocol.ProtocolCall]) -> str:
 
 
 def body_text(kind: Any) -> str:
-    return "–" if kind is None else "bytes" if kind is msgspec.Raw else type_text(kind)
+    if kind is None:
+        return "–"
+    if kind is msgspec.Raw:
+        return "bytes"
+    return type_text(kind)
 
 
 def environment_types(module: ModuleType) -> str:
     shown = [
-        each
-        for each in structs_of(module)
-        if issubclass(each, protocol.ProtocolStruct) and each is not protocol.ProtocolStruct
+        struct
+        for struct in structs_of(module)
+        if issubclass(struct, protocol.ProtocolStruct) and struct is not protocol.ProtocolStruct
     ]
-    return "\n".join(struct_section(each) for each in shown)
+    return "\n".join(struct_section(struct) for struct in shown)
 
 
 def specification_types() -> str:

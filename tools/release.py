@@ -65,7 +65,7 @@ def main() -> None:
     if read_version(PACKAGE) != version:
         sys.exit("make: no release was built: the sources changed during the build. Run it again.")
     fresh.rename(RELEASE)
-    print(f"{RELEASE} has colla {version}:", *sorted(one.name for one in RELEASE.iterdir()), sep="\n  ")
+    print(f"{RELEASE} has colla {version}:", *sorted(path.name for path in RELEASE.iterdir()), sep="\n  ")
     if not chosen.key:
         print(f"This is an unsigned trial, because {UNSET}. See RELEASING.md.")
     print(f"To install it, run: sh {RELEASE}/install.sh")

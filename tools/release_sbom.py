@@ -44,7 +44,7 @@ def list_components() -> Iterator[Component]:
     wheels = select_dependencies(bootstrap.LOCK.read_text("utf-8"))
     for name, version in re.findall(r"^(\S+)==(\S+)", wheels, re.MULTILINE):
         yield describe_component(PackageURL("pypi", None, name, version))
-    pythons = [one for platform in BUNDLE_PLATFORMS for one in list_conda_packages(platform)]
+    pythons = [package for platform in BUNDLE_PLATFORMS for package in list_conda_packages(platform)]
     for package in (*pythons, *bundle_caddy.PACKAGES.values()):
         subdir, file, sha256 = re.split("[/#]", package)
         name, version, build = file.removesuffix(".conda").rsplit("-", 2)

@@ -95,7 +95,7 @@ async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
 
     async def runs_programs() -> bool:
         found = await club.nodes["cellar"].ask(lambda client: client.list_environments())
-        return any(one.kind == "process" and one.attached for one in found)
+        return any(environment.kind == "process" and environment.attached for environment in found)
 
     await eventually(runs_programs)  # Otherwise, the activity would report a missing replica.
     for edition in ("first", "second"):
@@ -262,7 +262,7 @@ async def record(club: DashboardGroup, victim: str) -> tuple[list[tuple[float, b
 
     camera.on("Page.screencastFrame", keep)
     await camera.send("Page.startScreencast", {"format": "png"})
-    visits = asyncio.gather(*(write(*one) for one in SENTENCES))
+    visits = asyncio.gather(*(write(*sentence) for sentence in SENTENCES))
     await asyncio.sleep(CRASH_AT_S)
     await asyncio.to_thread(club.nodes[victim].cut_power)
     acknowledged_s = await visits
@@ -283,7 +283,7 @@ def frame(at_s: float, shown: bytes, acknowledged_s: list[float], victim: str) -
     image.paste(Image.open(io.BytesIO(shown)))
     draw = ImageDraw.Draw(image)
     font = ImageFont.load_default(19)
-    count = sum(one <= at_s for one in acknowledged_s)
+    count = sum(time_s <= at_s for time_s in acknowledged_s)
     draw.text(
         (MARGIN, HEIGHT + 16),
         f"Writes to the wiki: {count} acknowledged, 0 lost",
@@ -313,12 +313,14 @@ async def main(base: Path) -> None:
         shown, acknowledged_s = await record(club, victim)
     moments = [number * FRAME_S for number in range(FRAMES)]
     frames = [
-        frame(at_s, max(one for one in shown if one[0] <= at_s)[1], acknowledged_s, victim)
+        frame(
+            at_s, max(screenshot for screenshot in shown if screenshot[0] <= at_s)[1], acknowledged_s, victim
+        )
         for at_s in moments
     ]
     # With a shared palette, the GIF stores only what changes between frames.
     palette = frames[-1].quantize(128, Image.Quantize.MAXCOVERAGE, kmeans=1)
-    first, *rest = (one.quantize(palette=palette, dither=Image.Dither.NONE) for one in frames)
+    first, *rest = (image.quantize(palette=palette, dither=Image.Dither.NONE) for image in frames)
     first.save(DIRECTORY / "loop.gif", save_all=True, append_images=rest, duration=1000 * FRAME_S, loop=0)
     print(f"Review the images before you commit them: {DIRECTORY}")
 

@@ -288,7 +288,10 @@ def describe_steps(steps: list[dict[str, Any] | None], labels: list[str]) -> Ite
 def find_first_mismatch(left: str, right: str) -> int:
     """Return the index of the first character at which two strings differ."""
     pairs = enumerate(zip(left, right, strict=False))
-    return next((index for index, (one, other) in pairs if one != other), min(len(left), len(right)))
+    return next(
+        (index for index, (left_char, right_char) in pairs if left_char != right_char),
+        min(len(left), len(right)),
+    )
 
 
 def shorten_around(text: str, index: int) -> str:

@@ -58,15 +58,15 @@ class RequestView:
     """The names that one request sees: the initial listing plus the request's own changes."""
 
     def __init__(self, names: Iterable[Name]) -> None:
-        self.names = {one.name: one for one in names}
+        self.names = {name.name: name for name in names}
 
     def collection(self, path: str) -> dict[str, Name]:
         """Return the items of a collection by their encoded hrefs."""
         prefix = f"{_encoded(path)}/"
         found = {
-            name.removeprefix(prefix): one for name, one in self.names.items() if name.startswith(prefix)
+            name.removeprefix(prefix): entry for name, entry in self.names.items() if name.startswith(prefix)
         }
-        return {href: one for href, one in found.items() if "/" not in href and href != PROPS}
+        return {href: entry for href, entry in found.items() if "/" not in href and href != PROPS}
 
     def has(self, path: str) -> bool:
         """Return whether the collection exists. The root always exists."""
@@ -153,10 +153,10 @@ class Collection(BaseCollection):
     def last_modified(self) -> str:
         names = [*self._storage.view.collection(self._path).values()]
         names += [self._storage.view.names[_props(self._path)]] if self._path else []
-        return formatdate(max((one.written_at for one in names), default=0.0), usegmt=True)
+        return formatdate(max((name.written_at for name in names), default=0.0), usegmt=True)
 
     def sync(self, old_token: str = "") -> tuple[str, Iterable[str]]:
-        state = {href: one.object for href, one in self._storage.view.collection(self._path).items()}
+        state = {href: name.object for href, name in self._storage.view.collection(self._path).items()}
         digest = sha256("\n".join(f"{href} {state[href]}" for href in sorted(state)).encode()).hexdigest()
         changed = self._storage.changes(self._path, state, digest, old_token.removeprefix(TOKEN))
         return TOKEN + digest, [unquote(href) for href in changed]
@@ -230,7 +230,7 @@ class Storage(BaseStorage):
         if not props:
             self.ensure_collection(path, {})
             return collection, {}, []
-        before = {unquote(one) for one in self.view.collection(path)}
+        before = {unquote(href) for href in self.view.collection(path)}
         replaced = {}
         created = []
         collection.set_meta(props)

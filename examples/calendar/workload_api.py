@@ -55,7 +55,7 @@ class WorkloadApiClient:
         while True:
             query = urlencode({"start_after": found[-1].name if found else ""})
             payload = json.loads(self._request("GET", f"keys?{query}")[1])
-            page = [Name(one["key"], one["object"], one["written_at"]) for one in payload["keys"]]
+            page = [Name(entry["key"], entry["object"], entry["written_at"]) for entry in payload["keys"]]
             found += page
             if not page or not payload.get("more"):
                 return found

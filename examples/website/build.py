@@ -131,7 +131,7 @@ def _headings(tokens: list[Token]) -> Iterable[str]:
     for opening, inline in pairwise(tokens):
         if opening.type == "heading_open":
             text = "".join(
-                one.content for one in inline.children or () if one.type in ("text", "code_inline")
+                child.content for child in inline.children or () if child.type in ("text", "code_inline")
             )
             opening.attrs["id"] = slug(text, taken)
             yield text

@@ -29,7 +29,7 @@ def test_service_recovers_after_primary_with_a_missing_link_was_suspended(
     writes: Consistency, other: str
 ) -> None:
     wiki = SimulatedWiki(writes)
-    wiki.apply(acts.MissingLink(at_s=0, one="writer", other=other))
+    wiki.apply(acts.MissingLink(at_s=0, first="writer", other=other))
     primary = wiki.primary
     wiki.group.run(3.0)
     primary.suspend()
@@ -47,7 +47,7 @@ def test_primary_moves_to_the_node_that_can_feed_all_volume_replicas(
 ) -> None:
     wiki = SimulatedWiki(writes)
     before, _, hub = wiki.clients.rank_hosts()
-    wiki.apply(acts.MissingLink(at_s=0, one="writer", other="second", one_way=one_way))
+    wiki.apply(acts.MissingLink(at_s=0, first="writer", other="second", one_way=one_way))
     assert wiki.longest_pause_s(50.0) <= 3.0
     assert wiki.primary is hub
     assert wiki.roles() == ["voter"] * 3

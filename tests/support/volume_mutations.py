@@ -64,7 +64,7 @@ def two_nodes_are_partitioned(seed: int) -> None:
 
 
 def primary_is_partitioned_during_reconfiguration(seed: int) -> None:
-    bridge = acts.PartialPartition(at_s=0, one=("writer",), other=("third",))
+    bridge = acts.PartialPartition(at_s=0, first=("writer",), other=("third",))
     run_faults_then_recover(
         SimulatedWiki("consistent", min_replicas=1), 17.0, bridge, acts.Partition(at_s=8.9, side=("writer",))
     )

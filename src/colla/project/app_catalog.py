@@ -283,7 +283,7 @@ def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
         return replace(app, unsupported=tuple(map(str, error.details)) or (error.message,))
     return replace(
         app,
-        images=tuple(one.name for one in project.images.values()),
+        images=tuple(image.name for image in project.images.values()),
         memory_bytes=project.plan.specification.limits.memory_bytes,
         volumes=project.volumes,
         generated=project.generated,
@@ -321,10 +321,12 @@ def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
         CollaError: `not_found`, with suggestions of similar names.
     """
     name = to_dns_label(name)
-    names = [one.name for one in apps]
+    names = [app.name for app in apps]
     if name in names:
         return apps[names.index(name)]
-    similar = [one for one in names if name in one][:5] or difflib.get_close_matches(name, names, cutoff=0.75)
+    similar = [candidate for candidate in names if name in candidate][:5] or difflib.get_close_matches(
+        name, names, cutoff=0.75
+    )
     hint = (
         f"Did you mean {' or '.join(similar)}?"
         if similar
@@ -358,13 +360,13 @@ class AppCatalogStore:
                 raise CollaError(
                     "bad_catalog", f"{path} is corrupt.", "Delete the file, and add its catalog again."
                 ) from None
-        return sorted(found, key=lambda one: one.source)
+        return sorted(found, key=lambda catalog: catalog.source)
 
     def list_apps(self) -> list[CatalogApp]:
         """Return the starter apps, and then the apps of all added catalogs, sorted by name."""
         starters = list_starter_apps()
         reserved = {app.name for app in starters}
-        added = [app for one in self.list_catalogs() for app in one.apps if app.name not in reserved]
+        added = [app for catalog in self.list_catalogs() for app in catalog.apps if app.name not in reserved]
         return starters + sorted(added, key=lambda app: app.name)
 
     def list_summaries(self) -> tuple[CatalogApp, ...]:
@@ -394,7 +396,7 @@ class AppCatalogStore:
         Raises:
             CollaError: `bad_catalog` if the catalog is invalid or too many are stored, or `too_large`.
         """
-        others = [one for one in self.list_catalogs() if one.source != normalize_source(source)]
+        others = [catalog for catalog in self.list_catalogs() if catalog.source != normalize_source(source)]
         if len(others) >= CATALOGS_MAX:
             raise CollaError(
                 "bad_catalog",
@@ -402,7 +404,7 @@ class AppCatalogStore:
                 "Remove one with `colla app catalog CATALOG --remove`.",
             )
         catalog = read_catalog_with_limits(source)
-        taken = {app.name for one in others for app in one.apps}
+        taken = {app.name for catalog in others for app in catalog.apps}
         taken |= read_recipes().keys()
         own = tuple(app for app in catalog.apps if app.name not in taken)
         catalog = replace(catalog, apps=own, left_out=len(catalog.apps) - len(own))
@@ -414,7 +416,7 @@ class AppCatalogStore:
     def remove(self, source: str) -> None:
         """Delete the stored catalog of `source`. Raises `CollaError` (`not_found`) if there is none."""
         if not self._path(source).exists():
-            sources = ", ".join(one.source for one in self.list_catalogs()) or "nothing"
+            sources = ", ".join(catalog.source for catalog in self.list_catalogs()) or "nothing"
             raise CollaError(
                 "not_found",
                 f"{source} is not one of the added catalogs.",

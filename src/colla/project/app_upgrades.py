@@ -150,15 +150,17 @@ def compare_app(
         text = f"{service.name} has a newer recipe than this version of colla knows."
         raise CollaError("not_supported", text, "Upgrade it from a node with the latest version of colla.")
     if app.starter:
-        changes += [f"revision {current.revision} of its recipe"] * is_changed
+        if is_changed:
+            changes.append(f"revision {current.revision} of its recipe")
     else:
         with unpack_app(app, DeployOptions(name=service.name)) as (path, inputs):
             inputs = recall_compose_inputs(inputs, service, secrets)
             project = call_with_limits(partial(read_compose, path, inputs), f"The app {app.name}")
-        changes += ["a newer definition from its catalog"] * is_changed
-        if not is_changed:
+        if is_changed:
+            changes.append("a newer definition from its catalog")
+        else:
             project.check_required_variables()
-        if missing := [one.name for one in project.variables if one.required]:
+        if missing := [variable.name for variable in project.variables if variable.required]:
             # They may be part of an image's name, so the images cannot be looked up yet.
             warnings.append(f"The new definition needs values for {', '.join(missing)}.")
         else:

@@ -124,7 +124,7 @@ def copy_project_files(
     links = {}
     skipped = {
         destination.parent,
-        *(Path(f"{one}{end}") for one in data for end in ("", "-wal", "-shm", "-journal")),
+        *(Path(f"{path}{end}") for path in data for end in ("", "-wal", "-shm", "-journal")),
     }
 
     def exclude(path: str) -> bool:

@@ -153,7 +153,10 @@ def scan_directory(directory: Path) -> DirectoryContent:
     for path, location, kind in itertools.islice(walk(directory, enter=_is_own_code), ENTRIES_MAX):
         name = path.rpartition("/")[2]
         depth = path.count("/")
-        (top_level if depth == 0 else second_level if depth == 1 else []).append(path)
+        if depth == 0:
+            top_level.append(path)
+        elif depth == 1:
+            second_level.append(path)
         if name in PRIVATE_NAMES and len(private) < FINDINGS_MAX:
             private.append(path)
         if kind == "directory":
@@ -178,7 +181,7 @@ def scan_directory(directory: Path) -> DirectoryContent:
 def list_databases(directory: Path) -> list[str]:
     """Return all SQLite databases of a project, whatever their names. Raises `CollaError` (`unreadable`)."""
     found = walk(directory, enter=_is_own_code)
-    return [one.path for one in found if read_head(one.location, len(DATABASE_MAGIC)) == DATABASE_MAGIC]
+    return [entry.path for entry in found if read_head(entry.location, len(DATABASE_MAGIC)) == DATABASE_MAGIC]
 
 
 def _is_own_code(directory: Path) -> bool:
@@ -208,7 +211,9 @@ class StagedDirectory(msgspec.Struct, frozen=True):
 
     def measure_size_bytes(self) -> int:
         """Return the total size of the files that will be uploaded."""
-        return sum(one.location.lstat().st_size for one in walk(self.directory) if one.kind != "directory")
+        return sum(
+            entry.location.lstat().st_size for entry in walk(self.directory) if entry.kind != "directory"
+        )
 
 
 @contextmanager
@@ -236,7 +241,7 @@ def stage_plan(
     """
     path = plan.path
     packages = plan.packages
-    group = [one for one in group if not one.find_mismatch(plan.specification.platforms)]
+    group = [platform for platform in group if not platform.find_mismatch(plan.specification.platforms)]
     if not may_build and (plan.build or plan.from_dockerfile):
         raise CollaError(
             "not_built",
@@ -248,7 +253,7 @@ def stage_plan(
         path = run_build(path, plan.build, plan.specification.name, report)
     environment = plan.specification.environment
     review = ProjectReview()
-    data = [one.path for one in plan.data if one.path]
+    data = [local_data.path for local_data in plan.data if local_data.path]
     if path.is_dir() and environment != CONTAINER:
         review = review_project(plan.path, path, plan.specification, data, uses_procfile=plan.uses_procfile)
     if (
@@ -294,7 +299,7 @@ def stage_plan(
 
 
 def _warn_about_native_file(found: FilePlatforms, group: Sequence[NodePlatform]) -> Iterator[str]:
-    if found.native_file and any(one.find_mismatch(found.entries) for one in group):
+    if found.native_file and any(platform.find_mismatch(found.entries) for platform in group):
         yield (
             f"{found.native_file} is machine code, so the service runs only on "
             f"{format_platforms(found.entries)}. "
@@ -322,7 +327,7 @@ def _read_platforms(plan: DeployPlan, directory: Path) -> FilePlatforms:
     if specification.platforms:
         return FilePlatforms(specification.platforms)
     if specification.environment == CONTAINER:
-        images = dict.fromkeys(directory / one.image_dir for one in specification.containers)
+        images = dict.fromkeys(directory / container.image_dir for container in specification.containers)
         return find_image_platforms(images or [directory])
     return find_program_platforms(directory) if specification.environment == PROCESS else FilePlatforms()
 
@@ -349,8 +354,10 @@ EXTRA_PROCESS_BYTES = 128 * MIB
 """What the default memory limit grows by for each worker beside the main program, and once for all jobs."""
 LARGE_EXECUTABLE_BYTES = 32 * MIB
 """A larger executable is a whole application, such as Gitea, and gets higher limits."""
-LARGE_START_S, LARGE_PROCESSES = 30.0, 256
-"""The limits for programs with dependencies, which load slowly on small hosts and run a thread per core."""
+LARGE_START_S = 30.0
+"""The start period of programs with dependencies, which load slowly on small hosts."""
+LARGE_PROCESSES = 256
+"""The process limit of programs with dependencies, which run a thread per core."""
 
 
 class LimitsSettings(ResourceLimits, frozen=True, forbid_unknown_fields=True):
@@ -570,18 +577,25 @@ class DeployPlan(msgspec.Struct, frozen=True):
         """
         has_volume = self.specification.volume is not None
         flags = [
-            "volume.replicas" if has_volume and one == "replicas" else one
-            for one in self.options.list_flags()
+            "volume.replicas" if has_volume and flag == "replicas" else flag
+            for flag in self.options.list_flags()
         ]
+        replicas = self.replicas if self.replicas_specified else None
+        if has_volume:
+            replicas = 1
+        volume_defaults = []
+        if not self.volume_settings.consistency:
+            volume_defaults.append("consistency")
+        if self.volume_settings.size is None:
+            volume_defaults.append("max_size_bytes")
         return DeployRequest(
             self.specification,
             object_id,
             object_bytes,
-            1 if has_volume else self.replicas if self.replicas_specified else None,
+            replicas,
             self.activate,
             self.runs_on,
-            ("consistency",) * (not self.volume_settings.consistency)
-            + ("max_size_bytes",) * (self.volume_settings.size is None),
+            tuple(volume_defaults),
             origins=SettingOrigins(FILES, tuple(flags), self.defaults, app=self.options.app),
             unset=self.options.unset,
             guarded=self.guarded,
@@ -615,14 +629,12 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         _read_settings(path) if SETTINGS_NAME in content.top_level else CollaTomlSettings(), options
     )
     command = _read_command(settings.command if options.command is None else options.command)
-    wanted = options.environment or settings.environment
     environment, command, description, recipe = _detect_source(path, content, command, settings, options)
     if environment == PROCESS:
         command, recipe = _adapt_command(path, command, recipe)
     requested_replicas = options.replicas if options.replicas is not None else settings.replicas
-    replicas = (
-        (SITE_REPLICAS if environment == STATIC else 1) if requested_replicas is None else requested_replicas
-    )
+    default_replicas = SITE_REPLICAS if environment == STATIC else 1
+    replicas = default_replicas if requested_replicas is None else requested_replicas
     if not 1 <= replicas <= REPLICAS_MAX:
         raise CollaError(
             "bad_replicas", f"{replicas} is not a valid number of replicas.", f"Choose 1 to {REPLICAS_MAX}."
@@ -672,11 +684,21 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         runs_on=options.runs_on or settings.runs_on,
         volume_settings=volume_settings,
         options=options,
-        defaults=("environment",) * (not wanted) + ("command",) * (not (options.command or settings.command)),
+        defaults=_list_detected_settings(settings, options),
     )
     plan = _add_release(_complete_plan(plan, content, settings, recipe, options.memory_bytes), settings)
     require_grants(specification.name, request_privileges(plan), options.grants, _request_build(plan))
     return _add_runtimes(plan, settings) if environment == PROCESS else plan
+
+
+def _list_detected_settings(settings: CollaTomlSettings, options: DeployOptions) -> tuple[str, ...]:
+    """Return which of `environment` and `command` neither a flag nor colla.toml specifies."""
+    detected = []
+    if not (options.environment or settings.environment):
+        detected.append("environment")
+    if not (options.command or settings.command):
+        detected.append("command")
+    return tuple(detected)
 
 
 def _add_runtimes(plan: DeployPlan, settings: CollaTomlSettings) -> DeployPlan:
@@ -723,8 +745,8 @@ def _add_workers_and_jobs(
 
     lines = {**(read_procfile_workers(path / "Procfile") if is_program else {}), **settings.workers}
     jobs = {
-        name: JobSpec(one.schedule, read(one.command), one.time_zone, one.timeout_s)
-        for name, one in settings.jobs.items()
+        name: JobSpec(job.schedule, read(job.command), job.time_zone, job.timeout_s)
+        for name, job in settings.jobs.items()
     }
     workers = {name: read(line) for name, line in lines.items() if line}
     specification = msgspec.structs.replace(specification, workers=workers, jobs=jobs)
@@ -764,7 +786,7 @@ def request_privileges(plan: DeployPlan) -> Iterator[GrantRequest]:
         yield GrantRequest(f"public-port:{port}", "let a domain open this port to anyone on the Internet")
     if specification.needs_egress and options.internet is None:
         yield GrantRequest("internet", "let the service connect to the Internet")
-    for name in (one for one in specification.uses if one != EGRESS_USE):
+    for name in (use for use in specification.uses if use != EGRESS_USE):
         yield GrantRequest(f"uses:{name}", "let the service call this other service")
     for name in specification.used_by or ():
         yield GrantRequest(f"used-by:{name}", "let this other service call the service")
@@ -831,12 +853,8 @@ def _complete_plan(
         specification = replace(specification, base_url=f"http://{specification.name}.localhost")
     sources_stay_local = recipe is IMAGE_RECIPE or (recipe.build is not None and not program)
     warnings = [] if sources_stay_local else list(_find_warnings(content, specification))
-    unused = [
-        name for name in ("Procfile", *COMPOSE_NAMES, *HOSTING_CONFIGURATION) if name in content.top_level
-    ]
-    if recipe is IMAGE_RECIPE and unused:
-        warnings.append(f"The Dockerfile is deployed, so colla does not apply {', '.join(unused)}.")
-        warnings += _warn_about_procfile_lines(path, settings)
+    if recipe is IMAGE_RECIPE:
+        warnings += _warn_about_unused_files(path, content, settings)
     procfile = read_procfile(path / "Procfile") if program else {}
     uses_procfile = recipe.source == "Procfile" or any(kind != "web" for kind in procfile)
     if uses_procfile and recipe.source != "Procfile" and "web" in procfile:
@@ -856,6 +874,17 @@ def _complete_plan(
     )
 
 
+def _warn_about_unused_files(path: Path, content: DirectoryContent, settings: CollaTomlSettings) -> list[str]:
+    """Name the project's configuration files that have no effect because its Dockerfile is deployed."""
+    unused = [
+        name for name in ("Procfile", *COMPOSE_NAMES, *HOSTING_CONFIGURATION) if name in content.top_level
+    ]
+    if not unused:
+        return []
+    warning = f"The Dockerfile is deployed, so colla does not apply {', '.join(unused)}."
+    return [warning, *_warn_about_procfile_lines(path, settings)]
+
+
 def _warn_about_procfile_lines(path: Path, settings: CollaTomlSettings) -> list[str]:
     """Say how to run those lines of a Procfile in an image for which colla.toml has no setting.
 
@@ -865,7 +894,9 @@ def _warn_about_procfile_lines(path: Path, settings: CollaTomlSettings) -> list[
         kinds = read_procfile(path / "Procfile")
     except CollaError as error:
         return [error.message]
-    given = ("web", *settings.workers, *["release"] * (settings.release is not None))
+    given = ["web", *settings.workers]
+    if settings.release is not None:
+        given.append("release")
     keys = [kind if kind == "release" else f"workers.{kind}" for kind in kinds if kind not in given]
     lines = " and ".join(f'`{key} = "COMMAND"`' for key in keys)
     text = "The Procfile's release command and workers do not run."
@@ -917,7 +948,7 @@ def _apply_options(settings: CollaTomlSettings, options: DeployOptions) -> Colla
     limits = msgspec.structs.replace(
         settings.limits, memory_bytes=options.memory_bytes or settings.limits.memory_bytes
     )
-    uses = [one for one in settings.uses if one != EGRESS_USE or options.internet is None]
+    uses = [use for use in settings.uses if use != EGRESS_USE or options.internet is None]
     return msgspec.structs.replace(
         settings, limits=limits, uses=(*uses, *([EGRESS_USE] if options.internet else ()))
     )
@@ -1074,7 +1105,9 @@ def _detect_directory(
         raise _not_recognized_error(path, content, environment)
     recipe = recipes[0]
     if len(recipes) > 1 or (site and not recipe.is_definitive):
-        names = [recipe.source for recipe in recipes] + ["index.html"] * site
+        names = [recipe.source for recipe in recipes]
+        if site:
+            names.append("index.html")
         raise CollaError(
             "ambiguous",
             f"{path} can be run in several ways: {'; '.join(names)}.",
@@ -1190,15 +1223,15 @@ def _find_warnings(content: DirectoryContent, specification: Specification) -> I
     if specification.environment == STATIC and content.databases:
         yield f"SQLite: {_format_names(content.databases)}. Anyone who can access the site can download it."
     in_volume = _list_private_in_volume(content, specification)
-    yield from warn_about_private(tuple(one for one in content.private if one not in in_volume))
+    yield from warn_about_private(tuple(path for path in content.private if path not in in_volume))
 
 
 def _list_private_in_volume(content: DirectoryContent, specification: Specification) -> tuple[str, ...]:
     paths = (
         specification.volume.paths if specification.volume and specification.environment == PROCESS else ()
     )
-    data = tuple(f"{one.removeprefix(f'{APP_DIRECTORY}/').lstrip('/')}/" for one in paths)
-    return tuple(one for one in content.private if one.startswith(data))
+    data = tuple(f"{path.removeprefix(f'{APP_DIRECTORY}/').lstrip('/')}/" for path in paths)
+    return tuple(path for path in content.private if path.startswith(data))
 
 
 def warn_about_private(private: tuple[str, ...]) -> Iterator[str]:

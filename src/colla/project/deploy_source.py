@@ -214,7 +214,10 @@ class _GitRunner:
         settings: dict[str, str] = {}
         user, _, password = address.credentials.partition(":")
         self._hidden = [password or user] if address.credentials else []
-        self._git = ["git", *(word for one in _GIT_SETTINGS.items() for word in ("-c", "=".join(one)))]
+        self._git = [
+            "git",
+            *(word for setting in _GIT_SETTINGS.items() for word in ("-c", "=".join(setting))),
+        ]
         if address.credentials:
             token = base64.b64encode(address.credentials.encode()).decode()
             self._hidden.append(token)
@@ -233,7 +236,7 @@ class _GitRunner:
         for at, (key, value) in enumerate(settings.items(), first):
             self._env |= {f"GIT_CONFIG_KEY_{at}": key, f"GIT_CONFIG_VALUE_{at}": value}
         # The user's `url.*.insteadOf` may turn one network protocol into another.
-        protocols = [one for one in GIT_SCHEMES if one in ("https", "ssh", address.scheme)]
+        protocols = [scheme for scheme in GIT_SCHEMES if scheme in ("https", "ssh", address.scheme)]
         self._env |= {"GIT_CONFIG_COUNT": str(first + len(settings)), "GIT_DIR": str(git_directory)}
         self._env |= {"GIT_ALLOW_PROTOCOL": ":".join(protocols), "LC_ALL": "C"}
         if address.credentials or not os.isatty(0):
@@ -339,13 +342,13 @@ def _check_out(address: GitAddress, root: Path, project: Path) -> DeploySource:
         text = f"{address.directory!r} is a link or not a plain path."
         raise CollaError("link_refused", text, f"Name {path.relative_to(root).as_posix()!r} instead.")
     pointers = [
-        one
-        for one in small_files
-        if os.path.lexists(root / one) and read_head(root / one, len(LFS_POINTER)) == LFS_POINTER
+        path
+        for path in small_files
+        if os.path.lexists(root / path) and read_head(root / path, len(LFS_POINTER)) == LFS_POINTER
     ]
     warnings = [
-        f"colla does not fetch {what}, so {', '.join(names[:3])}{', …' * bool(names[3:])} will be missing. "
-        "If the service needs them, clone the repository and deploy its directory."
+        f"colla does not fetch {what}, so {', '.join(names[:3])}{', …' if names[3:] else ''} will be "
+        "missing. If the service needs them, clone the repository and deploy its directory."
         for what, names in (("submodules", submodules), ("Git LFS files", pointers))
         if names
     ]

@@ -551,9 +551,9 @@ def no_capacity_error(
     """
     fixes = (
         _suggest_node_change(
-            specification, one, "" if one.node == local_node else f"{ELSEWHERE}on {one.node}"
+            specification, node, "" if node.node == local_node else f"{ELSEWHERE}on {node.node}"
         )
-        for one in sorted(nodes, key=lambda one: one.node != local_node)
+        for node in sorted(nodes, key=lambda node: node.node != local_node)
     )
     hint = next(filter(None, fixes), "") or (
         f"Ask the owner of one of these nodes to change that setting. `colla node contribute`{ELSEWHERE}on "
@@ -561,9 +561,9 @@ def no_capacity_error(
         if nodes
         else "Run `colla node contribute --agents all` to let this node run services."
     )
-    lines = "".join(f"\n  {one.node}: {one.reason}" for one in nodes)
+    lines = "".join(f"\n  {node.node}: {node.reason}" for node in nodes)
     text = f"No online node has capacity for {specification.name}.{lines}"
-    own = [ErrorDetail(one.code, specification.environment) for one in nodes if one.node == local_node]
+    own = [ErrorDetail(node.code, specification.environment) for node in nodes if node.node == local_node]
     return CollaError("no_capacity", text, hint, own)
 
 

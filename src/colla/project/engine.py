@@ -132,7 +132,7 @@ def check_registry(name: str) -> None:
     if registry in ("docker.io", "localhost") or not is_internal_host(registry):
         return
     repositories = engine_images.run_engine(engine := _engine(), "images", "--format={{.Repository}}")
-    if not any(one.startswith(f"{registry}/") for one in repositories.split()):
+    if not any(repository.startswith(f"{registry}/") for repository in repositories.split()):
         text = f"The image {name} was not fetched, because its registry is not on the public Internet."
         hint = f"If it is your own registry, run `{engine} pull {name}` on this computer, and try again."
         raise CollaError("image_not_pulled", text, hint)
@@ -192,21 +192,25 @@ def _list_repository_digests(engine: str, name: str, image: str) -> list[str]:
     listing = [engine, "image", "inspect", "--format", "{{range .RepoDigests}}{{println .}}{{end}}", image]
     # Another repository with the same image could list anything for the other architectures.
     return [
-        one
-        for one in _run(listing)[1]
-        if "@sha256:" in one and _find_repository(one) == _find_repository(name)
+        reference
+        for reference in _run(listing)[1]
+        if "@sha256:" in reference and _find_repository(reference) == _find_repository(name)
     ]
 
 
 def _find_pinned_reference(engine: str, name: str, image: str) -> str:
     """Return how a cluster can pull the same image, preferably for any architecture, or "" if it cannot."""
     found = map(qualify_image_name, _list_repository_digests(engine, name, image))
-    references = [one for one in found if PINNED_IMAGE.fullmatch(one) and not one.startswith("localhost/")]
+    references = [
+        reference
+        for reference in found
+        if PINNED_IMAGE.fullmatch(reference) and not reference.startswith("localhost/")
+    ]
     # Podman lists the digests of both the index and the image. Only an index has `manifests`.
-    for one in references if len(references) > 1 else ():
-        shown = subprocess.run([engine, "manifest", "inspect", one], capture_output=True, text=True)
+    for reference in references if len(references) > 1 else ():
+        shown = subprocess.run([engine, "manifest", "inspect", reference], capture_output=True, text=True)
         if '"manifests"' in shown.stdout:
-            return one
+            return reference
     return references[0] if references else ""
 
 
@@ -261,9 +265,9 @@ def _find_in_index(text: str, architecture: str) -> str:
     wanted = ("linux", architecture)
     return next(
         (
-            one.digest
-            for one in entries
-            if (one.platform.get("os"), one.platform.get("architecture")) == wanted
+            entry.digest
+            for entry in entries
+            if (entry.platform.get("os"), entry.platform.get("architecture")) == wanted
         ),
         "",
     )

@@ -81,29 +81,33 @@ class LocalEngine:
     def list_project_mounts(self, directory: Path | None) -> list[tuple[str, EngineMount]]:
         """Return the mounts of the containers that Compose has made from `directory`, with their names."""
         return [
-            (one.name.lstrip("/"), mount)
-            for one in self._containers
-            if (label := (one.config.labels or {}).get(DIRECTORY_LABEL))
+            (container.name.lstrip("/"), mount)
+            for container in self._containers
+            if (label := (container.config.labels or {}).get(DIRECTORY_LABEL))
             and Path(label).resolve() == directory
-            for mount in one.mounts or ()
+            for mount in container.mounts or ()
         ]
 
     def list_writers(self, data: Sequence[LocalData]) -> list[str]:
         """Return the names of the running or paused containers that can write any of `data`."""
 
-        def overlaps(mount: EngineMount, one: LocalData) -> bool:
-            if one.path is None or mount.name:
-                return bool(mount.name) and mount.name == one.volume
+        def overlaps(mount: EngineMount, local_data: LocalData) -> bool:
+            if local_data.path is None or mount.name:
+                return bool(mount.name) and mount.name == local_data.volume
             # Docker Desktop reports the host's paths below this directory.
             source = Path(os.path.realpath(mount.source.removeprefix("/host_mnt")))
-            return bool(mount.source) and (source.is_relative_to(one.path) or one.path.is_relative_to(source))
+            return bool(mount.source) and (
+                source.is_relative_to(local_data.path) or local_data.path.is_relative_to(source)
+            )
 
         return [
             container.name.lstrip("/")
             for container in self._containers
             if container.state.status in ("running", "paused", "restarting", "stopping")
             and any(
-                mount.is_writable and overlaps(mount, one) for mount in container.mounts or () for one in data
+                mount.is_writable and overlaps(mount, local_data)
+                for mount in container.mounts or ()
+                for local_data in data
             )
         ]
 
@@ -112,7 +116,8 @@ class LocalEngine:
         with contextlib.ExitStack() as stack, archive.open("xb") as file:
             if self.command == "podman":
                 # `podman cp` would give all files to one owner.
-                command = [*("podman", "unshare") * self.is_rootless(), *TAR_COMMAND]
+                prefix = ["podman", "unshare"] if self.is_rootless() else []
+                command = [*prefix, *TAR_COMMAND]
                 command += [f"--directory={data.path or self._find_mount_point(data.volume)}", "."]
             else:
                 command = [

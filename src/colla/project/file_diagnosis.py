@@ -79,8 +79,8 @@ def refine_write_failure(
     """Return `failure` with a hint that names the database's directory, if only the local files reveal it."""
     lines = failure.log_lines
     plain, informed = (
-        diagnose_failure(failure.exit_summary, one, specification, failure.code).hint
-        for one in (lines, (f" {find_configured_database(directory, specification)}", *lines))
+        diagnose_failure(failure.exit_summary, log_lines, specification, failure.code).hint
+        for log_lines in (lines, (f" {find_configured_database(directory, specification)}", *lines))
     )
     return msgspec.structs.replace(failure, hint=informed) if lines and failure.hint == plain else failure
 
@@ -160,7 +160,12 @@ def suggest_toml_fix(error: str, settings: type) -> str:
     unknown = re.search(r"unknown field `(.*?)`", error)
     path = at[1].split(".") if at else []
     expected = re.match(r"Expected `(\w++)[^`]*`, got", error)
-    word = unknown[1] if unknown else path[-1] if expected and path else ""
+    if unknown:
+        word = unknown[1]
+    elif expected and path:
+        word = path[-1]
+    else:
+        word = ""
     for line, words in EXAMPLE_LINES.items():
         if word in words and (unknown or line.startswith(".".join(path))):
             return f"Write it like this, above any [section]: {line}"
@@ -183,8 +188,8 @@ def suggest_toml_fix(error: str, settings: type) -> str:
 
 def _list_keys(kind: inspect.Type) -> list[str]:
     if isinstance(kind, inspect.UnionType):
-        return [key for each in kind.types for key in _list_keys(each)]
+        return [key for member in kind.types for key in _list_keys(member)]
     if not isinstance(kind, inspect.StructType):
         return []
-    fields = {one.name: one.type for one in kind.fields}
+    fields = {field.name: field.type for field in kind.fields}
     return [*fields, *(f"{name}.{key}" for name, inner in fields.items() for key in _list_keys(inner))]

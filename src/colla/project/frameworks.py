@@ -289,11 +289,17 @@ def _detect_python_app(path: Path, text: str, project_imports: set[str]) -> RunR
     module = ".".join(parts[below_src:]).removesuffix(".__init__")
     if asynchronous or "falcon.asgi" in text:
         server = "uvicorn"
-        line = UVICORN + " --app-dir src" * below_src + " --factory" * name.endswith("()")
+        line = UVICORN
+        if below_src:
+            line += " --app-dir src"
+        if name.endswith("()"):
+            line += " --factory"
         name = name.removesuffix("()")
     else:
         server = "gunicorn"
-        line = GUNICORN + " --pythonpath src" * below_src
+        line = GUNICORN
+        if below_src:
+            line += " --pythonpath src"
     line += " " + shlex.quote(f"{module}:{name}")
     return RunRecipe(line, f"{name} of {path}, by {server}", True, None, framework, server, {}, 256 * MIB)
 
@@ -322,7 +328,9 @@ def _must_run_as_script(body: list[ast.stmt]) -> bool:
     """Return whether importing the module would block forever, or skip work that it does as a script."""
     for statement in body:
         if isinstance(statement, ast.If) and "__main__" in ast.unparse(statement.test):
-            if not all(SERVER_BOILERPLATE.match(ast.unparse(one)) for one in statement.body):
+            if not all(
+                SERVER_BOILERPLATE.match(ast.unparse(inner_statement)) for inner_statement in statement.body
+            ):
                 return True
         elif isinstance(statement, ast.Expr | ast.With | ast.Try) and re.search(
             r"(^|\b(app|application|uvicorn)\.)run\(|\bserve(_forever)?\(", ast.unparse(statement)

@@ -56,12 +56,12 @@ class GrantRequiredError(CollaError):
         self.service = service
         self.requests = tuple(dict.fromkeys(requests))
         lines = ["The project requests permissions that you have not granted:"]
-        flags = " ".join(f"--grant {shlex.quote(one.name)}" for one in self.requests)
+        flags = " ".join(f"--grant {shlex.quote(request.name)}" for request in self.requests)
         super().__init__(
             "grant_required",
-            "\n".join([*lines, *(f"- {one}" for one in self.requests)]),
+            "\n".join([*lines, *(f"- {request}" for request in self.requests)]),
             f"Nothing was deployed. If you trust the project with them, deploy again with {flags}",
-            [ErrorDetail(*one) for one in self.requests],
+            [ErrorDetail(*request) for request in self.requests],
         )
 
 
@@ -81,8 +81,10 @@ def require_grants(
     Args:
         later: Requests of a later step, which the error also lists, so that the user is asked only once.
     """
-    if missing := [one for one in requests if one.name not in grants]:
-        raise GrantRequiredError(service, [*missing, *(one for one in later if one.name not in grants)])
+    if missing := [request for request in requests if request.name not in grants]:
+        raise GrantRequiredError(
+            service, [*missing, *(request for request in later if request.name not in grants)]
+        )
 
 
 def request_build(what: str) -> GrantRequest:
@@ -93,7 +95,7 @@ def request_build(what: str) -> GrantRequest:
 def request_read(path: Path, project: Path, grants: Collection[str]) -> Iterator[GrantRequest]:
     """Yield the request to read `path`, unless it is inside the directory `project` or a granted one."""
     real = Path(os.path.realpath(path))
-    granted = (Path(one.removeprefix("read:")) for one in grants if one.startswith("read:/"))
+    granted = (Path(grant.removeprefix("read:")) for grant in grants if grant.startswith("read:/"))
     if not any(map(real.is_relative_to, (project.resolve(), *granted))):
         yield GrantRequest(f"read:{real}", "read and upload this path, which is outside the project")
 
@@ -117,7 +119,7 @@ def request_name(name: str, path_name: str) -> Iterator[GrantRequest]:
 async def list_new_requests(error: GrantRequiredError, find_service: ServiceFinder) -> list[GrantRequest]:
     """Return the requests of `error` that would allow something that the service does not have already."""
     service = await find_service(error.service) if error.service else None
-    return [one for one in error.requests if not await _is_held(one.name, service, find_service)]
+    return [request for request in error.requests if not await _is_held(request.name, service, find_service)]
 
 
 async def _is_held(name: str, service: ServiceInfo | None, find_service: ServiceFinder) -> bool:

@@ -28,7 +28,7 @@ REASON_CHARACTERS_MAX = 300
 def list_image_platforms(group: Sequence[NodePlatform]) -> list[str]:
     """Return the distinct platform names of `group`, with this machine's first if it is among them."""
     local = get_node_platform().name
-    return sorted(dict.fromkeys(one.name for one in group), key=lambda name: name != local)
+    return sorted(dict.fromkeys(platform.name for platform in group), key=lambda name: name != local)
 
 
 def pull_variants(
@@ -99,8 +99,12 @@ def build_variants(
             _check_variant(what, variant, platform)
         except CollaError as error:
             shutil.rmtree(variant, ignore_errors=True)
-            hint = " Building for another processor needs emulation, such as the package qemu-user-static."
-            warnings.append(_format_missing(what, platform, error) + hint * ("xec format" in error.message))
+            warning = _format_missing(what, platform, error)
+            if "xec format" in error.message:
+                warning += (
+                    " Building for another processor needs emulation, such as the package qemu-user-static."
+                )
+            warnings.append(warning)
     build(directory, f"linux/{IMAGE_ARCHITECTURES[first]}" if others else _format_engine_platform(first))
     if _format_engine_platform(first):
         _check_variant(what, directory, first)

@@ -95,8 +95,8 @@ def read_exposed_ports(directory: Path) -> tuple[int, ...]:
 
     Raises `CollaError` (`bad_image`).
     """
-    numbers = [one.removesuffix("/tcp") for one in _read_config_keys(directory, "ExposedPorts")]
-    return tuple(sorted(int(one) for one in numbers if one.isdecimal() and len(one) < 6))
+    numbers = [port.removesuffix("/tcp") for port in _read_config_keys(directory, "ExposedPorts")]
+    return tuple(sorted(int(number) for number in numbers if number.isdecimal() and len(number) < 6))
 
 
 def read_image_architecture(directory: Path) -> str:
@@ -137,7 +137,9 @@ def _find_account(directory: Path, table: str, name: str) -> list[str]:
     for layer in reversed(list_image_layers(directory)) if name else ():
         # Python cannot read a layer that zstd has compressed.
         with contextlib.suppress(tarfile.TarError, ValueError), open_tar(layer) as tar:
-            for member in (one for one in tar if one.isfile() and posixpath.normpath(one.name) == table):
+            for member in (
+                member for member in tar if member.isfile() and posixpath.normpath(member.name) == table
+            ):
                 text = (tar.extractfile(member) or io.BytesIO()).read(META_BYTES_MAX).decode(errors="replace")
                 lines = (line.split(":") for line in text.splitlines())
                 return next((line for line in lines if len(line) > 3 and name in (line[0], line[2])), [])

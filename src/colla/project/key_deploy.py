@@ -125,7 +125,7 @@ class DeployGatewayClient:
     async def _upload(
         self, directory: Path, built: BuiltObject, missing: set[bytes], report: Callable[[str], None]
     ) -> None:
-        for manifest in (one for one in built.manifests if one.id in missing):
+        for manifest in (manifest for manifest in built.manifests if manifest.id in missing):
             await self._send("PUT", "chunk", manifest.data)
             missing.remove(manifest.id)
         loop = asyncio.get_running_loop()
@@ -213,7 +213,7 @@ class KeyDestination:
         self._client = client
         self._state = state
         self.deployed: Specification | None = state.specification
-        containers = tuple(ContainerSpec(one.name) for one in state.specification.containers)
+        containers = tuple(ContainerSpec(container.name) for container in state.specification.containers)
         fixed = with_program_of(
             state.specification, state.flags, Specification("", "", containers=containers)
         )
@@ -247,9 +247,9 @@ class KeyDestination:
 
     async def list_platforms(self, environment: str) -> Sequence[NodePlatform]:
         return [
-            one
-            for one in self._state.platforms
-            if one.name in IMAGE_ARCHITECTURES and re.fullmatch(r"3\.\d\d", one.python)
+            platform
+            for platform in self._state.platforms
+            if platform.name in IMAGE_ARCHITECTURES and re.fullmatch(r"3\.\d\d", platform.python)
         ]
 
     async def publish(
@@ -264,9 +264,9 @@ def _plan_with_grants(plan: Callable[[tuple[str, ...]], T], grants: tuple[str, .
     try:
         return plan(grants)
     except GrantRequiredError as error:
-        if local := [one for one in error.requests if is_local(one.name)]:
+        if local := [request for request in error.requests if is_local(request.name)]:
             raise GrantRequiredError(error.service, local) from None
-        return plan((*grants, *(one.name for one in error.requests)))
+        return plan((*grants, *(request.name for request in error.requests)))
 
 
 def _check_fixed_settings(plan: DeployPlan, have: Specification) -> None:
@@ -274,27 +274,36 @@ def _check_fixed_settings(plan: DeployPlan, have: Specification) -> None:
     wanted = plan.specification
     persistent = have.volume.paths if have.volume else ()
     is_same_kind = (wanted.environment, bool(wanted.containers)) == (have.environment, bool(have.containers))
-    needs = [f"to run as {plan.description}"] * (not is_same_kind)
-    needs += ["to be public"] * (wanted.public and not have.public)
-    needs += [f"the domain {one}" for one in list_valid_domains(wanted.domains) if one not in have.domains]
-    needs += [f"access to {one}" for one in wanted.uses if one not in have.uses]
-    needs += [f"the public port {one}" for one in wanted.public_ports if one not in have.public_ports]
+    needs = []
+    if not is_same_kind:
+        needs.append(f"to run as {plan.description}")
+    if wanted.public and not have.public:
+        needs.append("to be public")
+    needs += [
+        f"the domain {domain}" for domain in list_valid_domains(wanted.domains) if domain not in have.domains
+    ]
+    needs += [f"access to {use}" for use in wanted.uses if use not in have.uses]
+    needs += [f"the public port {port}" for port in wanted.public_ports if port not in have.public_ports]
     # The ports are fixed, so requests would not reach a program that has moved to another one.
-    ports = {(one.container, one.number) for one in have.ports}
+    ports = {(port.container, port.number) for port in have.ports}
     names = {c.name for c in wanted.containers}
     needs += [
-        f"the port {one.number} of {one.container}"
-        for one in wanted.ports
-        if (one.container, one.number) not in ports
+        f"the port {port.number} of {port.container}"
+        for port in wanted.ports
+        if (port.container, port.number) not in ports
     ]
-    needs += [f"no port for {one}" for one in sorted({name for name, _ in ports} - names) if is_same_kind]
-    needs += [f"the secret {one}" for one in wanted.secrets if one not in have.secrets]
     needs += [
-        f"a volume for {one}"
-        for one in (wanted.volume.paths if wanted.volume else ())
-        if not any(f"{one}/".startswith(f"{old}/") for old in persistent)
+        f"no port for {container}"
+        for container in sorted({name for name, _ in ports} - names)
+        if is_same_kind
     ]
-    needs += [f"local data for {one.target}" for one in plan.import_sources]
+    needs += [f"the secret {secret}" for secret in wanted.secrets if secret not in have.secrets]
+    needs += [
+        f"a volume for {path}"
+        for path in (wanted.volume.paths if wanted.volume else ())
+        if not any(f"{path}/".startswith(f"{old}/") for old in persistent)
+    ]
+    needs += [f"local data for {source.target}" for source in plan.import_sources]
     if needs:
         raise CollaError(
             "not_allowed",

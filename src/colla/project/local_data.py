@@ -53,23 +53,29 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
     `--volume .`. A directory of the program that is plainly source code stays in the upload. So does, with a
     warning, one that the program may need and that has never moved in and does not move in now.
     """
-    volumes = [one.volume for one in (plan.specification, deployed) if one and one.volume]
+    volumes = [
+        specification.volume
+        for specification in (plan.specification, deployed)
+        if specification and specification.volume
+    ]
     if plan.specification.environment != PROCESS or not volumes:
         return plan
     root = plan.path.resolve()
-    imports = [path for one in volumes for path in one.imports]
-    named = [resolve_volume_path(one, PROCESS) for one in plan.volume_settings.directories]
-    targets = [*(path for one in volumes for path in one.paths), *imports]
-    inner = [one for one in named if one not in targets]
+    imports = [path for volume in volumes for path in volume.imports]
+    named = [resolve_volume_path(directory, PROCESS) for directory in plan.volume_settings.directories]
+    targets = [*(path for volume in volumes for path in volume.paths), *imports]
+    inner = [path for path in named if path not in targets]
     targets += inner
     databases = list_databases(root) if APP_DIRECTORY in targets else []
     data: list[LocalData] = []
     uploaded: list[LocalData] = []
-    for target in sorted({*targets, *(f"{APP_DIRECTORY}/{one}" for one in databases)} - {APP_DIRECTORY}):
+    for target in sorted(
+        {*targets, *(f"{APP_DIRECTORY}/{database}" for database in databases)} - {APP_DIRECTORY}
+    ):
         relative = target.removeprefix(f"{APP_DIRECTORY}/").lstrip("/")
         path = root / relative
-        outer = (HOME_DIRECTORY, *(one.target for one in data))
-        if path.resolve() != path or any(f"{target}/".startswith(f"{one}/") for one in outer):
+        outer = (HOME_DIRECTORY, *(local_data.target for local_data in data))
+        if path.resolve() != path or any(f"{target}/".startswith(f"{outer_path}/") for outer_path in outer):
             continue
         # The name of a directory says nothing if the program has its data somewhere else.
         names = [relative] if target.startswith(f"{APP_DIRECTORY}/") else []
@@ -85,15 +91,17 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
             is_late = target in inner and not _is_new(place, deployed)
             (uploaded if is_late or (_may_be_code(place, plan) and not moves_in) else data).append(place)
     warnings = [
-        f"{one.name} is uploaded with the program, and every member can read it. If it is private, move it "
-        "out of the project."
-        for one in uploaded
-        if one.path and has_entries(one.path)
+        f"{local_data.name} is uploaded with the program, and every member can read it. If it is private, "
+        "move it out of the project."
+        for local_data in uploaded
+        if local_data.path and has_entries(local_data.path)
     ]
-    moved = tuple(f"{one.name.removeprefix('./')}/" for one in data)
-    warnings += warn_about_private(tuple(one for one in plan.private_in_volume if not one.startswith(moved)))
-    answered = {os.path.normpath(one.name) for one in uploaded}
-    no_copy = tuple(one for one in plan.options.no_copy if os.path.normpath(one) not in answered)
+    moved = tuple(f"{local_data.name.removeprefix('./')}/" for local_data in data)
+    warnings += warn_about_private(
+        tuple(path for path in plan.private_in_volume if not path.startswith(moved))
+    )
+    answered = {os.path.normpath(local_data.name) for local_data in uploaded}
+    no_copy = tuple(name for name in plan.options.no_copy if os.path.normpath(name) not in answered)
     options = replace(plan.options, no_copy=no_copy)
     return replace(plan, data=tuple(data), options=options, warnings=(*plan.warnings, *warnings))
 
@@ -134,10 +142,24 @@ def _is_declined(data: LocalData, plan: DeployPlan) -> bool:
 def _is_new(data: LocalData, deployed: Specification | None) -> bool:
     if deployed is None or deployed.volume is None or deployed.volume.imports.get(data.target) == 0:
         return True
-    mounts = [one for container in deployed.containers for one in container.mounts if one.kind == "volume"]
+    mounts = [
+        mount for container in deployed.containers for mount in container.mounts if mount.kind == "volume"
+    ]
     if deployed.containers:
-        return all(data.target != f"{VOLUMES}/{one.source.partition('/')[0]}" for one in mounts)
+        return all(data.target != f"{VOLUMES}/{mount.source.partition('/')[0]}" for mount in mounts)
     return data.target.startswith(f"{VOLUMES}/") or not is_in_volume(deployed, data.target)
+
+
+def _check_no_copy(plan: DeployPlan) -> None:
+    """Raise `CollaError` (`bad_option`) if `--no-copy` names something that is not a source of data."""
+    names = {os.path.normpath(data.name) for data in plan.data}
+    if unknown := [name for name in plan.options.no_copy if os.path.normpath(name) not in names]:
+        hint = (
+            f"Choose from: {', '.join(data.name for data in plan.data)}."
+            if plan.data
+            else "Remove --no-copy."
+        )
+        raise CollaError("bad_option", f"{unknown[0]} is not a source of the volume's data.", hint)
 
 
 def find_new_data(plan: DeployPlan, deployed: Specification | None, *, in_node: bool = False) -> NewData:
@@ -149,41 +171,42 @@ def find_new_data(plan: DeployPlan, deployed: Specification | None, *, in_node: 
     Raises:
         CollaError: `bad_option`, `grant_required` or `container_running`.
     """
-    names = {os.path.normpath(one.name) for one in plan.data}
-    if unknown := [one for one in plan.options.no_copy if os.path.normpath(one) not in names]:
-        hint = (
-            f"Choose from: {', '.join(one.name for one in plan.data)}." if plan.data else "Remove --no-copy."
-        )
-        raise CollaError("bad_option", f"{unknown[0]} is not a source of the volume's data.", hint)
-    wanted = [one for one in plan.data if _is_new(one, deployed) and not _is_declined(one, plan)]
+    _check_no_copy(plan)
+    wanted = [data for data in plan.data if _is_new(data, deployed) and not _is_declined(data, plan)]
     is_pod = bool(plan.specification.containers)
     wanted = [
-        one for one in wanted if not one.path or has_entries(one.path) or (not is_pod and one.path.is_file())
+        data
+        for data in wanted
+        if not data.path or has_entries(data.path) or (not is_pod and data.path.is_file())
     ]
     engines, errors = open_engines() if is_pod and not in_node and (wanted or deployed is None) else ([], [])
-    present = [one for one in wanted if one.path or any(one.volume in each.volumes for each in engines)]
+    present = [
+        data for data in wanted if data.path or any(data.volume in engine.volumes for engine in engines)
+    ]
     notes = [
-        f"{one.name} starts empty, because no volume {one.volume} was found here."
-        for one in wanted
-        if one not in present
+        f"{data.name} starts empty, because no volume {data.volume} was found here."
+        for data in wanted
+        if data not in present
     ]
     project = plan.compose_directory
-    known = [one for one in engines if one.list_project_mounts(project)] or ([] if errors else engines)
-    is_rootless = bool(present and known) and all(one.is_rootless() for one in known)
+    known = [engine for engine in engines if engine.list_project_mounts(project)] or (
+        [] if errors else engines
+    )
+    is_rootless = bool(present and known) and all(engine.is_rootless() for engine in known)
     # A daemon that is not running has no running containers, but it may have a missing volume.
-    errors = [one for one in errors if notes or (present and "permission denied" in one.lower())]
-    warnings = [f"colla cannot see the volumes and containers of an engine: {one}" for one in errors]
+    errors = [error for error in errors if notes or (present and "permission denied" in error.lower())]
+    warnings = [f"colla cannot see the volumes and containers of an engine: {error}" for error in errors]
     for engine in engines if deployed is None else ():
         warnings += [
             f"The volume {mount.name} at {mount.destination} of the container {name} is not copied, "
             "because the Compose file does not give that name."
             for name, mount in engine.list_project_mounts(project)
-            if mount.name and all(mount.name != one.volume for one in plan.data)
+            if mount.name and all(mount.name != data.volume for data in plan.data)
         ]
     engines.sort(
-        key=lambda one: (
-            not one.list_project_mounts(project),
-            not any(data.volume in one.volumes for data in present),
+        key=lambda engine: (
+            not engine.list_project_mounts(project),
+            not any(data.volume in engine.volumes for data in present),
         )
     )
     for engine in engines:
@@ -195,21 +218,21 @@ def find_new_data(plan: DeployPlan, deployed: Specification | None, *, in_node: 
             )
     requests = [
         GrantRequest(
-            f"copy:{one.volume or one.path}",
-            f"copy this {'volume' if one.volume else 'directory'} of this computer into the service's volume "
-            f"(to start without it, pass {_format_option(one)})",
+            f"copy:{data.volume or data.path}",
+            f"copy this {'volume' if data.volume else 'directory'} of this computer into the service's "
+            f"volume (to start without it, pass {_format_option(data)})",
         )
-        for one in present
-        if one.needs_grant
+        for data in present
+        if data.needs_grant
     ]
     requests += [
         GrantRequest(
-            f"copy:{one.name}",
-            f"move this directory to {one.target} in the service's volume (if the program opens it as "
-            f"{one.name}, pass {_format_option(one)} to upload it, which lets every member read it)",
+            f"copy:{data.name}",
+            f"move this directory to {data.target} in the service's volume (if the program opens it as "
+            f"{data.name}, pass {_format_option(data)} to upload it, which lets every member read it)",
         )
-        for one in present
-        if _may_be_code(one, plan) and one.target not in _get_imports(deployed)
+        for data in present
+        if _may_be_code(data, plan) and data.target not in _get_imports(deployed)
     ]
     require_grants(plan.specification.name, requests, plan.options.grants)
     return NewData(present, engines, notes, warnings, is_rootless)
@@ -236,21 +259,21 @@ def prepare_import(
         found.warnings.extend(_check_build_context(plan, deployed))
     before = (deployed.volume if deployed else None) or VolumeSpec()
     sources = {path: InitialImportSource(path) for path, at_ms in before.imports.items() if not at_ms}
-    for one in plan.data:
-        if one.target in sources and one not in found.present and not _is_declined(one, plan):
-            text = f"{plan.specification.name} waits for the data of {one.name}, which this computer lacks."
-            hint = f"Deploy from the computer that has it, or start without it: {_format_option(one)}"
+    for data in plan.data:
+        if data.target in sources and data not in found.present and not _is_declined(data, plan):
+            text = f"{plan.specification.name} waits for the data of {data.name}, which this computer lacks."
+            hint = f"Deploy from the computer that has it, or start without it: {_format_option(data)}"
             raise CollaError("data_missing", text, hint)
-        if not _is_new(one, deployed) and not in_node:
-            found.warnings.extend(_warn_about_changes(one, before.imports.get(one.target, 0)))
+        if not _is_new(data, deployed) and not in_node:
+            found.warnings.extend(_warn_about_changes(data, before.imports.get(data.target, 0)))
     with tempfile.TemporaryDirectory(prefix="colla-data-") as temporary:
-        for number, one in enumerate(found.present):
-            report(f"reading {one.name}")
-            sources[one.target] = _prepare_source(
-                plan, staged, one, found, Path(temporary, f"{number}.tar"), in_node=in_node
+        for number, data in enumerate(found.present):
+            report(f"reading {data.name}")
+            sources[data.target] = _prepare_source(
+                plan, staged, data, found, Path(temporary, f"{number}.tar"), in_node=in_node
             )
         if found.present:
-            names = format_names(one.name for one in found.present)
+            names = format_names(data.name for data in found.present)
             found.notes.append(f"Moving in: {names}. Only nodes that may run the service get that data.")
         if is_in_volume(plan.specification, APP_DIRECTORY) and not (
             deployed and is_in_volume(deployed, APP_DIRECTORY)
@@ -262,11 +285,11 @@ def prepare_import(
         volume = plan.specification.volume or before
         # `paths` omits a directory inside another, so only `imports` keeps it out of later uploads.
         empty = [
-            one.target
-            for one in plan.data
+            data.target
+            for data in plan.data
             if plan.specification.environment == PROCESS
-            and one.target not in volume.paths
-            and _is_new(one, deployed)
+            and data.target not in volume.paths
+            and _is_new(data, deployed)
         ]
         if imports := dict.fromkeys(empty, time.time_ns() // 10**6) | dict.fromkeys(sources, 0):
             if len(before.imports | imports) > IMPORTS_MAX:
@@ -289,43 +312,50 @@ def _check_build_context(plan: DeployPlan, deployed: Specification | None) -> li
     """
     root = plan.path.resolve()
     data = list[LocalData]()
-    volumes = [one.volume for one in (plan.specification, deployed) if one and one.volume]
-    for target in sorted({path for one in volumes for path in one.paths} - {APP_DIRECTORY}):
+    volumes = [
+        specification.volume
+        for specification in (plan.specification, deployed)
+        if specification and specification.volume
+    ]
+    for target in sorted({path for volume in volumes for path in volume.paths} - {APP_DIRECTORY}):
         parts = target.split("/")
         for name in ("/".join(parts[start:]) for start in range(1, len(parts))):
             found = walk(path := root / name, skip_unreadable=True)
             has_files = any(
-                one.kind == "file" and one.location.name not in PLACEHOLDER_NAMES for one in found
+                entry.kind == "file" and entry.location.name not in PLACEHOLDER_NAMES for entry in found
             )
             if has_files and not is_source_code(path, []):
                 data.append(LocalData(f"./{name}", target, path))
     requests = request_data_in_image(ImageSource("", context=root), data)
     require_grants(plan.specification.name, requests, plan.options.grants)
     return [
-        f"{one.name} does not move into the volume at {one.target}, and every member can read what the "
-        "Dockerfile copies. To move it in privately, mount it in a Compose file or use `colla volume import`."
-        for one in data
-        if _is_new(one, deployed)
+        f"{local_data.name} does not move into the volume at {local_data.target}, and every member can read "
+        "what the Dockerfile copies. To move it in privately, mount it in a Compose file or use "
+        "`colla volume import`."
+        for local_data in data
+        if _is_new(local_data, deployed)
     ]
 
 
 def _warn_about_changes(data: LocalData, imported_ms: int) -> Iterator[str]:
     if data.path is None or data.needs_grant or not data.path.exists():
         return
-    below = [one.location for one in walk(data.path, skip_unreadable=True) if one.kind != "directory"]
+    below = [entry.location for entry in walk(data.path, skip_unreadable=True) if entry.kind != "directory"]
     files = (
-        [data.path] if data.path.is_file() else [one for one in below if one.name not in PLACEHOLDER_NAMES]
+        [data.path] if data.path.is_file() else [path for path in below if path.name not in PLACEHOLDER_NAMES]
     )
     if newer := [
-        one
-        for one in files
-        if os.access(one.parent, os.X_OK) and one.lstat().st_mtime_ns // 10**6 > imported_ms
+        file
+        for file in files
+        if os.access(file.parent, os.X_OK) and file.lstat().st_mtime_ns // 10**6 > imported_ms
     ]:
-        names = format_names(os.path.normpath(data.name / one.relative_to(data.path)) for one in newer)
-        code = f', or let each deployment replace them with `x-colla: {{code: ["{data.name}"]}}`'
+        names = format_names(os.path.normpath(data.name / file.relative_to(data.path)) for file in newer)
+        code = ""
+        if data.container:
+            code = f', or let each deployment replace them with `x-colla: {{code: ["{data.name}"]}}`'
         yield (
             f"The local state of {names} is not applied, because {data.name} is in a volume that already "
-            f"exists. Change the files in the app or with `colla volume import`{code * bool(data.container)}."
+            f"exists. Change the files in the app or with `colla volume import`{code}."
         )
 
 
@@ -341,11 +371,14 @@ def _prepare_source(
     if data.path and not plan.specification.containers:
         return InitialImportSource(data.target, str(data.path))
     owners, is_readable = _scan_owners(data.path) if data.path else (set(), False)
-    is_mapped = any(max(one) > CONTAINER_ID_MAX for one in owners)
+    is_mapped = any(max(owner) > CONTAINER_ID_MAX for owner in owners)
     is_mine = {uid for uid, _ in owners} == {get_user_id()} and (len(owners) == 1 or not is_mapped)
     # Files that only the user has written have no owner in the container yet, so they go to its user.
     if is_readable and (is_mine or not IS_LINUX):
-        container = next((one for one in plan.specification.containers if one.name == data.container), None)
+        container = next(
+            (candidate for candidate in plan.specification.containers if candidate.name == data.container),
+            None,
+        )
         owner = read_user_ids(staged.directory / container.image_dir, container.user) if container else (0, 0)
         # Under a rootful engine, a container that starts as root may run its program with the user's ID.
         if IS_LINUX and not (owner[0] or is_mapped or found.is_rootless or in_node):
@@ -360,8 +393,8 @@ def _prepare_source(
     reasons = []
     engines = found.engines
     if data.path and is_mapped:  # A rootful Docker would report the host's IDs.
-        engines = sorted(engines, key=lambda one: not one.is_rootless())
-    for engine in (one for one in engines if data.path or data.volume in one.volumes):
+        engines = sorted(engines, key=lambda engine: not engine.is_rootless())
+    for engine in (engine for engine in engines if data.path or data.volume in engine.volumes):
         try:
             engine.export(data, archive)
             return InitialImportSource(data.target, str(archive), is_archive=True)
@@ -381,7 +414,7 @@ def _prepare_source(
 def _scan_owners(directory: Path) -> tuple[set[tuple[int, int]], bool]:
     """Return the owners and groups in a directory, and whether this user can read all of it."""
     owners = set()
-    below = (one.location for one in walk(directory, None, skip_unreadable=True))
+    below = (entry.location for entry in walk(directory, None, skip_unreadable=True))
     for path in itertools.chain([directory], below):
         found = path.lstat()
         owners.add((found.st_uid, found.st_gid))
@@ -393,6 +426,8 @@ def _scan_owners(directory: Path) -> tuple[set[tuple[int, int]], bool]:
 
 def warn_about_omissions(name: str, progress: DirectoryImportProgress) -> Iterator[Finding]:
     """Yield a warning for each kind of thing that the initial import of the service `name` has left out."""
-    for one in progress.omitted:
-        what = f"/{one.example}" + f" (and {one.count - 1} more)" * (one.count > 1)
-        yield warn_about_service(name, "not_imported", OMISSIONS[one.reason].format(what))
+    for omission in progress.omitted:
+        what = f"/{omission.example}"
+        if omission.count > 1:
+            what += f" (and {omission.count - 1} more)"
+        yield warn_about_service(name, "not_imported", OMISSIONS[omission.reason].format(what))

@@ -44,11 +44,11 @@ def recall_options(options: DeployOptions, service: DeployedService, paths: list
     """Return `options` with the service's values for those of `paths` that it neither gives nor unsets."""
     have = list_settings(service.specification)
     given = options.list_flags()
-    wanted = [one for one in paths if one in have and one not in given and one not in options.unset]
+    wanted = [path for path in paths if path in have and path not in given and path not in options.unset]
     values: dict[str, Any] = {name: have[path] for name, path in OPTION_SETTINGS.items() if path in wanted}
-    env = {one.removeprefix(ENV_PREFIX): have[one] for one in wanted if one.startswith(ENV_PREFIX)}
+    env = {path.removeprefix(ENV_PREFIX): have[path] for path in wanted if path.startswith(ENV_PREFIX)}
     updated = replace(options, **values, env=env | options.env)
-    added = [one for one in updated.list_flags() if one not in given]
+    added = [flag for flag in updated.list_flags() if flag not in given]
     return replace(updated, recalled=(*options.recalled, *added))
 
 
@@ -56,12 +56,14 @@ def recall_directory_options(path: Path, options: DeployOptions, service: Deploy
     """Return `options` with the earlier flags that apply to a directory, module or image at `path`."""
     flags = list(service.origins.flags)
     deployed = service.specification
-    file_kind = "" if not path.is_file() else WASM if path.name.lower().endswith(MODULE_SUFFIX) else CONTAINER
+    file_kind = ""
+    if path.is_file():
+        file_kind = WASM if path.name.lower().endswith(MODULE_SUFFIX) else CONTAINER
     file_kind = CONTAINER if options.pulled_image else file_kind
     if (options.environment or file_kind or deployed.environment) != deployed.environment or (
         options.command and deployed.environment == STATIC
     ):
-        flags = [one for one in flags if one not in PROGRAM_SETTINGS]
+        flags = [flag for flag in flags if flag not in PROGRAM_SETTINGS]
     options = recall_options(options, service, flags)
     if file_kind == WASM and "command" in options.recalled:
         options = replace(options, command=deployed.command[1:])  # The plan adds the module's name.
@@ -85,7 +87,7 @@ def plan_redeploy(path: Path, options: DeployOptions, service: DeployedService |
         or deployed.containers
         or options.pulled_image
         or not path.is_dir()
-        or any(one in (*options.list_flags(), *options.unset) for one in PROGRAM_SETTINGS)
+        or any(setting in (*options.list_flags(), *options.unset) for setting in PROGRAM_SETTINGS)
     ):
         return plan_deploy(path, options)
     try:
@@ -96,7 +98,7 @@ def plan_redeploy(path: Path, options: DeployOptions, service: DeployedService |
     else:
         found = plan.specification
         is_same = (found.environment, found.command) == (deployed.environment, deployed.command)
-        if is_same or any(one not in plan.defaults for one in PROGRAM_SETTINGS):
+        if is_same or any(setting not in plan.defaults for setting in PROGRAM_SETTINGS):
             return plan
     return plan_deploy(path, recall_options(options, service, list(PROGRAM_SETTINGS)))
 
@@ -112,17 +114,21 @@ def recall_compose_inputs(
     options = inputs.options
     origins = service.origins
     # The value of a variable is stored as a secret, which must go when the variable is unset or emptied.
-    emptied = [one.removeprefix(ENV_PREFIX) for one in options.unset if one.startswith(ENV_PREFIX)]
+    emptied = [
+        setting.removeprefix(ENV_PREFIX) for setting in options.unset if setting.startswith(ENV_PREFIX)
+    ]
     emptied += [name for name, value in options.env.items() if not value]
-    removed = [to_secret_name(one) for name in emptied for one in (name, f"GIVEN_{name}")]
-    unset = (*options.unset, *(SECRET_PREFIX + one for one in removed if one in secrets))
-    flags = [one for one in origins.flags if one not in unset]
+    removed = [to_secret_name(variable) for name in emptied for variable in (name, f"GIVEN_{name}")]
+    unset = (*options.unset, *(SECRET_PREFIX + name for name in removed if name in secrets))
+    flags = [flag for flag in origins.flags if flag not in unset]
     if origins.source != FILES and inputs.from_catalog:
         # A catalog cannot request these, so the user did.
         flags += [
-            one for one in ("public", "domains", "internet") if list_settings(service.specification)[one]
+            setting
+            for setting in ("public", "domains", "internet")
+            if list_settings(service.specification)[setting]
         ]
-    paths = [one for one in flags if one not in (*PROGRAM_SETTINGS, VOLUME_PATHS)]
+    paths = [flag for flag in flags if flag not in (*PROGRAM_SETTINGS, VOLUME_PATHS)]
     return replace(
         inputs,
         options=recall_options(replace(options, unset=unset), service, paths),

@@ -30,7 +30,7 @@ def find_required_runtimes(
     project: Path, specification: Specification, *, has_python_packages: bool
 ) -> tuple[dict[str, str], list[str]]:
     """Return the value for `Specification.runtimes`, and a warning for each range that cannot be read."""
-    programs = ["python"] * has_python_packages
+    programs = ["python"] if has_python_packages else []
     required = {}
     warnings = []
     for program in list_service_programs(specification):
@@ -41,8 +41,8 @@ def find_required_runtimes(
             programs += [] if program in RUNTIME_TITLES else ["node"]  # The build will install it.
         else:
             programs.append(program)
-    names = {RUNTIME_OF_TOOL.get(one, one.removeprefix("/usr/bin/")) for one in programs}
-    for name in (one for one in RUNTIME_TITLES if one in names):
+    names = {RUNTIME_OF_TOOL.get(program, program.removeprefix("/usr/bin/")) for program in programs}
+    for name in (runtime for runtime in RUNTIME_TITLES if runtime in names):
         wanted = _read_field(project, *VERSION_FIELDS[name]) if name in VERSION_FIELDS else ""
         if parse_range(wanted) is None:
             file = VERSION_FIELDS[name][0]

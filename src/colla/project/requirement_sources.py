@@ -93,7 +93,7 @@ def request_sources(project: Path, source: Path, grants: Collection[str]) -> Ite
         is_toml = path.suffix == ".toml" and path.parent == project
         if _EDITABLE.search(text) and (path == source or not is_toml):
             yield request_build(f"the code of the editable packages in {path.name}")
-        for line in (one.partition(" #")[0].strip() for one in text.splitlines()):
+        for line in (line.partition(" #")[0].strip() for line in text.splitlines()):
             # Other tools have variables in pyproject.toml too, but uv expands only those in URLs.
             is_used = not line.startswith("#") and (not is_toml or "@" in line or "://" in line)
             texts += [line] if is_used and (not is_toml or "@" in line) else []
@@ -125,7 +125,7 @@ def _request_servers(texts: Iterable[str]) -> Iterator[GrantRequest]:
     """Yield a request for each server in `texts` that is in this computer's network and is not the user's."""
 
     def list_servers(texts: Iterable[str]) -> set[str]:
-        return {one.rpartition("@")[2] for text in texts for one in _AUTHORITY.findall(text)}
+        return {authority.rpartition("@")[2] for text in texts for authority in _AUTHORITY.findall(text)}
 
     own = list_servers(os.environ.get(name, "") for name in INDEX_VARIABLES)
     for server in filter(is_internal_host, sorted(list_servers(texts) - own)):
@@ -135,7 +135,7 @@ def _request_servers(texts: Iterable[str]) -> Iterator[GrantRequest]:
 def request_package(path: Path, project: Path, grants: Collection[str]) -> Iterator[GrantRequest]:
     """Yield the request to read a local package, unless it is in the project or in the user's own index."""
     values = (word for name in INDEX_VARIABLES for word in re.split("[ ,]", os.environ.get(name, "")) if word)
-    indexes = [f"read:{(project / to_local_path(one)).resolve()}" for one in values]
+    indexes = [f"read:{(project / to_local_path(value)).resolve()}" for value in values]
     return request_read(path, project, (*grants, *indexes))
 
 

@@ -74,7 +74,7 @@ def review_project(
         CollaError: `bad_htaccess` if the rules that the service must honor cannot be evaluated.
     """
     skipped, foreign, rule_files = _find_special_files(deployed, specification.environment == "process")
-    skipped = [one for one in skipped if not any(map((deployed.resolve() / one).is_relative_to, data))]
+    skipped = [path for path in skipped if not any(map((deployed.resolve() / path).is_relative_to, data))]
     notes = [f"Not uploaded: {format_names(skipped)}."] if skipped else []
     warnings = list[str]()
     report = htaccess.HtaccessReport(frozenset(), {})
@@ -82,9 +82,9 @@ def review_project(
     line = " ".join(specification.command).removeprefix("/bin/sh -c")
     uses_ini = specification.env.get("PHPRC") == INI_NAME and " -c " not in line
     if root is not None and uses_ini and not (root / USER_INI_NAME).is_symlink():
-        foreign = [one for one in foreign if deployed.resolve() / one != root / USER_INI_NAME]
+        foreign = [path for path in foreign if deployed.resolve() / path != root / USER_INI_NAME]
     foreign += [
-        one for one in rule_files if root is None or not (deployed.resolve() / one).is_relative_to(root)
+        path for path in rule_files if root is None or not (deployed.resolve() / path).is_relative_to(root)
     ]
     if root is not None and rule_files:
         report = _scan_rules(root)

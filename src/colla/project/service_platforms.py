@@ -69,9 +69,15 @@ def list_group_platforms(nodes: Iterable[NodeSummary], environment: str) -> tupl
         if "executor" in node.agents and environment in node.environments
     )
     known = [
-        one for one in counts if one.name in IMAGE_ARCHITECTURES and re.fullmatch(r"3\.\d\d", one.python)
+        platform
+        for platform in counts
+        if platform.name in IMAGE_ARCHITECTURES and re.fullmatch(r"3\.\d\d", platform.python)
     ]
-    return tuple(sorted(known, key=lambda one: (one != local, -counts[one], one))[:GROUP_PLATFORMS_MAX])
+    return tuple(
+        sorted(known, key=lambda platform: (platform != local, -counts[platform], platform))[
+            :GROUP_PLATFORMS_MAX
+        ]
+    )
 
 
 def find_program_platforms(directory: Path) -> FilePlatforms:
@@ -80,8 +86,8 @@ def find_program_platforms(directory: Path) -> FilePlatforms:
     native = _find_native_platforms(heads)
     wheels = _list_wheel_targets(directory / DIRECTORY)
     if wheels:
-        fitting = [one for one in wheels if one.platform in native.entries] or wheels
-        entries = tuple(f"python{one.python}-{one.platform}" for one in fitting)
+        fitting = [target for target in wheels if target.platform in native.entries] or wheels
+        entries = tuple(f"python{target.python}-{target.platform}" for target in fitting)
         return FilePlatforms(entries[:PLATFORMS_MAX], native.native_file if fitting != wheels else "")
     is_opaque = any(name.endswith(ARCHIVE_SUFFIXES) or _is_other_binary(head) for name, head in heads)
     return native if native.entries or is_opaque else FilePlatforms((ANY_PLATFORM,))
@@ -92,7 +98,7 @@ def find_image_platforms(images: Iterable[Path]) -> FilePlatforms:
     common = list(IMAGE_ARCHITECTURES)
     for image in images:
         variants = (image, *sorted((image / IMAGE_VARIANTS).glob("*")))
-        architectures = [read_image_architecture(one) for one in variants]
+        architectures = [read_image_architecture(variant) for variant in variants]
         common = [name for name in common if IMAGE_ARCHITECTURES[name] in architectures]
     return FilePlatforms(tuple(common))
 
@@ -113,7 +119,7 @@ def find_foreign_file(image: Path, platform: str) -> str:
                 if member.isfile() and (file := archive.extractfile(member)):
                     heads[member.name] = file.read(ELF_HEAD_BYTES)
     programs = _group_programs(heads.items()).values()
-    return next((min(one.values()) for one in programs if platform not in one), "")
+    return next((min(files.values()) for files in programs if platform not in files), "")
 
 
 def _read_file_heads(root: Path) -> Iterator[tuple[str, bytes]]:
@@ -151,10 +157,10 @@ def _find_native_platforms(heads: Iterable[tuple[str, bytes]]) -> FilePlatforms:
     command presumably chooses one. Nothing is claimed then.
     """
     programs = list(_group_programs(heads).values())
-    common = tuple(name for name in IMAGE_ARCHITECTURES if all(name in one for one in programs))
+    common = tuple(name for name in IMAGE_ARCHITECTURES if all(name in files for files in programs))
     if not programs or not common:
         return FilePlatforms()
-    limiting = (min(one.values()) for one in programs if len(one) < len(IMAGE_ARCHITECTURES))
+    limiting = (min(files.values()) for files in programs if len(files) < len(IMAGE_ARCHITECTURES))
     return FilePlatforms(common, next(limiting, ""))
 
 

@@ -64,9 +64,11 @@ def read_recipes() -> dict[str, StarterRecipe]:
 
 def hash_recipe(name: str) -> str:
     """Return the hexadecimal SHA-256 of the files that decide how the starter app `name` runs."""
-    entries = (one for one in walk(get_recipe_directory(name)) if one.kind == "file")
+    entries = (entry for entry in walk(get_recipe_directory(name)) if entry.kind == "file")
     files = {
-        one.path: one.location.read_bytes() for one in entries if one.path not in (ABOUT_NAME, ICON_NAME)
+        entry.path: entry.location.read_bytes()
+        for entry in entries
+        if entry.path not in (ABOUT_NAME, ICON_NAME)
     }
     return hashlib.sha256(msgspec.msgpack.encode(files, order="sorted")).hexdigest()
 
@@ -87,7 +89,7 @@ def plan_starter_app(name: str, options: DeployOptions, service: DeployedService
             "--user-header.",
             "To let someone outside the group use it, run `colla token create NAME`.",
         )
-    earlier = [one for one in RECIPE_SETTINGS if service and one in service.origins.flags]
+    earlier = [setting for setting in RECIPE_SETTINGS if service and setting in service.origins.flags]
     options = replace(options, unset=(*options.unset, *earlier))
     plan = plan_redeploy(get_recipe_directory(name), options, service)
     return replace(plan, description="a starter app", guarded=service is not None)

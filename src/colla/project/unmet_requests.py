@@ -63,7 +63,7 @@ def list_unmet_requests(
         (
             "composer.json",
             "vendor",
-            any("/" in one for one in _read_table(project / "composer.json", "require")),
+            any("/" in package for package in _read_table(project / "composer.json", "require")),
         ),
         ("Gemfile", "vendor", (project / "Gemfile").exists()),
     ):

@@ -117,7 +117,7 @@ def suggest_volume(specification: Specification, directory: str) -> str:
 def is_in_volume(specification: Specification, path: str) -> bool:
     """Return whether the absolute `path`, as the program sees it, is in the service's volume."""
     paths = specification.volume.paths if specification.volume else ()
-    return any(f"{path}/".startswith(f"{one}/") for one in paths)
+    return any(f"{path}/".startswith(f"{volume_path}/") for volume_path in paths)
 
 
 def apply_volume_options(
@@ -196,7 +196,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         dict.fromkeys(resolve_volume_path(directory, environment) for directory in settings.directories)
     )
     fields = {
-        "paths": [one for one in named if not any(one.startswith(f"{other}/") for other in named)],
+        "paths": [path for path in named if not any(path.startswith(f"{other}/") for other in named)],
         "consistency": settings.consistency or DEFAULT_VOLUME.consistency,
         "replicas": DEFAULT_VOLUME.replicas if settings.replicas is None else settings.replicas,
         "exclude": [posixpath.normpath(path) for path in settings.exclude],

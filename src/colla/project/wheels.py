@@ -122,13 +122,13 @@ class PackageRequirements(msgspec.Struct, frozen=True):
         versions = self.settings.versions
         platforms = self.settings.platforms
         per_node = [
-            _list_targets(PythonSettings(versions or (one.python,), platforms or (one.name,)))
-            for one in group
+            _list_targets(PythonSettings(versions or (platform.python,), platforms or (platform.name,)))
+            for platform in group
         ]
         if not per_node:
             return self
         targets = tuple(per_node[0])
-        more = dict.fromkeys(one for found in per_node[1:] for one in found if one not in targets)
+        more = dict.fromkeys(target for found in per_node[1:] for target in found if target not in targets)
         return msgspec.structs.replace(self, targets=targets, optional_targets=tuple(more))
 
 
@@ -349,7 +349,7 @@ def bundle_wheels(
 
             resolve = partial(_resolve, uv, directory, source, requirements, target, Path(temporary))
             packages = _choose_packages(resolve, provide, requirements, remarks.append)
-            return write_lock([_fetch(*one, wheelhouse, fetched, report) for one in packages])
+            return write_lock([_fetch(*package, wheelhouse, fetched, report) for package in packages])
 
         remarks += [_write_locks(target, bundle_for, wheelhouse) for target in requirements.targets]
         # The user is not asked for a further grant only for the sake of an optional target.
@@ -361,7 +361,7 @@ def bundle_wheels(
                 _write_optional_locks(target, partial(bundle_for, requirements=optional), wheelhouse, fetched)
             )
     bundled = (*requirements.targets, *requirements.optional_targets)
-    where = ", ".join(str(one) for one in bundled if (wheelhouse / one.without_patch.lock).exists())
+    where = ", ".join(str(target) for target in bundled if (wheelhouse / target.without_patch.lock).exists())
     origin = f" from {requirements.source}" if requirements.source else ""
     megabytes = sum(fetched.values()) / 1e6
     summary = f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
@@ -390,12 +390,18 @@ def _choose_packages(
         require_grants("", [request_build("the build scripts of Python packages")], requirements.grants)
         return list(map(provide, resolve(os.environ).packages))
     try:
-        newer = {one.name: one.version for one in resolve(without_builds).packages if not one.wheels}
+        newer = {
+            package.name: package.version
+            for package in resolve(without_builds).packages
+            if not package.wheels
+        }
     except _CommandError as error:  # uv has tried to build a version in order to learn its dependencies.
         newer = dict(_UNBUILT_VERSION.findall(error.output))
         if not newer:
             remark(f" Newer versions without a wheel may exist: {error.message}")
-    older = [one for one in with_wheels if newer.get(one.name, one.version) != one.version]
+    older = [
+        package for package in with_wheels if newer.get(package.name, package.version) != package.version
+    ]
     advice = "To build it, deploy from the command line with --grant build."
     if older and is_granted:
         try:
@@ -404,9 +410,10 @@ def _choose_packages(
             if error.code != "packages_missing":
                 raise
             advice = error.message
-    for one in older:
+    for package in older:
         remark(
-            f" {one.name} {one.version} is used, because {newer[one.name]} has no suitable wheel. {advice}"
+            f" {package.name} {package.version} is used, because {newer[package.name]} has no suitable "
+            f"wheel. {advice}"
         )
     return list(map(provide, with_wheels))
 
@@ -428,11 +435,17 @@ def _pin_versions(
 
     Otherwise uv would fall back to an old release that has a wheel, and a failover would change the code.
     """
-    same = [one for one in requirements.targets if one.without_patch.python == target.without_patch.python]
+    same = [
+        candidate
+        for candidate in requirements.targets
+        if candidate.without_patch.python == target.without_patch.python
+    ]
     lines = []
-    if same and target.without_patch not in (one.without_patch for one in same):
+    if same and target.without_patch not in (candidate.without_patch for candidate in same):
         locks = (msgspec.structs.replace(same[0], python=target.python), same[0].without_patch)
-        lock = next(wheelhouse / one.lock for one in locks if (wheelhouse / one.lock).exists())
+        lock = next(
+            wheelhouse / candidate.lock for candidate in locks if (wheelhouse / candidate.lock).exists()
+        )
         lines = [f"{wheel.name}=={wheel.version.partition('+')[0]}" for wheel in read_lock(lock.read_text())]
     pins.write_text("\n".join(lines))
 
@@ -466,7 +479,7 @@ def _check_grants(
         paths = [
             base / location for base in (directory, temporary) if location and (base / location).exists()
         ]
-        requests += [one for path in paths for one in request_package(path, directory, grants)]
+        requests += [request for path in paths for request in request_package(path, directory, grants)]
     if not package.wheels and not location.endswith(".whl") and requirements.may_build:
         requests.append(request_build(f"the build script of the Python package {package.name}"))
     require_grants("", requests, grants)
@@ -650,16 +663,16 @@ def _fetch_source(
             f"fetch {package.name}",
         )
         return work_directory / "source" / package.vcs.subdirectory
-    one = package.sdist or package.archive or package.directory or _LockedFile()
+    locked = package.sdist or package.archive or package.directory or _LockedFile()
     # Versions of uv differ on whether a path is relative to the lock file or to the working directory.
     path = next(
-        (base / one.path for base in (directory, work_directory.parent) if (base / one.path).exists()),
+        (base / locked.path for base in (directory, work_directory.parent) if (base / locked.path).exists()),
         directory,
     )
     if package.directory is not None:
         return path
-    url = one.url or path.resolve().as_uri()
-    expected = one.hashes.get("sha256", "")
+    url = locked.url or path.resolve().as_uri()
+    expected = locked.hashes.get("sha256", "")
     if hashes and expected not in hashes:
         raise CollaError(
             "packages_missing",
@@ -686,15 +699,15 @@ def _fetch(
             f"There is no wheel of {what}.",
             "Use `colla deploy PATH`, which can build one.",
         )
-    one = package.wheels[0]
-    expected = one.hashes.get("sha256", "")
+    wheel = package.wheels[0]
+    expected = wheel.hashes.get("sha256", "")
     if not expected or (hashes and expected not in hashes):
         raise CollaError(
             "packages_missing",
             f"The wheel of {what} does not match the hashes that the project pins.",
             "Check where the package comes from. If the change is expected, update the pinned hashes.",
         )
-    url = one.url or (wheelhouse.parent / one.path).resolve().as_uri()
+    url = wheel.url or (wheelhouse.parent / wheel.path).resolve().as_uri()
     name = urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
     locked = LockedWheel(package.name, package.version, expected, name)
     if name not in fetched:

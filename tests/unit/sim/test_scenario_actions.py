@@ -169,7 +169,7 @@ def test_timed_faults_expire() -> None:
 
 
 def test_partial_and_one_way_partitions() -> None:
-    group = run_actions(PartialPartition(at_s=0.0, one=("n0",), other=("n2",)), ends_s=1.0).group
+    group = run_actions(PartialPartition(at_s=0.0, first=("n0",), other=("n2",)), ends_s=1.0).group
     network = group.network
     first, middle, last = group.hosts
     assert network.is_connected(first, middle) and network.is_connected(middle, last)

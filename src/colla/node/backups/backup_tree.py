@@ -53,7 +53,11 @@ from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import spawn_awaited
 
 BACKUP_VERSION: Final = 2
-VOLUME, ENTRIES, PROGRAM, MANIFEST = MEMBERS = ("volume", "entries.msgpack", "program", "service.json")
+VOLUME = "volume"
+ENTRIES = "entries.msgpack"
+PROGRAM = "program"
+MANIFEST = "service.json"
+MEMBERS = (VOLUME, ENTRIES, PROGRAM, MANIFEST)
 HEADROOM_BYTES: Final = 256 << 20
 """The disk space that the files leave free for the node."""
 SYNCED_FILES_MAX: Final = 256
@@ -106,11 +110,13 @@ def _bad_change_error(reason: str) -> CollaError:
 
 def _remove_below(tree: FileTree, path: bytes) -> list[bytes]:
     """Remove `path` and all below it, at any depth, and return the removed paths."""
-    found = [(one, stat.S_ISDIR(status.st_mode)) for one, status in tree.walk(path, lambda _: True)]
-    for one, is_directory in reversed(found):
-        with tree.open_parent(one) as (directory, name):
+    found = [
+        (entry_path, stat.S_ISDIR(status.st_mode)) for entry_path, status in tree.walk(path, lambda _: True)
+    ]
+    for entry_path, is_directory in reversed(found):
+        with tree.open_parent(entry_path) as (directory, name):
             (os.rmdir if is_directory else os.unlink)(name, dir_fd=directory)
-    return [one for one, _ in found]
+    return [entry_path for entry_path, _ in found]
 
 
 def remove_directory(directory: Path) -> None:
@@ -303,7 +309,7 @@ class BackupTree:
             os.sync()
         listed = [entries[path] for path in sorted(entries)]
         _write_if_changed(self.files / ENTRIES, msgspec.msgpack.encode(listed))
-        rows = [(one, self._stamps[one.path], hashes.get(one.path, b"")) for one in listed]
+        rows = [(entry, self._stamps[entry.path], hashes.get(entry.path, b"")) for entry in listed]
         replace_file(self._cache_path, msgspec.msgpack.encode(rows))
 
     async def update_manifest(self, manifest: BackupManifest) -> None:

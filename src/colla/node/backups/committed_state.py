@@ -134,7 +134,7 @@ class CommittedStateReader:
             async with contextlib.aclosing(chunks):
                 async for chunk in chunks:
                     messages = decoder.feed(chunk)
-                    changes = [one for one in messages if isinstance(one, FileChange)]
+                    changes = [message for message in messages if isinstance(message, FileChange)]
                     if len(changes) != len(messages):
                         raise MalformedMessageError("it sent a message that is not a change")
                     yield changes

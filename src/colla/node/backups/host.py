@@ -168,7 +168,7 @@ class BackupHost:
             found.append(
                 HostedRepositoryInfo(name, owner.hex(), is_member, size_bytes, deleted_bytes, added_s, path)
             )
-        return sorted(found, key=lambda one: one.member)
+        return sorted(found, key=lambda repository: repository.member)
 
     async def list_warnings(self) -> list[Finding]:
         """Warn about each repository whose backups were all deleted. Its owner's nodes may be hiding that."""
@@ -177,8 +177,8 @@ class BackupHost:
             if times_ns := await asyncio.to_thread(self.store.list_total_deletion, owner):
                 name = self._core().member_name(owner)
                 last, expiry = (
-                    time.strftime("%Y-%m-%d", time.localtime(one // 10**9))
-                    for one in (times_ns[-1], times_ns[0] + RETENTION_NS)
+                    time.strftime("%Y-%m-%d", time.localtime(time_ns // 10**9))
+                    for time_ns in (times_ns[-1], times_ns[0] + RETENTION_NS)
                 )
                 text = (
                     f"A node of {name} has deleted all of that member's backups here, the last one on "
@@ -213,7 +213,7 @@ class BackupHost:
         offer = core.contribution
         account = core.context.quota_member(owner)
         taken_bytes = core.holdings.bytes_given() - core.holdings.backup_bytes + used.total()
-        own_bytes = sum(size for one, size in used.items() if core.context.quota_member(one) == account)
+        own_bytes = sum(size for member, size in used.items() if core.context.quota_member(member) == account)
         free_bytes = shutil.disk_usage(self.store.incoming).free - self._reserved_bytes.total()
         kept = 1 - RESERVE_USES.get(kind, 0)
         usable = 1 - RESERVE_SHARE * kept

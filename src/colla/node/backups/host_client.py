@@ -156,11 +156,13 @@ async def choose_host(member: MemberId, core: Callable[[], Core], rpc: PeerRpc, 
     """
     view = core()
     name = core().member_name(member)
-    nodes = [one.id for one in view.membership.nodes() if one.member == member]
-    online = [entry for one in nodes if view.presence.is_present(one) and (entry := view.presence.entry(one))]
-    found = [one.node for one in online if await HostedRepository(one.node, core, rpc).exists()]
+    nodes = [node.id for node in view.membership.nodes() if node.member == member]
+    online = [
+        entry for node in nodes if view.presence.is_present(node) and (entry := view.presence.entry(node))
+    ]
+    found = [entry.node for entry in online if await HostedRepository(entry.node, core, rpc).exists()]
     if len(found) > 1:
-        hint = f"Choose one of {', '.join(f'node:{view.node_name(one)}' for one in found)}."
+        hint = f"Choose one of {', '.join(f'node:{view.node_name(node)}' for node in found)}."
         raise CollaError("bad_option", f"You have repositories on several nodes of {name}.", hint)
     if found:
         return found[0]
@@ -169,16 +171,18 @@ async def choose_host(member: MemberId, core: Callable[[], Core], rpc: PeerRpc, 
         return entry.announcement.stable, entry.announcement.contribution.disk_bytes
 
     me = view.membership.member(view.context.require_member())
-    storing = [one for one in online if me and not find_refusal(one.announcement.contribution, me)]
+    storing = [entry for entry in online if me and not find_refusal(entry.announcement.contribution, me)]
     if create and storing:
         return max(storing, key=rank).node
     text = (
         f"No online node of {name} {'contributes storage to you' if create else 'has a repository of yours'}."
     )
-    hint = "Check the nodes with `colla node ls`." + (not create) * (
-        f" If you have joined as a new member, ask {name} to run "
-        "`colla backup hosted FORMER_NAME --transfer-to MEMBER`."
-    )
+    hint = "Check the nodes with `colla node ls`."
+    if not create:
+        hint += (
+            f" If you have joined as a new member, ask {name} to run "
+            "`colla backup hosted FORMER_NAME --transfer-to MEMBER`."
+        )
     raise CollaError("no_repository", text, hint)
 
 

@@ -64,14 +64,14 @@ class HostedRepositoryStore:
         self.used_bytes: dict[MemberId, int] = {}
         self.file_counts: Counter[MemberId] = Counter()
         remove_tree(self.incoming)
-        for owner in (MemberId(bytes.fromhex(one.name)) for one in self._list_named(directory, "*")):
+        for owner in (MemberId(bytes.fromhex(path.name)) for path in self._list_named(directory, "*")):
             self.used_bytes[owner] = 0
             for path in filter(Path.is_file, (directory / owner.hex()).rglob("*")):
                 self._count(owner, path.stat().st_size, 1)
 
     @staticmethod
     def _list_named(directory: Path, pattern: str) -> list[Path]:
-        return [one for one in directory.glob(pattern) if HEX_NAME.fullmatch(one.name)]
+        return [path for path in directory.glob(pattern) if HEX_NAME.fullmatch(path.name)]
 
     def _count(self, owner: MemberId, size_bytes: int, sign: int) -> None:
         self.used_bytes[owner] += sign * (size_bytes + FILE_OVERHEAD_BYTES)
@@ -90,13 +90,15 @@ class HostedRepositoryStore:
         """Return where restic's default layout puts a file."""
         path = self.get_root(owner) / file.kind
         name = file.name.hex()
-        return (
-            path if file.kind == "config" else path / name[:2] / name if file.kind == "data" else path / name
-        )
+        if file.kind == "config":
+            return path
+        if file.kind == "data":
+            return path / name[:2] / name
+        return path / name
 
     def list_files(self, owner: MemberId, kind: HostedFileKind) -> list[tuple[bytes, int]]:
         """Return the name and the size in bytes of each file of one kind."""
-        return [(bytes.fromhex(one.name), one.stat().st_size) for one in self._list_paths(owner, kind)]
+        return [(bytes.fromhex(path.name), path.stat().st_size) for path in self._list_paths(owner, kind)]
 
     def _list_paths(self, owner: MemberId, kind: HostedFileKind) -> list[Path]:
         return self._list_named(self.get_root(owner) / kind, "*/*" if kind == "data" else "*")
@@ -105,13 +107,13 @@ class HostedRepositoryStore:
         """Yield each deleted file's path, what it was, and the Unix time of its deletion in nanoseconds."""
         for path in sorted(self.get_root(owner).with_name("deleted").glob("*")):
             if found := DELETED_NAME.fullmatch(path.name):
-                kind = next(one for one in DIRECTORY_KINDS if one == found[1])
+                kind = next(candidate for candidate in DIRECTORY_KINDS if candidate == found[1])
                 yield path, HostedFile(kind, bytes.fromhex(found[2])), int(found[3])
 
     def measure(self, owner: MemberId) -> tuple[int, float]:
         """Return how much of `used_bytes` deleted files take, and when the newest backup was added, or 0."""
         sizes = (path.stat().st_size + FILE_OVERHEAD_BYTES for path, _, _ in self._list_deleted(owner))
-        times_s = (one.stat().st_mtime for one in self._list_paths(owner, "snapshots"))
+        times_s = (path.stat().st_mtime for path in self._list_paths(owner, "snapshots"))
         return sum(sizes), max(times_s, default=0.0)
 
     def list_total_deletion(self, owner: MemberId) -> list[int]:
@@ -199,7 +201,7 @@ class HostedRepositoryStore:
             for path, file, deleted_ns in self._list_deleted(owner)
             if deleted_ns > at_ns and _is_dated_at_most(path, at_ns)
         }
-        has_backup = any(_is_dated_at_most(one, at_ns) for one in self._list_paths(owner, "snapshots"))
+        has_backup = any(_is_dated_at_most(path, at_ns) for path in self._list_paths(owner, "snapshots"))
         if not has_backup and not any(file.kind == "snapshots" for file in revived):
             raise CollaError("bad_option", "The repository had no backup at that time.", hint)
         for kind in DIRECTORY_KINDS:

@@ -76,7 +76,7 @@ class BackupPlanStore:
     def list_own_nodes(self) -> list[NodeId]:
         """Return the nodes of the local member."""
         me = self._core().context.require_member()
-        return [one.id for one in self._core().membership.nodes() if one.member == me]
+        return [node.id for node in self._core().membership.nodes() if node.member == me]
 
     async def save(self, service: ServiceId, plan: BackupPlan) -> None:
         """Make `plan` this node's plan for the service, durably. `synchronize` then publishes it."""
@@ -99,7 +99,7 @@ class BackupPlanStore:
             published = await self._fetch(service, binding) if binding else None
             if published and (plan is None or _order_plan(published) > _order_plan(plan)):
                 await self._save(service, plan := published)
-            readers = [one.node for one in binding.encryption.keys] if binding and binding.encryption else []
+            readers = [key.node for key in binding.encryption.keys] if binding and binding.encryption else []
             if plan is None or not plan.changed_ms:
                 return
             if plan != published or not all(node in readers for node in self.list_own_nodes()):
@@ -116,7 +116,8 @@ class BackupPlanStore:
                 text = b"".join([piece async for piece in self._files.read(binding.path, binding.object)])
             except CollaError:
                 # A plan that was published before this node's was set can be replaced without reading it.
-                entry, plan = self._core().names.find(binding.path), self.plans.get(service)
+                entry = self._core().names.find(binding.path)
+                plan = self.plans.get(service)
                 if entry and plan and entry.current.written_s * 1000 < plan.changed_ms:
                     return None
                 raise

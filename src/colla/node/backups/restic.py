@@ -51,8 +51,10 @@ INHERITED_VARIABLES: Final = (
     "PATH", "HOME", "USER", "TMPDIR", "TZ", "SSH_AUTH_SOCK", "SSL_CERT_FILE", "SSL_CERT_DIR",
     "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy",
 )  # fmt: skip
-STALL_S, STALL_BYTES = 1800.0, 256 << 10
-"""restic is stopped if it reads and writes fewer bytes than this in this time."""
+STALL_S = 1800.0
+"""The interval at which restic's progress is checked."""
+STALL_BYTES = 256 << 10
+"""restic is stopped if it reads and writes fewer bytes than this in `STALL_S`."""
 OPEN_TIMEOUT_S: Final = 60.0
 """The time limit for opening or creating a repository. restic itself retries for up to 15 minutes."""
 STOP_GRACE_S: Final = 2.0
@@ -95,7 +97,7 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
             self.list_values(NAME_TAG)[0],
             self.hostname.removeprefix(HOST_PREFIX),
             self.time.timestamp(),
-            max((int(one) for one in self.list_values(SEQUENCE_TAG) if one.isdecimal()), default=0),
+            max((int(value) for value in self.list_values(SEQUENCE_TAG) if value.isdecimal()), default=0),
             DAMAGED_TAG in (self.tags or ()),
         )
 
@@ -176,7 +178,11 @@ class ResticRepository:
         # All services share the numbers, because a restored service has a new id and continues the old name.
         sequence = snapshots[0].backup.sequence + 1 if snapshots else 1
         # restic would choose the parent by its date, and take over the unchanged files of a damaged one.
-        parents = [one.id for one in snapshots if one.hostname == host and not one.backup.is_damaged]
+        parents = [
+            snapshot.id
+            for snapshot in snapshots
+            if snapshot.hostname == host and not snapshot.backup.is_damaged
+        ]
         # A commit to a database may change neither size nor mtime, so restic must keep comparing ctimes.
         # That rules out --ignore-inode and --ignore-ctime.
         options = ("--json", "--quiet", f"--host={host}", f"--parent={parents[0]}" if parents else "--force")
@@ -190,7 +196,7 @@ class ResticRepository:
     async def forget(self, snapshots: Sequence[ResticSnapshot]) -> None:
         """Remove backups. `prune` frees their space."""
         if snapshots:
-            await self._run("forget", *(one.id for one in snapshots))
+            await self._run("forget", *(snapshot.id for snapshot in snapshots))
 
     async def check(self, subset: str) -> str:
         """Check the repository's structure, and return what restic reports about a failure, or "".
@@ -208,10 +214,11 @@ class ResticRepository:
         if not (ids := dict.fromkeys(re.findall(r"[0-9a-f]{64}", text))):
             return []
         packs = set((await self._run("list", "packs", "--no-lock")).decode(errors="replace").split())
+        suspects = [pack for pack in ids if pack in packs][:CORRUPT_PACKS_MAX]
         return [
-            one
-            for one in [one for one in ids if one in packs][:CORRUPT_PACKS_MAX]
-            if hashlib.sha256(await self._run("cat", "pack", "--no-lock", one)).hexdigest() != one
+            pack
+            for pack in suspects
+            if hashlib.sha256(await self._run("cat", "pack", "--no-lock", pack)).hexdigest() != pack
         ]
 
     async def repair(self, corrupt_packs: Sequence[str]) -> None:
@@ -240,22 +247,24 @@ class ResticRepository:
 
     async def is_complete(self, snapshots: Sequence[ResticSnapshot]) -> bool:
         """Return whether all directories of these backups can be read, and the index lists all their data."""
-        arguments = ("stats", "--no-lock", "--mode=raw-data", *(one.id for one in snapshots))
+        arguments = ("stats", "--no-lock", "--mode=raw-data", *(snapshot.id for snapshot in snapshots))
         return not snapshots or not (await self._execute(arguments, None, ()))[0]
 
     async def find_dependents(self, packs: Sequence[str]) -> set[str]:
         """Return the IDs of the snapshots with a file that has data in one of these packs."""
         output = await self._run("find", "--no-lock", "--json", "--pack", *packs) if packs else b""
-        return {one.decode() for one in re.findall(rb'"snapshot":"([0-9a-f]{64})"', output)}
+        return {snapshot_id.decode() for snapshot_id in re.findall(rb'"snapshot":"([0-9a-f]{64})"', output)}
 
     async def mark(self, snapshots: Sequence[ResticSnapshot], tags: Sequence[str]) -> None:
         """Replace the tags that describe the damage of these backups."""
         changes: dict[tuple[str, ...], list[str]] = {}
-        for one in snapshots:
-            before = {tag for tag in one.tags or () if tag == DAMAGED_TAG or tag.startswith(CORRUPT_PACK_TAG)}
+        for snapshot in snapshots:
+            before = {
+                tag for tag in snapshot.tags or () if tag == DAMAGED_TAG or tag.startswith(CORRUPT_PACK_TAG)
+            }
             options = [f"--add={tag}" for tag in tags if tag not in before]
             if options := options + [f"--remove={tag}" for tag in sorted(before.difference(tags))]:
-                changes.setdefault(tuple(options), []).append(one.id)
+                changes.setdefault(tuple(options), []).append(snapshot.id)
         for change, ids in changes.items():
             await self._run("tag", *change, *ids)
 
@@ -271,9 +280,11 @@ class ResticRepository:
         except DECODE_ERRORS:
             raise self._make_error("restic did not list its snapshots") from None
         found = [
-            one for one in snapshots if one.hostname.startswith(HOST_PREFIX) and one.list_values(NAME_TAG)
+            snapshot
+            for snapshot in snapshots
+            if snapshot.hostname.startswith(HOST_PREFIX) and snapshot.list_values(NAME_TAG)
         ]
-        return sorted(found, key=lambda one: (one.backup.sequence, one.time), reverse=True)
+        return sorted(found, key=lambda snapshot: (snapshot.backup.sequence, snapshot.time), reverse=True)
 
     async def read_file(self, backup: str, name: str) -> bytes:
         """Return the content of one top-level file of a backup."""
@@ -366,7 +377,8 @@ class ResticRepository:
         moved_bytes = 0
         try:
             while not (await asyncio.wait([running], timeout=STALL_S))[0]:
-                before, moved_bytes = moved_bytes, _count_moved_bytes(process.pid, moved_bytes)
+                before = moved_bytes
+                moved_bytes = _count_moved_bytes(process.pid, moved_bytes)
                 if moved_bytes - before < STALL_BYTES:
                     raise self._make_error(f"restic {arguments[0]} makes no progress")
         finally:

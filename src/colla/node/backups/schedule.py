@@ -113,7 +113,7 @@ def _if_past(at_s: float, now_s: float) -> float:
 
 def find_last_success(runs: RunStatuses, now_s: float) -> tuple[float, NodeId]:
     """Return the time and the node of the latest backup. The time is 0 if there is none."""
-    found = ((_if_past(one.succeeded_s, now_s), node) for node, one in runs.items())
+    found = ((_if_past(run.succeeded_s, now_s), node) for node, run in runs.items())
     return max(found, default=(0.0, NodeId(b"")))
 
 
@@ -139,12 +139,12 @@ def find_due_s(plan: BackupPlan, runs: RunStatuses, now_s: float) -> float:
 
 def find_last_check_s(runs: RunStatuses, now_s: float) -> float:
     """Return when a node last read a sample of the repository's data back, or 0."""
-    return max((_if_past(one.checked_s, now_s) for one in runs.values()), default=0.0)
+    return max((_if_past(run.checked_s, now_s) for run in runs.values()), default=0.0)
 
 
 def find_last_verification(runs: RunStatuses) -> tuple[int, float]:
     """Return the sequence number of the newest verified backup and the time of that check, or zeros."""
-    return max(((one.verified_sequence, one.verified_s) for one in runs.values()), default=(0, 0.0))
+    return max(((run.verified_sequence, run.verified_s) for run in runs.values()), default=(0, 0.0))
 
 
 def rank_nodes(plan: BackupPlan, runs: RunStatuses, nodes: Sequence[NodeId], now_s: float) -> list[NodeId]:
@@ -186,7 +186,7 @@ def find_grace_s(plan: BackupPlan, *, has_stable_node: bool) -> float:
 
 
 def _find_latest(runs: RunStatuses) -> BackupRunStatus:
-    return max(runs.values(), key=lambda one: (one.number, one.verified_s), default=BackupRunStatus())
+    return max(runs.values(), key=lambda run: (run.number, run.verified_s), default=BackupRunStatus())
 
 
 def make_next_status(runs: RunStatuses, me: NodeId) -> BackupRunStatus:
@@ -199,7 +199,7 @@ def make_next_status(runs: RunStatuses, me: NodeId) -> BackupRunStatus:
         verified_sequence=last.verified_sequence,
         kept_digest=last.kept_digest,
         is_lost=last.is_lost,
-        loss_found_s=max((one.loss_found_s for one in runs.values()), default=0.0),
+        loss_found_s=max((run.loss_found_s for run in runs.values()), default=0.0),
     )
 
 
@@ -210,12 +210,14 @@ def is_repository_lost(runs: RunStatuses) -> bool:
 
 def has_recent_loss(runs: RunStatuses, now_s: float) -> bool:
     """Return whether a run has found backups missing within the time for which a host keeps deleted files."""
-    return any(now_s - one.loss_found_s < HOSTED_RETENTION_DAYS * DAY_S for one in runs.values())
+    return any(now_s - run.loss_found_s < HOSTED_RETENTION_DAYS * DAY_S for run in runs.values())
 
 
 def find_problem(runs: RunStatuses) -> tuple[NodeId, BackupRunStatus] | None:
     """Return the node and the status of the latest run, if that run had a problem."""
-    node = max(runs, key=lambda one: (runs[one].number, bool(runs[one].problem)), default=None)
+    node = max(
+        runs, key=lambda candidate: (runs[candidate].number, bool(runs[candidate].problem)), default=None
+    )
     return (node, runs[node]) if node is not None and runs[node].problem else None
 
 
@@ -225,22 +227,22 @@ def select_expired_backups(backups: Sequence[BackupInfo], interval_s: float) -> 
     After a clock jump, none expires until five more have been made. A damaged backup is kept for as long as
     an intact one would be, because most of its files can be restored, but it never displaces an intact one.
     """
-    if has_recent_clock_jump([one.at_s for one in backups], interval_s):
+    if has_recent_clock_jump([backup.at_s for backup in backups], interval_s):
         return []
     retained: set[str] = set()
-    for history in (backups, [one for one in backups if not one.is_damaged]):
-        times_s = [one.at_s for one in history]
+    for history in (backups, [backup for backup in backups if not backup.is_damaged]):
+        times_s = [backup.at_s for backup in history]
         # A step counts as one interval at most, so that a jump or a pause does not end the day.
         steps_s = (min(abs(newer_s - older_s), interval_s) for newer_s, older_s in pairwise(times_s))
         recent = {index for index, age_s in enumerate(accumulate(steps_s), 1) if age_s < DAY_S}
         retained.update(history[index].id for index in recent | select_retained(times_s, RETENTION))
-    return [one for one in backups if one.id not in retained]
+    return [backup for backup in backups if backup.id not in retained]
 
 
 def digest_backups(backups: Sequence[BackupInfo], interval_s: float | None = None) -> bytes:
     """Return a hash of a service's `backups`, sorted newest first. With `interval_s`, omit expired ones."""
     expired = select_expired_backups(backups, interval_s) if interval_s else []
-    return digest("".join(sorted(one.id for one in backups if one not in expired)).encode())[
+    return digest("".join(sorted(backup.id for backup in backups if backup not in expired)).encode())[
         :KEPT_DIGEST_BYTES
     ]
 
@@ -251,7 +253,7 @@ def has_lost_backups(backups: Sequence[BackupInfo], runs: RunStatuses, interval_
     `restic check` passes when a whole snapshot is deleted, or an older state of the repository is served.
     """
     last = _find_latest(runs)
-    known = [one for one in backups if one.sequence <= last.verified_sequence]
+    known = [backup for backup in backups if backup.sequence <= last.verified_sequence]
     # The expired backups are still there if that run could not remove them.
     digests = (digest_backups(known), digest_backups(known, interval_s))
     return bool(last.kept_digest) and last.kept_digest not in digests

@@ -135,8 +135,8 @@ class BackupService:
 
     async def find_host(self, member: MemberId, *, create: bool) -> NodeId:
         """Return the node of `member` that is in use for backups, even if offline, or see `choose_host`."""
-        plans = sorted(self._store.plans.values(), key=lambda one: -one.changed_ms)
-        for hosted in (self._find_hosted(one.target) for one in plans if one.interval_s):
+        plans = sorted(self._store.plans.values(), key=lambda plan: -plan.changed_ms)
+        for hosted in (self._find_hosted(plan.target) for plan in plans if plan.interval_s):
             if hosted and self._core().membership.owner_of(hosted.node) == member:
                 return hosted.node
         return await choose_host(member, self._core, self._rpc, create=create)
@@ -173,8 +173,8 @@ class BackupService:
         self._require_owner(service)
         await self._synchronize(service.id)
         before = self._store.plans.get(service.id)
-        same = [one for one in self._store.plans.values() if one.target.repository == target.repository]
-        known = max(same, key=lambda one: one.changed_ms, default=before)
+        same = [plan for plan in self._store.plans.values() if plan.target.repository == target.repository]
+        known = max(same, key=lambda plan: plan.changed_ms, default=before)
         key = target.backup_key or (known.target.backup_key if known else generate_backup_key())
         target = replace(target, backup_key=key)
         if before and before.target.repository == target.repository and not target.credentials:
@@ -253,7 +253,9 @@ class BackupService:
         if plan is None or not plan.changed_ms:
             return
         entries = filter(None, map(core.presence.entry, self._store.list_own_nodes()))
-        grace_s = schedule.find_grace_s(plan, has_stable_node=any(one.announcement.stable for one in entries))
+        grace_s = schedule.find_grace_s(
+            plan, has_stable_node=any(entry.announcement.stable for entry in entries)
+        )
         due_s = schedule.find_due_s(plan, self._store.list_runs(service), time.time())
         self._report(
             BackupScheduled(service, plan.changed_ms, int(due_s), int(plan.interval_s), int(grace_s))
@@ -280,7 +282,7 @@ class BackupService:
         while True:
             await asyncio.sleep(TICK_S)
             core = self._core()
-            planned = [one.id for one in self._list_planned_services()]
+            planned = [service.id for service in self._list_planned_services()]
             for service in dict.fromkeys([*planned, *self._store.plans]) if core.joined else ():
                 try:
                     await self._tend(service, time.time())
@@ -291,8 +293,8 @@ class BackupService:
         core = self._core()
         if core.membership.owner_of(core.identity.node) is None:
             return []
-        stateful = (one for one in core.catalog.services() if one.specification.volume)
-        return [one for one in stateful if self._store.has_plan(one.id)]
+        stateful = (service for service in core.catalog.services() if service.specification.volume)
+        return [service for service in stateful if self._store.has_plan(service.id)]
 
     async def _tend(self, service_id: ServiceId, now_s: float) -> None:
         core = self._core()
@@ -434,7 +436,7 @@ class BackupService:
         self, service: ServiceId, plan: BackupPlan, snapshots: list[ResticSnapshot], status: BackupRunStatus
     ) -> BackupRunStatus:
         """Return `status`, with the time of the loss if `snapshots` lack a backup that the last run left."""
-        own = [one.backup for one in snapshots if one.backup.service_id == service.hex()]
+        own = [snapshot.backup for snapshot in snapshots if snapshot.backup.service_id == service.hex()]
         has_loss = schedule.has_lost_backups(own, self._store.list_runs(service), plan.interval_s)
         return replace(status, loss_found_s=time.time()) if has_loss else status
 
@@ -459,7 +461,7 @@ class BackupService:
         runs = self._store.list_runs(service.id)
         started_s = time.time()
         is_sample_due = started_s - schedule.find_last_check_s(runs, started_s) >= schedule.CHECK_INTERVAL_S
-        checks = max((one.checks for one in runs.values()), default=0)
+        checks = max((run.checks for run in runs.values()), default=0)
         # restic does not store what its index lists, so the index must be true before the backup.
         health = await verify_repository(repository)
         for _ in range(ATTEMPTS_MAX):
@@ -499,8 +501,12 @@ class BackupService:
         """Update the plain files and store them. Return restic's summary, and what the backup lacks."""
         tree = BackupTree(self._directory / service.id.hex())
         status = await self.reader.wait_for_primary(service)
-        stored = [one.contents for one in status.replicas if one.node == status.primary and one.contents]
-        size_bytes = max((one.size_bytes for one in stored), default=0)
+        stored = [
+            replica.contents
+            for replica in status.replicas
+            if replica.node == status.primary and replica.contents
+        ]
+        size_bytes = max((contents.size_bytes for contents in stored), default=0)
         volume = service.specification.volume
         with tree.locked() as lock:
             if rehash:
@@ -508,7 +514,7 @@ class BackupService:
             try:
                 await tree.update_volume(
                     partial(self.reader.read_changes, status),
-                    min((size_bytes, *(one.disk_bytes for one in stored))),
+                    min((size_bytes, *(contents.disk_bytes for contents in stored))),
                     2 * max(size_bytes, volume.max_size_bytes if volume else 0) + HEADROOM_BYTES,
                 )
             except CollaError as error:
@@ -519,7 +525,7 @@ class BackupService:
             core = self._core()
             service = core.catalog.service(service.id) or service
             values = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
-            missing = tuple(one.name for one in service.secrets if one.name not in values)
+            missing = tuple(secret.name for secret in service.secrets if secret.name not in values)
             await tree.update_manifest(
                 BackupManifest(service.id.hex(), service.specification, service.origins, values, missing)
             )
@@ -535,7 +541,7 @@ class BackupService:
 
     def _flag_other_services(self, repository: str, health: RepositoryHealth) -> None:
         """Record a problem for each idle service in the same repository whose newest backup is damaged."""
-        newest = {one.backup.service_id: one.backup for one in reversed(health.snapshots)}
+        newest = {snapshot.backup.service_id: snapshot.backup for snapshot in reversed(health.snapshots)}
         for service, plan in self._store.plans.items():
             backup = newest.get(service.hex()) if plan.target.repository == repository else None
             if backup and backup.is_damaged and service not in self._running:
@@ -552,11 +558,15 @@ class BackupService:
         status: BackupRunStatus,
     ) -> BackupRunStatus:
         """Apply the retention policy, and free space after the weekly check. Return the new status."""
-        own = {one.backup: one for one in health.snapshots if one.backup.service_id == service.hex()}
+        own = {
+            snapshot.backup: snapshot
+            for snapshot in health.snapshots
+            if snapshot.backup.service_id == service.hex()
+        }
         expired = schedule.select_expired_backups(list(own), plan.interval_s)
         has_read_sample = status.checked_s == status.succeeded_s
         try:
-            await repository.forget([own[one] for one in expired])
+            await repository.forget([own[backup] for backup in expired])
             if has_read_sample and not health.has_errors:
                 await repository.prune()
         except CollaError as error:
@@ -567,7 +577,11 @@ class BackupService:
 
     def list_schedules(self) -> list[BackupScheduleInfo]:
         """Describe the member's backups that are enabled or that a transfer stopped, except in the trash."""
-        found = [self.describe_schedule(one) for one in self._list_planned_services() if not one.trashed_ms]
+        found = [
+            self.describe_schedule(service)
+            for service in self._list_planned_services()
+            if not service.trashed_ms
+        ]
         for service in self._core().catalog.services():
             if not service.trashed_ms and self._needs_new_plan(service):
                 name = self._core().display_name(service)
@@ -575,7 +589,10 @@ class BackupService:
                 fixes = (Fix("enable_backups"), Fix("disable_backups"))
                 warning = warn_about_service(name, "backups_stopped", text, *fixes)
                 found.append(BackupScheduleInfo(name, "", findings=(warning,)))
-        return sorted((one for one in found if one.interval_s or one.findings), key=lambda one: one.service)
+        return sorted(
+            (summary for summary in found if summary.interval_s or summary.findings),
+            key=lambda summary: summary.service,
+        )
 
     def has_plan(self, service: ServiceId) -> bool:
         """Return whether this node knows that the member has enabled or disabled a service's backups."""
@@ -616,7 +633,9 @@ class BackupService:
             )
         runs = self._store.list_runs(service.id)
         succeeded_s, node = schedule.find_last_success(runs, now_s)
-        running = [one for one, status in runs.items() if status.is_running and core.presence.is_present(one)]
+        running = [
+            node for node, status in runs.items() if status.is_running and core.presence.is_present(node)
+        ]
         missed = schedule.count_missed_runs(plan, runs, now_s)
         problem = schedule.find_problem(runs)
         error = f"On {core.node_name(problem[0])}: {problem[1].problem}" if problem else ""

@@ -41,7 +41,7 @@ class RepositoryHealth(msgspec.Struct, frozen=True):
 
     def list_backups(self, service: ServiceId) -> list[BackupInfo]:
         """Return the backups of one service, newest first."""
-        return [one.backup for one in self.snapshots if one.backup.service_id == service.hex()]
+        return [snapshot.backup for snapshot in self.snapshots if snapshot.backup.service_id == service.hex()]
 
     def describe(self) -> str:
         """Return what the owner must know and do about the repository, or "" if it was intact."""
@@ -50,7 +50,7 @@ class RepositoryHealth(msgspec.Struct, frozen=True):
                 "The repository has corrupt files, which this restic cannot repair. Install restic "
                 f"0.17 or newer, or delete data/{self.corrupt_packs[0][:2]}/{self.corrupt_packs[0]} from it."
             )
-        if count := sum(one.backup.is_damaged for one in self.snapshots):
+        if count := sum(snapshot.backup.is_damaged for snapshot in self.snapshots):
             return (
                 f"The repository has lost data of {count} of its {len(self.snapshots)} backups. Check its "
                 "storage. No space is freed until they expire, or you remove those that `restic snapshots "
@@ -80,7 +80,7 @@ async def verify_repository(repository: ResticRepository, subset: str = "") -> R
     """
     snapshots = await repository.list_snapshots()
     # A check of the structure passes with a corrupt pack, so the tags remember the packs that are known.
-    known = " ".join(pack for one in snapshots for pack in one.list_values(CORRUPT_PACK_TAG))
+    known = " ".join(pack for snapshot in snapshots for pack in snapshot.list_values(CORRUPT_PACK_TAG))
     report = await repository.check(subset)
     corrupt = await repository.find_corrupt_packs(f"{known} {report}")
     had_errors = bool(report or corrupt)
@@ -93,19 +93,19 @@ async def verify_repository(repository: ResticRepository, subset: str = "") -> R
         if set(corrupt) <= set(before):
             break
     damaged = await _find_incomplete(repository, snapshots) if report else []
-    is_new |= not corrupt and any(not one.backup.is_damaged for one in damaged)
+    is_new |= not corrupt and any(not snapshot.backup.is_damaged for snapshot in damaged)
     if is_new and subset != ALL_DATA:
         # Storage that has lost one file is suspect, and only this names a corrupt pack of directories.
         return msgspec.structs.replace(await verify_repository(repository, ALL_DATA), had_errors=True)
     dependents = await repository.find_dependents(corrupt)
-    damaged = [one for one in snapshots if one in damaged or one.id in dependents]
-    if damaged or any(one.backup.is_damaged for one in snapshots):
+    damaged = [snapshot for snapshot in snapshots if snapshot in damaged or snapshot.id in dependents]
+    if damaged or any(snapshot.backup.is_damaged for snapshot in snapshots):
         await repository.mark(damaged, [DAMAGED_TAG, *(CORRUPT_PACK_TAG + pack for pack in corrupt)])
-        await repository.mark([one for one in snapshots if one not in damaged], [])
+        await repository.mark([snapshot for snapshot in snapshots if snapshot not in damaged], [])
         snapshots = await repository.list_snapshots()
-        ids = {one.backup.id for one in damaged}
+        ids = {snapshot.backup.id for snapshot in damaged}
         # `restic tag` ends with status 0 even if it could not write.
-        if any(one.backup.id in ids and not one.backup.is_damaged for one in snapshots):
+        if any(snapshot.backup.id in ids and not snapshot.backup.is_damaged for snapshot in snapshots):
             text = "The repository has damaged backups, and does not accept the tag that says so."
             raise CollaError("backup_failed", text, "Check its storage and free space.")
     return RepositoryHealth(snapshots, had_errors, bool(report or corrupt), corrupt)
@@ -114,7 +114,7 @@ async def verify_repository(repository: ResticRepository, subset: str = "") -> R
 async def _find_incomplete(
     repository: ResticRepository, snapshots: Sequence[ResticSnapshot]
 ) -> list[ResticSnapshot]:
-    suspects = [one for one in snapshots if one.backup.is_damaged]
-    if not await repository.is_complete([one for one in snapshots if one not in suspects]):
+    suspects = [snapshot for snapshot in snapshots if snapshot.backup.is_damaged]
+    if not await repository.is_complete([snapshot for snapshot in snapshots if snapshot not in suspects]):
         suspects = list(snapshots)
-    return [one for one in suspects if not await repository.is_complete([one])]
+    return [snapshot for snapshot in suspects if not await repository.is_complete([snapshot])]

@@ -194,15 +194,17 @@ class AcmeSession:
         for url in order.body.authorizations:
             authorization = messages.Authorization.from_json(self._post(url).json())
             if authorization.status != messages.STATUS_VALID:
-                offered = [one for one in authorization.challenges if one.chall.typ == kind]
+                offered = [challenge for challenge in authorization.challenges if challenge.chall.typ == kind]
                 if not offered:
                     raise errors.Error(f"the authority offers no {kind} challenge for {self._job.name}")
                 pending.append(offered[0])
         host = self._job.name.removeprefix("*.")
         key = self._account_key
         described = [
-            AcmeChallenge(one.chall.typ, host, one.chall.encode("token"), one.validation(key))
-            for one in pending
+            AcmeChallenge(
+                challenge.chall.typ, host, challenge.chall.encode("token"), challenge.validation(key)
+            )
+            for challenge in pending
         ]
         _send(AcmeChallenges(order.uri, tuple(described)))
         if not sys.stdin.buffer.readline():
@@ -271,7 +273,10 @@ def verify_possession(issued: IssuedCertificate, node: bytes, name: str) -> x509
 def _describe_error(error: Exception) -> str:
     if isinstance(error, errors.ValidationError):
         problems = [
-            one.error for failed in error.failed_authzrs for one in failed.body.challenges if one.error
+            challenge.error
+            for failed in error.failed_authzrs
+            for challenge in failed.body.challenges
+            if challenge.error
         ]
         return f"the authority could not validate the name: {problems[0].detail}"
     if isinstance(error, errors.IssuanceError):

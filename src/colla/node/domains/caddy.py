@@ -287,9 +287,9 @@ class CaddyProcess:
         self.is_sandboxed = not await asyncio.to_thread(bubblewrap.find_problem)
         with contextlib.ExitStack() as stack:
             listeners = (
-                socket.create_server(one, family=socket.AF_UNIX, backlog=BACKLOG) for one in self.sockets
+                socket.create_server(path, family=socket.AF_UNIX, backlog=BACKLOG) for path in self.sockets
             )
-            self._fds = [stack.enter_context(one).fileno() for one in listeners]
+            self._fds = [stack.enter_context(listener).fileno() for listener in listeners]
             self._process = process = await asyncio.create_subprocess_exec(
                 *build_command(program, self.directory, sandboxed=self.is_sandboxed),
                 stdin=asyncio.subprocess.PIPE,

@@ -91,7 +91,9 @@ class CertificateStore:
         found = [
             _read_json(path, StoredCertificate) for path in sorted(directory.glob("*" + CERTIFICATE_SUFFIX))
         ]
-        self.certificates = {one.name: one for one in found if one is not None}
+        self.certificates = {
+            certificate.name: certificate for certificate in found if certificate is not None
+        }
         self.revocations = _read_json(directory / REVOCATIONS_NAME, dict[str, StoredRevocation]) or {}
         """The revocations by the hexadecimal digest of their certificate."""
 
@@ -120,7 +122,7 @@ class CertificateStore:
 
     async def save_revocation(self, digest: str, revocation: StoredRevocation, now_s: float) -> None:
         """Store the progress of a revocation, and drop those of expired certificates."""
-        kept = {key: one for key, one in self.revocations.items() if one.expires_s > now_s} | {
+        kept = {key: saved for key, saved in self.revocations.items() if saved.expires_s > now_s} | {
             digest: revocation
         }
         await self._write(self._directory / REVOCATIONS_NAME, msgspec.json.encode(kept))

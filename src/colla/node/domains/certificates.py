@@ -113,19 +113,19 @@ class CertificateManager:
         domains = registry.list_served_here()
         # A certificate stays in use after its service has gone, so that visitors get a page that says so.
         return {
-            name: ServedCertificate(one.chain, one.key)
-            for name, one in sorted(self.store.certificates.items())
-            if one.issued and one.issued.expires_s > self._clock() and registry.find(name) in domains
+            name: ServedCertificate(stored.chain, stored.key)
+            for name, stored in sorted(self.store.certificates.items())
+            if stored.issued and stored.issued.expires_s > self._clock() and registry.find(name) in domains
         }
 
     def describe_served(self, names: list[str]) -> tuple[CertificateBody, ...]:
         """Return the records to publish when the certificates for `names` are in use."""
         core = self._core()
         bodies = []
-        published = {one.name: one.issued for one in core.domains.list_certificates(core.identity.node)}
+        published = {body.name: body.issued for body in core.domains.list_certificates(core.identity.node)}
         for name, stored in self.store.certificates.items():
             if stored.issued is not None:
-                earlier = [one for one in published.get(name, ()) if one.expires_s > self._clock()]
+                earlier = [issued for issued in published.get(name, ()) if issued.expires_s > self._clock()]
                 issued = tuple(dict.fromkeys((*earlier, stored.issued)))[-ISSUED_MAX:]
                 expires_s = stored.issued.expires_s if name in names else 0
                 bodies.append(CertificateBody(name, expires_s, issued, stored.account))
@@ -135,18 +135,18 @@ class CertificateManager:
         """Return, for each name of the domain, the Unix time from which it may be ordered."""
         core = self._core()
         registry = core.domains
-        gateways = [one.node for one in core.domains.list_gateways(domain)]
+        gateways = [gateway.node for gateway in core.domains.list_gateways(domain)]
         certificates = {
-            node: [one for one in registry.list_certificates(node) if registry.find(one.name) == domain]
+            node: [body for body in registry.list_certificates(node) if registry.find(body.name) == domain]
             for node in (*gateways, *registry.list_former_gateways(domain))
         }
         # This node's newest certificates may not be published yet.
-        unpublished = [one for one in self.describe_served([]) if registry.find(one.name) == domain]
-        own = {one.name: one for one in (*certificates.get(core.identity.node, ()), *unpublished)}
+        unpublished = [body for body in self.describe_served([]) if registry.find(body.name) == domain]
+        own = {body.name: body for body in (*certificates.get(core.identity.node, ()), *unpublished)}
         certificates[core.identity.node] = list(own.values())
         history = IssuanceHistory(core.identity.node, gateways, certificates)
         names = self.list_names(domain)
-        schedules = {name: one.schedule for name, one in self.store.certificates.items()}
+        schedules = {name: stored.schedule for name, stored in self.store.certificates.items()}
         schedules |= {name: self._load(domain, name).schedule for name in names}
         return {name: find_order_time(name, schedules, history, self._clock()) for name in names}
 
@@ -165,9 +165,9 @@ class CertificateManager:
 
     def retry_trials(self) -> None:
         """Repeat the trials that failed a while ago, because someone may have fixed DNS or a router."""
-        for name, one in list(self.obstacles.items()):
-            if one.retry_s - one.pause_s + TRIAL_FRESH_S < self._clock():
-                self.obstacles[name] = one._replace(retry_s=0.0)
+        for name, obstacle in list(self.obstacles.items()):
+            if obstacle.retry_s - obstacle.pause_s + TRIAL_FRESH_S < self._clock():
+                self.obstacles[name] = obstacle._replace(retry_s=0.0)
 
     async def work(self, *, is_listening: bool) -> bool:
         """Perform the most urgent job that is due, and return whether there was one.
@@ -181,13 +181,15 @@ class CertificateManager:
         now_s = self._clock()
         domains = core.domains.list_served_here() if is_listening else []
         self._delete_obsolete(domains)
-        wanted = {name: (at_s, one) for one in domains for name, at_s in self.find_order_times(one).items()}
-        self.obstacles = {name: one for name, one in self.obstacles.items() if name in wanted}
+        wanted = {
+            name: (at_s, domain) for domain in domains for name, at_s in self.find_order_times(domain).items()
+        }
+        self.obstacles = {name: obstacle for name, obstacle in self.obstacles.items() if name in wanted}
         times = [
             (max(at_s, self.obstacles[name].retry_s if name in self.obstacles else 0.0), name)
             for name, (at_s, _) in wanted.items()
         ]
-        first = min(times, key=lambda one: one[0], default=None)
+        first = min(times, key=lambda order: order[0], default=None)
         ordered = first[1] if first is not None and first[0] <= now_s else ""
         # Orders and revocations take turns, because a former gateway can list certificates without end.
         is_order_next = ordered and self._was_revoking
@@ -230,7 +232,7 @@ class CertificateManager:
             is_former = domain is not None and me in registry.list_former_gateways(domain)
             # Until the certificate is published, the file is the only trace from which it can be revoked.
             is_traced = stored.issued is None or any(
-                stored.issued in one.issued for one in registry.list_certificates(me)
+                stored.issued in body.issued for body in registry.list_certificates(me)
             )
             if (is_former and is_traced) or (name not in needed and last_s < self._clock()):
                 self.store.delete(name)
@@ -302,11 +304,11 @@ class CertificateManager:
         for domain in registry.list_all():
             for node in registry.list_former_gateways(domain):
                 yield from [
-                    DueRevocation(domain, node, body.name, one)
+                    DueRevocation(domain, node, body.name, issued)
                     for body in registry.list_certificates(node)
                     if registry.find(body.name) == domain
-                    for one in body.issued
-                    if one.expires_s > now_s
+                    for issued in body.issued
+                    if issued.expires_s > now_s
                 ][:REVOCATIONS_PER_NODE_MAX]
 
     async def _revoke(self, due: DueRevocation) -> None:

@@ -80,7 +80,7 @@ class ChallengeBoard:
     def list_pending(self, kind: str) -> list[AcmeChallenge]:
         """Return the challenges of one type that any gateway has shared."""
         self.drop_stale()
-        return [one for _, one in self._deadlines if one.kind == kind]
+        return [challenge for _, challenge in self._deadlines if challenge.kind == kind]
 
     @asynccontextmanager
     async def share(self, challenge: AcmeChallenge, nodes: Sequence[NodeId]) -> AsyncIterator[list[NodeId]]:
@@ -127,7 +127,7 @@ class ChallengeBoard:
         if request.is_withdrawn:
             self._drop(sender, challenge)
             return
-        own = [one for node, one in self._deadlines if node == sender]
+        own = [pending for node, pending in self._deadlines if node == sender]
         for oldest in own[: max(0, len(own) + 1 - CHALLENGES_PER_NODE_MAX)]:
             self._drop(sender, oldest)
         if challenge.kind == "http-01":
@@ -150,7 +150,7 @@ class ChallengeBoard:
             return
         with translate_disk_errors(path):
             path.unlink(missing_ok=True)
-            if all(one.host != challenge.host for _, one in self._deadlines):
+            if all(pending.host != challenge.host for _, pending in self._deadlines):
                 remove_tree(path.parents[2])
 
     def _find_path(self, challenge: AcmeChallenge) -> Path | None:
@@ -183,7 +183,9 @@ class HttpSolver:
 
         One working address suffices. Otherwise a dead gateway that stays in DNS would stop all renewals.
         """
-        addresses = [one for one in host_names(await resolve(name, HTTP_PORT)) if is_public_ip(one)]
+        addresses = [
+            address for address in host_names(await resolve(name, HTTP_PORT)) if is_public_ip(address)
+        ]
         if not addresses:
             return f"{name} has no public address in DNS"
         addresses = addresses[:PROBED_ADDRESSES_MAX]
@@ -196,7 +198,7 @@ class HttpSolver:
                 return not await self._is_own_port_closed(address)
             if not await are_external([address], own):
                 # Another gateway in this site cannot be tested from here, so it counts on its owner's word.
-                return any(address in one.addresses for one in core.domains.list_gateways(domain))
+                return any(address in gateway.addresses for gateway in core.domains.list_gateways(domain))
             return (await probe(address, HTTP_PORT, name, CHALLENGE_PATH + trial.token)).body == trial.value
 
         async with self.present(domain, trial):
@@ -207,7 +209,9 @@ class HttpSolver:
     @asynccontextmanager
     async def present(self, domain: GroupDomain, challenge: AcmeChallenge) -> AsyncIterator[None]:
         gateways = self._core().domains.list_gateways(domain)
-        async with self._board.share(challenge, [one.node for one in gateways if one.is_online]) as reached:
+        async with self._board.share(
+            challenge, [gateway.node for gateway in gateways if gateway.is_online]
+        ) as reached:
             if not reached:
                 raise CollaError("not_ready", "No gateway can answer the challenge.")
             yield

@@ -86,22 +86,24 @@ class DomainChecker:
         delegation, resolved, reports = await asyncio.gather(
             self._check_delegation(domain),
             _resolve_hosts(hosts),
-            asyncio.gather(*(self._ask_gateway(domain, one) for one in gateways)),
+            asyncio.gather(*(self._ask_gateway(domain, gateway) for gateway in gateways)),
         )
-        found = [*delegation, *(one for report in reports for one in report)]
+        found = [*delegation, *(check for report in reports for check in report)]
         if not gateways:
             fix = Fix("add_gateway", domain=domain.name)
             found.append(Finding("problem", "gateways", "The domain has no gateway.", fixes=(fix,)))
-        elif not any(one.is_online for one in gateways):
+        elif not any(gateway.is_online for gateway in gateways):
             found.append(Finding("problem", "gateways", "No gateway is online.", "Start one of them."))
         if domain.settings.dns in (DNS_PROVIDER, DNS_OWN_ZONE):
             found += await check_maintained_records(self._core(), domain, resolved)
         else:
             found += self._check_records(domain, resolved)
-        if all(one.status in ("ok", "warning") for one in found):
+        if all(check.status in ("ok", "warning") for check in found):
             found += await self._check_services(domain, resolved)
         found += self._list_unapproved(domain)
-        return sorted(found, key=lambda one: CHECK_ORDER.index(one.code) if one.code in CHECK_ORDER else 0)
+        return sorted(
+            found, key=lambda check: CHECK_ORDER.index(check.code) if check.code in CHECK_ORDER else 0
+        )
 
     async def _check_delegation(self, domain: GroupDomain) -> list[Finding]:
         if domain.settings.dns == DNS_OWN_ZONE:
@@ -115,9 +117,9 @@ class DomainChecker:
         for domain in core.domains.list_all():
             fixes = (Fix("check_domain", domain=domain.name),)
             if domain.settings.dns == DNS_MANUAL:
-                for one in core.domains.list_gateways(domain):
-                    if not one.is_online and one.addresses:
-                        text = f"{core.node_name(one.node)}, a gateway of {domain.name}, is offline."
+                for gateway in core.domains.list_gateways(domain):
+                    if not gateway.is_online and gateway.addresses:
+                        text = f"{core.node_name(gateway.node)}, a gateway of {domain.name}, is offline."
                         found.append(
                             Finding("warning", "domains", f"{text} DNS may still list it.", "", fixes)
                         )
@@ -127,8 +129,8 @@ class DomainChecker:
                 found.append(Finding("problem", "domains", error.message, error.hint))
                 continue
             own = (*self._service.dns.check(domain), *self._check_certificates(domain))
-            failed = [one for one in own if one.status in ("warning", "problem")]
-            found += [Finding(one.status, "domains", one.text, "", fixes) for one in failed[:1]]
+            failed = [check for check in own if check.status in ("warning", "problem")]
+            found += [Finding(check.status, "domains", check.text, "", fixes) for check in failed[:1]]
         return found
 
     # -- gateways -------------------------------------------------------------------------------------------
@@ -146,7 +148,7 @@ class DomainChecker:
             found = await self._service.rpc.call(gateway.node, CHECK_GATEWAY, request, GATEWAY_TIMEOUT_S)
         except CollaError as error:
             found = [Finding("problem", "gateways", error.message, error.hint)]
-        return [msgspec.structs.replace(one, node=name) for one in found]
+        return [msgspec.structs.replace(check, node=name) for check in found]
 
     async def _authorize(self, caller: NodeId, request: GatewayCheckRequest) -> None:
         role = self._core().membership.role_of(caller)
@@ -160,7 +162,9 @@ class DomainChecker:
         await service.retry_start()
         if service.error is not None:
             return [Finding("problem", "gateways", f"{name}: {service.error.message}", service.error.hint)]
-        domain = next((one for one in core.domains.list_served_here() if one.name == request.domain), None)
+        domain = next(
+            (served for served in core.domains.list_served_here() if served.name == request.domain), None
+        )
         caddy = service.caddy
         ports = service.ports
         addresses = service.addresses
@@ -169,7 +173,7 @@ class DomainChecker:
         service.certificates.retry_trials()
         found = [Finding("ok", "gateways", f"{name} terminates TLS at {', '.join(addresses)}.")]
         if not addresses:
-            is_double_nat = any(one.mapping.double_nat_ip for one in ports.mappers.values())
+            is_double_nat = any(mapper.mapping.double_nat_ip for mapper in ports.mappers.values())
             text = f"{name} does not know a public address of its own."
             hint = ports.suggest_fix(HTTPS_PORT) if is_double_nat else ""
             found = [Finding("problem", "gateways", text, hint, (Fix("set_address", node=name),))]
@@ -192,7 +196,9 @@ class DomainChecker:
             is_optional = port != HTTPS_PORT and domain.settings.dns == DNS_OWN_ZONE
             return Finding("warning" if is_optional else "problem", "ports", text, ports.suggest_fix(port))
 
-        found += await asyncio.gather(*(check_port(one, port) for one in addresses for port in ports.mappers))
+        found += await asyncio.gather(
+            *(check_port(address, port) for address in addresses for port in ports.mappers)
+        )
         found += service.published_ports.check(domain) + service.dns.check(domain)
         return found + self._check_certificates(domain) + self._check_revocations(domain)
 
@@ -260,11 +266,15 @@ class DomainChecker:
     def _check_records(self, domain: GroupDomain, resolved: dict[str, list[str] | None]) -> list[Finding]:
         core = self._core()
         gateways = core.domains.list_gateways(domain)
-        working = [one for one in gateways if one.is_online and one.consents and one.is_listening]
-        wanted = [address for one in working for address in one.addresses]
-        if not wanted or any(one.is_online and not one.addresses for one in gateways):
+        working = [
+            gateway for gateway in gateways if gateway.is_online and gateway.consents and gateway.is_listening
+        ]
+        wanted = [address for gateway in working for address in gateway.addresses]
+        if not wanted or any(gateway.is_online and not gateway.addresses for gateway in gateways):
             return []  # Advice would be wrong. The findings about the gateways say why an address is unknown.
-        names = {address: core.node_name(one.node) for one in gateways for address in one.addresses}
+        names = {
+            address: core.node_name(gateway.node) for gateway in gateways for address in gateway.addresses
+        }
         groups: dict[tuple[str, ...] | None, list[str]] = {}
         for host, addresses in resolved.items():
             groups.setdefault(None if addresses is None else tuple(addresses), []).append(host)
@@ -286,18 +296,18 @@ class DomainChecker:
         roots = await asyncio.to_thread(load_trusted_roots)
         limit = asyncio.Semaphore(CONCURRENT_HOSTS_MAX)
         online = [
-            one
+            address
             for gateway in core.domains.list_gateways(domain)
             if gateway.is_online
-            for one in gateway.addresses
+            for address in gateway.addresses
         ]
 
         async def check_host(host: str) -> list[Finding]:
-            addresses = [one for one in resolved.get(host) or () if one in online]
+            addresses = [address for address in resolved.get(host) or () if address in online]
             async with limit:
                 return await _fetch_first_page(host, core.display_name(hosts[host]), addresses, roots)
 
-        return [one for found in await asyncio.gather(*map(check_host, hosts)) for one in found]
+        return [check for found in await asyncio.gather(*map(check_host, hosts)) for check in found]
 
     def _list_unapproved(self, domain: GroupDomain) -> list[Finding]:
         core = self._core()
@@ -335,7 +345,7 @@ def compare_records(
     if listed is None:
         hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
         return [Finding("problem", "records", f"The DNS lookup of {subject} failed.", hint)]
-    if missing := [one for one in wanted if one not in listed]:
+    if missing := [address for address in wanted if address not in listed]:
         owners = dict.fromkeys(
             host if listed or host == domain.name else f"*.{domain.name}" for host in hosts
         )
@@ -346,11 +356,11 @@ def compare_records(
         ]
         hint = f"At your DNS provider, add: {' and '.join(records)}"
         hint += " (or add the address to the wildcard record that these names use)." if listed else ""
-        status: FindingStatus = "warning" if any(one in wanted for one in listed) else "problem"
+        status: FindingStatus = "warning" if any(address in wanted for address in listed) else "problem"
         found.append(
             Finding(status, "records", f"DNS does not list {', '.join(missing)} for {subject}.", hint)
         )
-    for address in (one for one in listed if one not in wanted):
+    for address in (address for address in listed if address not in wanted):
         name = gateway_names.get(address)
         what = f"the address of {name}, which is not serving" if name else "which is not a gateway's address"
         text = f"DNS lists {address} for {subject}, {what}. Visitors who try it first may wait for minutes."
@@ -364,7 +374,7 @@ async def _fetch_first_page(
 ) -> list[Finding]:
     found = []
     url = f"https://{host}/"
-    results = await asyncio.gather(*(probe(one, HTTPS_PORT, host, roots=roots) for one in addresses))
+    results = await asyncio.gather(*(probe(address, HTTPS_PORT, host, roots=roots) for address in addresses))
     for address, result in zip(addresses, results, strict=True):
         text = f"{url} cannot be opened at {address} from this computer: {result.describe_failure()}."
         if result.outcome == "no_route":
@@ -382,8 +392,10 @@ async def _fetch_first_page(
             text = f"{url} responds with status {result.status} at {address}."
             fix = Fix("explain_service", service)
             found.append(Finding("problem", "services", text, fixes=(fix,), service=service))
-    working = [one for one, result in zip(addresses, results, strict=True) if result.outcome == "answered"]
-    if working and all(one.status != "problem" for one in found):
+    working = [
+        address for address, result in zip(addresses, results, strict=True) if result.outcome == "answered"
+    ]
+    if working and all(check.status != "problem" for check in found):
         found.append(
             Finding("ok", "services", f"{url} responds with a valid certificate at {', '.join(working)}.")
         )

@@ -18,22 +18,27 @@ QUERY_TIMEOUT_S = 3.0
 async def check_zone_delegation(core: Core, domain: GroupDomain) -> list[Finding]:
     """Return whether resolvers find the group's name servers, and whether each answers this computer."""
     gateways = core.domains.list_gateways(domain)
-    servers = [one for one in gateways if one.is_name_server and one.addresses]
-    entries = [core.presence.entry(one.node) for one in gateways if one.is_online and one not in servers]
-    if any(one is not None and one.announcement.contribution.name_server is True for one in entries):
+    servers = [gateway for gateway in gateways if gateway.is_name_server and gateway.addresses]
+    entries = [
+        core.presence.entry(gateway.node)
+        for gateway in gateways
+        if gateway.is_online and gateway not in servers
+    ]
+    if any(entry is not None and entry.announcement.contribution.name_server is True for entry in entries):
         return [Finding("waiting", "gateways", "A name server has not started yet.")]
     hint = "The domain needs two, whose addresses never change."
-    fix = _suggest_name_server(core, domain, [one for one in gateways if one not in servers])
+    fix = _suggest_name_server(core, domain, [gateway for gateway in gateways if gateway not in servers])
     if not servers:
         return [Finding("problem", "delegation", "No gateway is a name server.", hint, (fix,))]
-    online = [one for one in servers if one.is_online]
+    online = [server for server in servers if server.is_online]
     listed, found = await asyncio.gather(
-        look_up(domain.name, "NS"), asyncio.gather(*(_check_name_server(core, domain, one) for one in online))
+        look_up(domain.name, "NS"),
+        asyncio.gather(*(_check_name_server(core, domain, server) for server in online)),
     )
     records = " and ".join(
         f"{name}. {kind} {data}" for name, _, kind, data in list_delegation(domain, servers)
     )
-    if not any(f"{name_server_host(domain, one.node)}." in map(str.lower, listed) for one in servers):
+    if not any(f"{name_server_host(domain, server.node)}." in map(str.lower, listed) for server in servers):
         text = f"{domain.name} is not delegated to the group's name servers."
         delegation = Finding(
             "problem", "delegation", text, f"At the registrar or parent zone, set: {records}"
@@ -50,7 +55,7 @@ def _suggest_name_server(core: Core, domain: GroupDomain, candidates: Sequence[G
     """Return how to get one more name server."""
     if not candidates:
         return Fix("add_gateway", domain=domain.name)
-    best = max(candidates, key=lambda one: (one.node == core.identity.node, one.is_online))
+    best = max(candidates, key=lambda gateway: (gateway.node == core.identity.node, gateway.is_online))
     return Fix("allow_name_server", node=core.node_name(best.node))
 
 
@@ -81,17 +86,24 @@ async def check_maintained_records(
     """Return whether the hosts resolve to working gateways. `resolved` has None for a failed lookup."""
     gateways = core.domains.list_gateways(domain)
     provider = domain.settings.provider
-    working = [each for one in gateways if one.is_online and one.is_listening for each in one.addresses]
+    working = [
+        address
+        for gateway in gateways
+        if gateway.is_online and gateway.is_listening
+        for address in gateway.addresses
+    ]
     wrong = [
-        host for host, found in resolved.items() if not found or any(one not in working for one in found)
+        host
+        for host, found in resolved.items()
+        if not found or any(address not in working for address in found)
     ]
     if not wrong:
-        listed = sorted({one for found in resolved.values() for one in found or ()})
+        listed = sorted({address for found in resolved.values() for address in found or ()})
         return [Finding("ok", "records", f"DNS lists {', '.join(listed)} for {', '.join(resolved)}.")]
     text = f"DNS does not list only working gateways for {', '.join(wrong)}."
     if domain.settings.dns == DNS_PROVIDER and provider is not None:
         own = sorted(await look_up(provider.name, "A") + await look_up(provider.name, "AAAA"))
-        is_current = own and all(one in working for one in own)
+        is_current = own and all(address in working for address in own)
         if is_current and any(not set(resolved[host] or ()) & set(own) for host in wrong):
             records = dict.fromkeys(
                 f"{host}. with the addresses of {provider.name}. (ALIAS)"

@@ -105,7 +105,7 @@ class DnsFailover:
     def _list_domains(self, *modes: str) -> list[GroupDomain]:
         modes = modes or (DNS_PROVIDER, DNS_OWN_ZONE)
         served = self._core().domains.list_served_here() if IS_LINUX else []
-        return [one for one in served if one.settings.dns in modes]
+        return [domain for domain in served if domain.settings.dns in modes]
 
     def _choose_addresses(self, domain: GroupDomain) -> tuple[str, ...]:
         registry = self._core().domains
@@ -146,14 +146,20 @@ class DnsFailover:
 
     def _has_probed(self, gateways: list[GatewayState]) -> bool:
         """Return whether each offline gateway has been probed. After a restart, all others seem offline."""
-        online = [each for one in gateways if one.is_online for each in one.addresses]
-        return all(each in online or each in self._probe_due_s for one in gateways for each in one.addresses)
+        online = [address for gateway in gateways if gateway.is_online for address in gateway.addresses]
+        return all(
+            address in online or address in self._probe_due_s
+            for gateway in gateways
+            for address in gateway.addresses
+        )
 
     def list_unreached(self, addresses: tuple[str, ...]) -> tuple[str, ...]:
         """Return those of this gateway's addresses that another network has not reached yet, or no longer."""
         failures = self._witness_failures
         untested = WITNESS_FAILURES_MAX if self._list_domains() else 0
-        return tuple(one for one in addresses if failures.get(one, untested) >= WITNESS_FAILURES_MAX)
+        return tuple(
+            address for address in addresses if failures.get(address, untested) >= WITNESS_FAILURES_MAX
+        )
 
     async def _ask_witnesses(self) -> None:
         due_s = 0.0
@@ -167,7 +173,9 @@ class DnsFailover:
                 tested = ()
             elif addresses != tested or due_s <= time.monotonic():
                 ask = self._service.witnesses.probe_from_outside
-                results = await asyncio.gather(*(ask(one, HTTPS_PORT, caddy.nonce) for one in addresses))
+                results = await asyncio.gather(
+                    *(ask(address, HTTPS_PORT, caddy.nonce) for address in addresses)
+                )
                 before = self._witness_failures
                 tested = addresses
                 # Without a node in another network, an address counts on its owner's word.
@@ -184,7 +192,7 @@ class DnsFailover:
 
     async def _update_providers(self) -> None:
         while True:
-            providers = [(one, one.settings.provider) for one in self._list_domains(DNS_PROVIDER)]
+            providers = [(domain, domain.settings.provider) for domain in self._list_domains(DNS_PROVIDER)]
             self._writers = {
                 domain.name: old
                 if (old := self._writers.get(domain.name)) and old.provider == provider
@@ -192,7 +200,9 @@ class DnsFailover:
                 for domain, provider in providers
                 if provider is not None
             }
-            await asyncio.gather(*(self._update(one) for one, provider in providers if provider is not None))
+            await asyncio.gather(
+                *(self._update(domain) for domain, provider in providers if provider is not None)
+            )
             await asyncio.sleep(POLL_S)
 
     async def _update(self, domain: GroupDomain) -> None:
@@ -202,11 +212,16 @@ class DnsFailover:
         schedule = writer.schedule
         if (writers := list_writers(domain, gateways)) != writer.writers:
             # A gateway that returns may have been writing on the other side of a partition.
-            is_new = any(one not in writer.writers for one in writers) or writers[:1] != writer.writers[:1]
+            is_new = any(node not in writer.writers for node in writers) or writers[:1] != writer.writers[:1]
             writer.writers = writers
             schedule.written = None if is_new else schedule.written
         wanted = self._choose_addresses(domain)
-        working = [each for one in gateways if one.is_online and one.is_listening for each in one.addresses]
+        working = [
+            address
+            for gateway in gateways
+            if gateway.is_online and gateway.is_listening
+            for address in gateway.addresses
+        ]
         if writers[:1] != [core.identity.node]:
             writer.error = None
         elif self._has_probed(gateways) and schedule.is_due(wanted, working, time.monotonic()):
@@ -248,12 +263,14 @@ class DnsFailover:
             challenges = self._service.board.list_pending("dns-01")
             # An empty answer would be cached, and is never better than the last one.
             self._last_addresses = {
-                one.name: self._choose_addresses(one) or self._last_addresses.get(one.name, ())
-                for one in domains
+                domain.name: self._choose_addresses(domain) or self._last_addresses.get(domain.name, ())
+                for domain in domains
             }
             for domain in domains:
-                own = [one for one in challenges if core.domains.find(one.host) == domain]
-                known = [each for one in core.domains.list_gateways(domain) for each in one.addresses]
+                own = [challenge for challenge in challenges if core.domains.find(challenge.host) == domain]
+                known = [
+                    address for gateway in core.domains.list_gateways(domain) for address in gateway.addresses
+                ]
                 zones[domain.name] = build_zone(core, domain, self._last_addresses[domain.name] or known, own)
             await (self._name_server.load(zones, core.contribution) if zones else self._name_server.close())
             self._name_server_error = None

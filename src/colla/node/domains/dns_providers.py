@@ -111,7 +111,9 @@ async def update_records(
     Raises:
         CollaError: `dns_refused` if the settings are wrong, or `dns_failed` if a later attempt may succeed.
     """
-    ipv4, ipv6 = ([one for one in addresses if (":" in one) == is_ipv6] for is_ipv6 in (False, True))
+    ipv4, ipv6 = (
+        [address for address in addresses if (":" in address) == is_ipv6] for is_ipv6 in (False, True)
+    )
     if provider.kind not in (DYNDNS2, RFC2136):
         raise _refusal(provider, "this version of colla does not know its protocol")
     update = _update_by_dyndns2 if provider.kind == DYNDNS2 else _update_by_rfc2136
@@ -183,7 +185,7 @@ async def _update_by_rfc2136(
         servers = host_names(await resolve(host.strip("[]"), int(port)))
         if not servers:
             raise _failure(provider, "its name cannot be resolved")
-        guard.check((server := min(servers, key=lambda one: ":" in one), int(port)))
+        guard.check((server := min(servers, key=lambda address: ":" in address), int(port)))
 
         async def exchange(message: dns.message.Message) -> dns.message.Message:
             return await dns.asyncquery.tcp(message, server, TIMEOUT_S, int(port))
@@ -192,7 +194,8 @@ async def _update_by_rfc2136(
         for zone in list_parent_names(provider.name):
             found = await exchange(dns.message.make_query(zone, "SOA"))
             if any(
-                (one.name, one.rdtype) == (found.question[0].name, dns.rdatatype.SOA) for one in found.answer
+                (rrset.name, rrset.rdtype) == (found.question[0].name, dns.rdatatype.SOA)
+                for rrset in found.answer
             ):
                 break
         else:

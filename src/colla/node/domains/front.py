@@ -37,8 +37,10 @@ FILES_DIVISOR: Final = 8
 """Each connection has two file descriptors, so they use a quarter of the node's."""
 HTTP2_DIVISOR: Final = 256
 """Caddy allows almost this many requests on an HTTP/2 connection."""
-HTTP1_READ_BYTES, HTTP2_READ_BYTES = 32 << 10, 256 << 10
+HTTP1_READ_BYTES = 32 << 10
 """One read from Caddy, which is all that the node holds for a connection whose visitor does not read."""
+HTTP2_READ_BYTES = 256 << 10
+"""The same for an HTTP/2 connection."""
 KEEPALIVE_S: Final = 15
 """The interval of TCP's probes, which end the connection of a visitor who has vanished."""
 

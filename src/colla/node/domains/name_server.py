@@ -70,7 +70,8 @@ class ZoneResponder:
             names = ZoneRecords()
             for text, ttl_s, kind, data in records:
                 try:
-                    name, record = dns.name.from_text(text), dns.rdata.from_text("IN", kind, data)
+                    name = dns.name.from_text(text)
+                    record = dns.rdata.from_text("IN", kind, data)
                 except dns.exception.DNSException:
                     continue
                 empty = dns.rrset.RRset(name, dns.rdataclass.IN, record.rdtype)
@@ -118,7 +119,7 @@ class ZoneResponder:
         question = query.question[0]
         name = question.name
         kind = question.rdtype
-        zone = max((one for one in self._zones if name.is_subdomain(one)), key=len, default=None)
+        zone = max((origin for origin in self._zones if name.is_subdomain(origin)), key=len, default=None)
         if zone is None or question.rdclass != dns.rdataclass.IN or kind in (RdataType.AXFR, RdataType.IXFR):
             return dns.rcode.REFUSED
         if time.monotonic() - self._loaded_s > STALE_S:
@@ -175,11 +176,12 @@ async def serve(sockets: Sequence[socket.socket]) -> None:
     while line := await lines.readline():
         responder.load(json.loads(line))
         while unserved:  # Before the first zones arrive, every query would be refused.
-            (one := unserved.pop()).setblocking(False)
-            if one.type == socket.SOCK_DGRAM:
-                loop.add_reader(one, on_datagram, one)
+            listener = unserved.pop()
+            listener.setblocking(False)
+            if listener.type == socket.SOCK_DGRAM:
+                loop.add_reader(listener, on_datagram, listener)
             else:
-                await asyncio.start_server(on_connection, sock=one)
+                await asyncio.start_server(on_connection, sock=listener)
         sys.stdout.write("\n")
         sys.stdout.flush()
 

@@ -59,10 +59,14 @@ def _describe_address(name: str, ttl_s: int, address: str) -> ZoneRecord:
 
 def list_delegation(domain: GroupDomain, servers: Sequence[GatewayState]) -> list[ZoneRecord]:
     """Return the NS and address records of the name servers, which the parent zone needs too."""
-    hosts = [(name_server_host(domain, one.node), one.addresses) for one in servers]
+    hosts = [(name_server_host(domain, server.node), server.addresses) for server in servers]
     return [
         *((domain.name, STABLE_TTL_S, "NS", f"{host}.") for host, _ in hosts),
-        *(_describe_address(host, STABLE_TTL_S, one) for host, addresses in hosts for one in addresses),
+        *(
+            _describe_address(host, STABLE_TTL_S, address)
+            for host, addresses in hosts
+            for address in addresses
+        ),
     ]
 
 
@@ -77,16 +81,20 @@ def build_zone(
     records = [
         (name, ADDRESS_TTL_S, "SOA", f"{primary}. hostmaster.{name}. 1 3600 600 86400 {ADDRESS_TTL_S}")
     ]
-    records += list_delegation(domain, [one for one in gateways if one.is_name_server])
-    records += [_describe_address(name, ADDRESS_TTL_S, one) for one in addresses]
-    records += [(name, ADDRESS_TTL_S, "CAA", f'0 issue "{one}"') for one in _list_issuers(core, domain)]
+    records += list_delegation(domain, [gateway for gateway in gateways if gateway.is_name_server])
+    records += [_describe_address(name, ADDRESS_TTL_S, address) for address in addresses]
+    records += [(name, ADDRESS_TTL_S, "CAA", f'0 issue "{issuer}"') for issuer in _list_issuers(core, domain)]
     # A resolver that cached the set would lack the value of a gateway that orders a moment later.
-    records += [(f"_acme-challenge.{one.host}", 0, "TXT", f'"{one.value}"') for one in challenges]
+    records += [
+        (f"_acme-challenge.{challenge.host}", 0, "TXT", f'"{challenge.value}"') for challenge in challenges
+    ]
     for port in domain.settings.ports:
         if prefix := SRV_NAMES.get((port.target or port.number, port.protocol)):
-            hosts = [host for host, one in registry.list_hosts(domain).items() if one.id == port.service]
+            hosts = [
+                host for host, service in registry.list_hosts(domain).items() if service.id == port.service
+            ]
             records += [
-                (f"{prefix}.{one}", 60, "SRV", f"0 0 {port.number} {name}.") for one in hosts or [name]
+                (f"{prefix}.{host}", 60, "SRV", f"0 0 {port.number} {name}.") for host in hosts or [name]
             ]
     return records
 
@@ -99,9 +107,14 @@ def _list_issuers(core: Core, domain: GroupDomain) -> list[str]:
     prefix = f"https://{host}/acme/acct/"
     accounts = []
     for gateway in core.domains.list_gateways(domain):
-        known = [one.account for one in core.domains.list_certificates(gateway.node) if one.expires_s]
-        numbers = [one.removeprefix(prefix) for one in known if one.startswith(prefix)]
-        if not (numbers := [one for one in numbers if one.isascii() and one.isdigit() and len(one) < 20]):
+        known = [
+            certificate.account
+            for certificate in core.domains.list_certificates(gateway.node)
+            if certificate.expires_s
+        ]
+        numbers = [account.removeprefix(prefix) for account in known if account.startswith(prefix)]
+        numbers = [number for number in numbers if number.isascii() and number.isdigit() and len(number) < 20]
+        if not numbers:
             return ["letsencrypt.org"]
         accounts += numbers[:1]
     return [f"letsencrypt.org; accounturi={prefix}{number}" for number in accounts]
@@ -148,7 +161,7 @@ class NameServerProcess:
             CollaError: The sockets cannot be opened, or the process does not respond. It is then stopped.
         """
         line = msgspec.json.encode(zones) + b"\n"
-        routes = [one.local_ip for one in default_routes()]
+        routes = [route.local_ip for route in default_routes()]
         if routes != self._routes or (self._process and self._process.returncode is not None):
             await self.close()
         if line == self._loaded and time.monotonic() - self._loaded_s < RELOAD_S:
@@ -173,7 +186,7 @@ class NameServerProcess:
 
     async def _start(self, contribution: Contribution) -> asyncio.subprocess.Process:
         with contextlib.ExitStack() as stack:
-            fds = [one.fileno() for one in _bind_sockets(contribution, stack)]
+            fds = [listener.fileno() for listener in _bind_sockets(contribution, stack)]
             return await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "colla.node.domains.name_server", *map(str, fds)),
                 stdin=asyncio.subprocess.PIPE,
@@ -199,7 +212,7 @@ async def look_up(name: str, kind: str) -> list[str]:
         answer = await dns.asyncresolver.Resolver().resolve(f"{name}.", kind, lifetime=LOOKUP_TIMEOUT_S)
     except dns.exception.DNSException:
         return []
-    return sorted(one.to_text() for one in answer)
+    return sorted(record.to_text() for record in answer)
 
 
 class ZoneSolver:
@@ -213,7 +226,7 @@ class ZoneSolver:
 
     def list_names(self, domain: GroupDomain, hosts: Sequence[str]) -> list[str]:
         return list(
-            dict.fromkeys(one if one == domain.name else "*." + one.partition(".")[2] for one in hosts)
+            dict.fromkeys(host if host == domain.name else "*." + host.partition(".")[2] for host in hosts)
         )
 
     async def find_obstacle(self, domain: GroupDomain, name: str) -> str:
@@ -227,7 +240,7 @@ class ZoneSolver:
     @contextlib.asynccontextmanager
     async def present(self, domain: GroupDomain, challenge: AcmeChallenge) -> AsyncIterator[None]:
         gateways = self._core().domains.list_gateways(domain)
-        servers = [one.node for one in gateways if one.is_name_server and one.is_online]
+        servers = [gateway.node for gateway in gateways if gateway.is_name_server and gateway.is_online]
         async with self._board.share(challenge, servers) as reached:
             # The authority may ask any of them.
             if not servers or reached != servers:

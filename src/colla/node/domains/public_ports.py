@@ -115,7 +115,7 @@ class PublicPorts:
         if ipv4 and not is_public_ip(ipv4):
             # A home's IPv6 address is left out: it is usually temporary, and behind the router's firewall.
             mappings = [mapper.mapping for mapper in self.mappers.values()]
-            return host_names(one.address or one.guessed_address for one in mappings)[:1]
+            return host_names(mapping.address or mapping.guessed_address for mapping in mappings)[:1]
         is_direct = self._local_ports == STANDARD_PORTS
         return tuple(ip for ip in (ipv4, ipv6 if is_direct else "") if is_public_ip(ip))
 

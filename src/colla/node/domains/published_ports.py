@@ -45,9 +45,9 @@ def find_target(service: Service | None, port: PublicPort) -> ContainerPort | No
     if service is None:
         raise CollaError("not_public", "Its service no longer exists.")
     specification = service.specification
-    for one in list_public_ports(specification):
-        if matches_port(one, port.target, port.protocol):
-            return one
+    for candidate in list_public_ports(specification):
+        if matches_port(candidate, port.target, port.protocol):
+            return candidate
     if (port.target, port.protocol) == (0, "tcp") and specification.raw_tcp and specification.public:
         return None
     wanted = f"{port.target or 'PORT'}{'/udp' if port.protocol == 'udp' else ''}"
@@ -85,9 +85,11 @@ class PublishedPortManager:
     async def reconcile(self) -> None:
         """Open and close ports. Closing one ends its connections. A failure is reported once and retried."""
         wanted = self._list_wanted()
-        for key in [key for key, one in self._open.items() if wanted.get(key, (None,))[0] != one.published]:
+        for key in [
+            key for key, opened in self._open.items() if wanted.get(key, (None,))[0] != opened.published
+        ]:
             await self._close(key)
-        self._failed = {key: one for key, one in self._failed.items() if key in wanted}
+        self._failed = {key: failure for key, failure in self._failed.items() if key in wanted}
         for key, (port, name, target) in wanted.items():
             if key in self._open:
                 self._open[key].forward.host_name = name
@@ -179,7 +181,7 @@ def _is_behind_router() -> bool:
 def _listen(port: PublicPort, contribution: Contribution) -> socket.socket:
     """Return a socket on all addresses. Raises `CollaError` (`port_not_allowed` or `port_in_use`)."""
     is_shifted = port.number < UNPRIVILEGED_PORT_MIN and _is_behind_router()
-    number = port.number + LOW_PORT_OFFSET * is_shifted
+    number = port.number + LOW_PORT_OFFSET if is_shifted else port.number
     has_ipv6 = socket.has_dualstack_ipv6()
     # The router sends ports 80 and 443 there, so this service would get the traffic of every domain.
     if port.protocol != "udp" and number in (contribution.https_ports or HIGH_PORTS):

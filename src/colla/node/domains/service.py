@@ -53,8 +53,10 @@ from colla.tasks import BackgroundTasks
 log = logging.getLogger(__name__)
 
 POLL_S = 1.0
-RESTART_PAUSE_FIRST_S, RESTART_PAUSE_MAX_S = 2.0, 60.0
+RESTART_PAUSE_FIRST_S = 2.0
 """The time between two starts of Caddy, which doubles while they fail."""
+RESTART_PAUSE_MAX_S = 60.0
+"""The longest time between two starts of Caddy."""
 RETRY_WAIT_S = 3.0
 ADDRESS_POLL_S = 10.0
 DISK_PAUSE_S = 30.0
@@ -220,7 +222,7 @@ class HttpsService:
         stack = self._listening
         program = await self._find_caddy()
         with contextlib.ExitStack() as sockets, translate_disk_errors(self._directory):
-            listeners = [sockets.enter_context(one) for one in open_listeners(core.contribution)]
+            listeners = [sockets.enter_context(listener) for listener in open_listeners(core.contribution)]
             self._directory.mkdir(mode=0o700, exist_ok=True)
             caddy = CaddyProcess(self._directory / "run")
             stack.push_async_callback(self._gateway.close_proxy_socket)
@@ -232,7 +234,7 @@ class HttpsService:
             await caddy.start(program, list(self.certificates.list_served().values()), front.record_canceled)
             await front.listen(listeners)
             sockets.pop_all()
-        local_ports = tuple(one.getsockname()[1] for one in listeners)
+        local_ports = tuple(listener.getsockname()[1] for listener in listeners)
         use_router = self._settings.current.port_mapping
         self.ports = PublicPorts(local_ports, core.identity.secret.seed, use_router=use_router)
         stack.push_async_callback(self.ports.close)

@@ -59,7 +59,7 @@ class PortWitnesses:
             return None if result.outcome == "no_route" else result
 
         results = await asyncio.gather(*map(ask, self._list_outside_nodes(address)[:WITNESSES_MAX]))
-        return max(filter(None, results), key=lambda one: one.body == nonce, default=None)
+        return max(filter(None, results), key=lambda result: result.body == nonce, default=None)
 
     def _list_outside_nodes(self, address: str) -> list[NodeId]:
         """Return the online nodes that neither share the public `address` nor are linked through the LAN."""

@@ -57,24 +57,26 @@ def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
         lambda path: is_excluded(path) or path.split("/")[-1] == "node_modules",
         skip_unreadable=True,
     )
-    entries = [one.location for one in itertools.islice(found, SCANNED_ENTRIES_MAX + 1)]
+    entries = [entry.location for entry in itertools.islice(found, SCANNED_ENTRIES_MAX + 1)]
     files = [path for path in entries if not path.is_dir()]
     # SQL alone may be a dump, and an empty index page only prevents a directory listing.
-    initializes_database = any("initdb" in one for one in mounted_as)
+    initializes_database = any("initdb" in target for target in mounted_as)
     code = (
-        one
-        for one in files
-        if _CODE_FILE_NAME.fullmatch(one.name) or (initializes_database and one.suffix == ".sql")
+        file
+        for file in files
+        if _CODE_FILE_NAME.fullmatch(file.name) or (initializes_database and file.suffix == ".sql")
     )
     # A directory with only hidden files, such as `.gitignore`, is a placeholder for data.
     in_use = {parent for path in files if not path.name.startswith(".") for parent in path.parents}
     return (
         len(entries) <= SCANNED_ENTRIES_MAX
-        and any(one.stem != "index" or one.lstat().st_size for one in code)
+        and any(file.stem != "index" or file.lstat().st_size for file in code)
         and all(
-            _CODE_FILE_NAME.fullmatch(one.name) or _PROJECT_FILE_NAME.fullmatch(one.name) for one in files
+            _CODE_FILE_NAME.fullmatch(file.name) or _PROJECT_FILE_NAME.fullmatch(file.name) for file in files
         )
         and all(
-            one in in_use and not _DATA_DIRECTORY_NAME.search(one.name) for one in entries if one.is_dir()
+            entry in in_use and not _DATA_DIRECTORY_NAME.search(entry.name)
+            for entry in entries
+            if entry.is_dir()
         )
     )

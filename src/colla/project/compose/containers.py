@@ -172,9 +172,11 @@ def read_image_source(
         Path(where.partition("#")[2].partition(":")[2]) if remote else compose_context.resolve_path(where)
     )
     usual = as_texts(build.get("dockerfile")) or ("Dockerfile", "Containerfile")
-    files = [Path(one) if remote else compose_context.resolve_path(one, context) for one in usual]
+    files = [
+        Path(file_name) if remote else compose_context.resolve_path(file_name, context) for file_name in usual
+    ]
     dockerfile = as_text(build.get("dockerfile_inline")) or next(
-        (one for one in files if remote or one.is_file()), None
+        (file for file in files if remote or file.is_file()), None
     )
     if name and (
         dockerfile is None or compose_context.inputs.confined_to or service.get("pull_policy") == "always"
@@ -356,7 +358,9 @@ class ContainerTranslator:
                     "networks", "the fixed IP address is ignored; other containers reach this one by its name"
                 )
         links = [
-            link.partition(":") for one in self._services.values() for link in as_texts(one.get("links"))
+            link.partition(":")
+            for service in self._services.values()
+            for link in as_texts(service.get("links"))
         ]
         names += [alias for service, _, alias in links if service == self._name]
         aliases = tuple(dict.fromkeys(name for name in names if re.match(r"\w", name) and name != self._name))
@@ -377,7 +381,7 @@ class ContainerTranslator:
 
     def _read_extra_hosts(self, raw: Any) -> YamlMapping:
         lines = (
-            [f"{name}={one}" for name in raw for one in as_texts(raw[name])]
+            [f"{name}={address}" for name in raw for address in as_texts(raw[name])]
             if isinstance(raw, dict)
             else as_texts(raw)
         )
@@ -394,9 +398,9 @@ class ContainerTranslator:
 
     def _read_depends_on(self, raw: Any) -> YamlMapping:
         implied = [
-            one.partition(":")[0]
+            reference.partition(":")[0]
             for key in ("links", "volumes_from")
-            for one in as_texts(self._service.get(key))
+            for reference in as_texts(self._service.get(key))
         ]
         after: dict[str, Condition] = {}
         for name, how in (dict.fromkeys(implied) | as_mapping(raw)).items():
@@ -410,34 +414,43 @@ class ContainerTranslator:
 
     def _read_capabilities(self, raw: Any) -> YamlMapping:
         added, dropped = (
-            [one.upper().removeprefix("CAP_") for one in as_texts(each)]
-            for each in (raw, self._service.get("cap_drop"))
+            [capability.upper().removeprefix("CAP_") for capability in as_texts(listed)]
+            for listed in (raw, self._service.get("cap_drop"))
         )
-        if unsupported := [one for one in added if one not in DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES]:
+        if unsupported := [
+            capability for capability in added if capability not in DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES
+        ]:
             raise ComposeValueError(
                 f"{', '.join(unsupported)} would give too much access to another member's machine"
             )
-        usual = [one for one in DEFAULT_CAPABILITIES if one not in dropped and "ALL" not in dropped]
+        usual = [
+            capability
+            for capability in DEFAULT_CAPABILITIES
+            if capability not in dropped and "ALL" not in dropped
+        ]
         return {"capabilities": tuple(dict.fromkeys(usual + added))}
 
     def _read_security_opt(self, raw: Any) -> YamlMapping:
         options = as_texts(raw)
-        if any(not one.startswith("no-new-privileges") for one in options):
+        if any(not option.startswith("no-new-privileges") for option in options):
             self._note(
                 "security_opt", "ignored; the standard confinement applies, which works for most programs"
             )
         return {
-            "no_new_privileges": any(re.fullmatch("no-new-privileges([:=]true)?", one) for one in options)
+            "no_new_privileges": any(
+                re.fullmatch("no-new-privileges([:=]true)?", option) for option in options
+            )
         }
 
     def _read_ulimits(self, raw: Any) -> YamlMapping:
         both = {
-            name: one if isinstance(one, dict) else {"soft": one, "hard": one}
-            for name, one in as_mapping(raw).items()
+            name: limit if isinstance(limit, dict) else {"soft": limit, "hard": limit}
+            for name, limit in as_mapping(raw).items()
         }
         return {
             "ulimits": {
-                name: (parse_int(one.get("soft")), parse_int(one.get("hard"))) for name, one in both.items()
+                name: (parse_int(limit.get("soft")), parse_int(limit.get("hard")))
+                for name, limit in both.items()
             }
         }
 

@@ -135,10 +135,10 @@ class ComposeContext:
         if self.errors:
             lines = [
                 f"{self.path.name} uses features that colla does not support:",
-                *(f"- {one}" for one in self.errors),
+                *(f"- {error}" for error in self.errors),
             ]
             hint = "Change these keys, or remove them if the app works without them."
-            details = [ErrorDetail("", one) for one in self.errors]
+            details = [ErrorDetail("", error) for error in self.errors]
             raise CollaError("compose_unsupported", "\n".join(lines), hint, details)
 
     def resolve_path(self, named: str, directory: Path | None = None) -> Path:
@@ -168,7 +168,7 @@ class ComposeContext:
 
     def require_grants(self, requests: Iterable[GrantRequest]) -> None:
         """Add those of `requests` that are not granted to `self.requests`, and raise `ComposeValueError`."""
-        if missing := [one for one in requests if one.name not in self.inputs.options.grants]:
+        if missing := [request for request in requests if request.name not in self.inputs.options.grants]:
             self.requests += missing
             raise ComposeValueError(f"{missing[0].name} is not granted")
 
@@ -222,7 +222,9 @@ def as_list(value: Any) -> list[Any]:
 
     A single value becomes a list of one, and an empty value becomes `[]`.
     """
-    return value if isinstance(value, list) else [value] if value else []
+    if isinstance(value, list):
+        return value
+    return [value] if value else []
 
 
 def as_texts(value: Any) -> tuple[str, ...]:
@@ -234,7 +236,7 @@ def as_pairs(value: Any) -> YamlMapping:
     """Return a mapping, or a list of `NAME=VALUE` entries, as a dict. A bare `NAME` gets the value None."""
     if isinstance(value, dict):
         return dict(value)
-    split = [one.partition("=") for one in as_texts(value) if one]
+    split = [pair.partition("=") for pair in as_texts(value) if pair]
     return {name.strip(): item_value if equals else None for name, equals, item_value in split}
 
 
@@ -280,4 +282,6 @@ def parse_seconds(value: Any, default: float) -> float:
 def parse_file_mode(value: Any) -> int | None:
     """Parse file permissions as octal, or as decimal if the digits are not octal. Return None if empty."""
     digits = as_text(value).removeprefix("0o")
-    return int(digits, 8) if re.fullmatch("[0-7]{1,5}", digits) else parse_int(digits) if digits else None
+    if re.fullmatch("[0-7]{1,5}", digits):
+        return int(digits, 8)
+    return parse_int(digits) if digits else None

@@ -106,7 +106,10 @@ class ComposeLoader:
             for entry in as_list(self._interpolate(raw.get("include"), ("include",))):
                 entry_value = entry if isinstance(entry, dict) else {"path": entry}
                 files, envs, roots = (
-                    [compose_context.resolve_path(one, directory) for one in as_texts(entry_value.get(key))]
+                    [
+                        compose_context.resolve_path(file_name, directory)
+                        for file_name in as_texts(entry_value.get(key))
+                    ]
                     for key in ("path", "env_file", "project_directory")
                 )
                 included = self._load_project(files, envs, depth + 1, *roots[:1])
@@ -158,17 +161,21 @@ class ComposeLoader:
 
     def _to_long_form(self, key: str, entry_value: Any, directory: Path) -> Any:
         if key in MAPPING_KEYS:
-            return {self._variables.reveal_secrets(name): one for name, one in as_pairs(entry_value).items()}
+            return {
+                self._variables.reveal_secrets(name): value for name, value in as_pairs(entry_value).items()
+            }
         if key == "build" and entry_value:
             build = entry_value if isinstance(entry_value, dict) else {"context": entry_value}
             if "context" in build or directory != self._compose_context.directory:
                 build["context"] = self._rebase_path(as_text(build.get("context")) or ".", directory)
             return build | {"args": as_pairs(build.get("args"))}
         if key == "env_file":
-            files = [one if isinstance(one, dict) else {"path": one} for one in as_list(entry_value)]
-            return [one | {"path": self._rebase_path(as_text(one.get("path")), directory)} for one in files]
+            files = [file if isinstance(file, dict) else {"path": file} for file in as_list(entry_value)]
+            return [
+                file | {"path": self._rebase_path(as_text(file.get("path")), directory)} for file in files
+            ]
         if key == "volumes":
-            return [self._normalize_volume(one, directory) for one in as_list(entry_value) if one]
+            return [self._normalize_volume(volume, directory) for volume in as_list(entry_value) if volume]
         return as_list(entry_value) if key in LIST_KEYS else entry_value
 
     def _normalize_volume(self, entry_value: Any, directory: Path) -> YamlMapping:
@@ -232,12 +239,12 @@ class ComposeLoader:
         """Return a copy with variables interpolated, except in keys and Coolify's inline `volumes` files."""
         self._check_limits(len(key_path))
         if isinstance(value, list):
-            return [self._interpolate(each, key_path) for each in value]
+            return [self._interpolate(child, key_path) for child in value]
         if isinstance(value, dict):
             inline = key_path[1:] == ("volumes",)
             return {
-                key: each if inline and key == "content" else self._interpolate(each, (*key_path, key))
-                for key, each in value.items()
+                key: child if inline and key == "content" else self._interpolate(child, (*key_path, key))
+                for key, child in value.items()
                 if key in (EXTENSION_KEY, RESET_KEYS_MARKER) or not key.startswith("x-") or len(key_path) > 1
             }
         with self._compose_context.collect_errors(".".join(key_path)):
@@ -280,7 +287,7 @@ class ComposeLoader:
                 raise bad_compose_error(path, "it has no `services`")
             # Version 1 of the format has its services at the top level.
             if "services" not in found and all(
-                isinstance(one, dict) and {"image", "build"} & set(one) for one in found.values()
+                isinstance(service, dict) and {"image", "build"} & set(service) for service in found.values()
             ):
                 found = {"services": found}
             self._parsed[path] = found | {"services": found.get("services") or {}}
@@ -290,7 +297,7 @@ class ComposeLoader:
         """Convert a YAML node to dicts, lists, strings and None."""
         self._check_limits(depth)
         if node.id == "sequence":
-            return [self._to_plain_data(each, depth + 1) for each in node.value]
+            return [self._to_plain_data(child, depth + 1) for child in node.value]
         if node.id == "scalar":
             self._values_left -= len(node.value) // 64
             if "\0" in node.value:
@@ -319,12 +326,16 @@ def _merge(base: YamlMapping, later: YamlMapping) -> YamlMapping:
             found[key] = _merge(old if isinstance(old, dict) else {}, value)
         elif isinstance(value, list) and isinstance(old, list) and key not in REPLACED_LIST_KEYS:
             taken = [
-                one["target"]
-                for one in value
-                if key == "volumes" and isinstance(one, dict) and "target" in one
+                volume["target"]
+                for volume in value
+                if key == "volumes" and isinstance(volume, dict) and "target" in volume
             ]
-            retained = [one for one in old if not (isinstance(one, dict) and one.get("target") in taken)]
-            found[key] = retained + [one for one in value if one not in retained]
+            retained = [
+                element
+                for element in old
+                if not (isinstance(element, dict) and element.get("target") in taken)
+            ]
+            found[key] = retained + [element for element in value if element not in retained]
         elif value is not None or not isinstance(old, dict):
             found[key] = value
     found.pop(RESET_KEYS_MARKER, None)

@@ -84,28 +84,32 @@ class ComposeMounts:
         self._services: Mapping[str, YamlMapping] = document["services"]
         inputs = compose_context.inputs
         binds = [
-            one
+            mount
             for service in self._services.values()
-            for one in service.get("volumes", ())
-            if one["type"] == "bind"
+            for mount in service.get("volumes", ())
+            if mount["type"] == "bind"
         ]
-        self._inline = {one["source"]: one["content"] for one in binds if isinstance(one.get("content"), str)}
-        self._writable_targets: dict[str, list[str]] = {
-            _normalize_source(one["source"]): [] for one in binds if one["source"]
+        self._inline = {
+            bind["source"]: bind["content"] for bind in binds if isinstance(bind.get("content"), str)
         }
-        for one in binds:
-            if one["source"] and not parse_bool(one.get("read_only")):
-                self._writable_targets[_normalize_source(one["source"])].append(as_text(one.get("target")))
+        self._writable_targets: dict[str, list[str]] = {
+            _normalize_source(bind["source"]): [] for bind in binds if bind["source"]
+        }
+        for bind in binds:
+            if bind["source"] and not parse_bool(bind.get("read_only")):
+                self._writable_targets[_normalize_source(bind["source"])].append(as_text(bind.get("target")))
         programs = inputs.previous.containers if inputs.previous else ()
         self._previous_volumes = {
-            one.source.partition("/")[0] for program in programs for one in program.mounts
+            mount.source.partition("/")[0] for program in programs for mount in program.mounts
         }
         if inputs.previous and inputs.previous.volume:  # A deploy key does not learn the earlier mounts.
-            self._previous_volumes |= {posixpath.basename(one) for one in inputs.previous.volume.imports}
-        self._code_paths = [_normalize_source(one) for one in as_texts(extension.get("code"))]
+            self._previous_volumes |= {
+                posixpath.basename(target) for target in inputs.previous.volume.imports
+            }
+        self._code_paths = [_normalize_source(path) for path in as_texts(extension.get("code"))]
         self._requested_paths = (*inputs.options.volume_paths, *as_texts(extension.get("volume.paths")))
         self._required_volumes = self._previous_volumes | {
-            _make_volume_name(_normalize_source(one)) for one in self._requested_paths
+            _make_volume_name(_normalize_source(path)) for path in self._requested_paths
         }
         self._volume_targets: set[str] = set()
 
@@ -119,12 +123,12 @@ class ComposeMounts:
             if source not in self._writable_targets:
                 self._compose_context.add_error(f"x-colla.code {source}", "the file mounts no such directory")
         volumes = [
-            PurePosixPath(_normalize_source(one))
-            for one in (*self.volumes.values(), *sorted(self._volume_targets))
+            PurePosixPath(_normalize_source(volume))
+            for volume in (*self.volumes.values(), *sorted(self._volume_targets))
         ]
         for requested in self._requested_paths:
             path = PurePosixPath(_normalize_source(requested))
-            around = not path.is_absolute() and any(one.is_relative_to(path) for one in volumes)
+            around = not path.is_absolute() and any(volume.is_relative_to(path) for volume in volumes)
             if not around and not any(map(path.is_relative_to, volumes)):
                 how = "use a directory as it appears left of the colon under `volumes`, or add it there"
                 self._compose_context.add_error(
@@ -149,9 +153,9 @@ class ComposeMounts:
                     raise ComposeValueError(f"{entry} is not a service in this file with its own volumes")
                 lent = self.read_mounts(lender, (*borrowers, name))
                 found += [
-                    replace(one, read_only=one.read_only or how == "ro")
-                    for one in lent
-                    if one.kind != "tmpfs"
+                    replace(mount, read_only=mount.read_only or how == "ro")
+                    for mount in lent
+                    if mount.kind != "tmpfs"
                 ]
         readers = {"volumes": self._read_volume, "tmpfs": self._read_tmpfs}
         if not borrowers:
@@ -160,10 +164,12 @@ class ComposeMounts:
             for entry in service.get(key, ()):
                 with self._compose_context.collect_errors(f"{name}.{key}"):
                     found += read(name, entry)
-        mounts = tuple({one.target: one for one in found}.values())
-        self._volume_targets.update(one.target for one in mounts if one.kind == "volume")
+        mounts = tuple({mount.target: mount for mount in found}.values())
+        self._volume_targets.update(mount.target for mount in mounts if mount.kind == "volume")
         for whole in (
-            one.source.partition("/")[0] for one in mounts if one.kind == "volume" and not one.read_only
+            mount.source.partition("/")[0]
+            for mount in mounts
+            if mount.kind == "volume" and not mount.read_only
         ):
             if whole in self.data and not self.data[whole].container:
                 self.data[whole] = replace(self.data[whole], container=name)
@@ -289,9 +295,13 @@ class ComposeMounts:
         A directory inside a persistent one shares its volume, unless it had its own before.
         """
         path = PurePosixPath(source)
-        around = [str(one) for one in (path, *path.parents)]
-        before = [one for one in around if _make_volume_name(one) in self._previous_volumes]
-        outer = [one for one in around[1:] if one in self._writable_targets and self._holds_data(one)]
+        around = [str(ancestor) for ancestor in (path, *path.parents)]
+        before = [ancestor for ancestor in around if _make_volume_name(ancestor) in self._previous_volumes]
+        outer = [
+            ancestor
+            for ancestor in around[1:]
+            if ancestor in self._writable_targets and self._holds_data(ancestor)
+        ]
         whole = (before or outer[-1:] or around)[0]
         shown = whole if whole[0] in "/~." else f"./{whole}"
         self._add_directory(
@@ -306,7 +316,9 @@ class ComposeMounts:
             return True
         if source in self._code_paths:
             return False
-        if any(_make_volume_name(str(one)) in self._required_volumes for one in (path, *path.parents)):
+        if any(
+            _make_volume_name(str(ancestor)) in self._required_volumes for ancestor in (path, *path.parents)
+        ):
             return True
         if self._is_inside_data(path.parents):
             return True
@@ -317,7 +329,9 @@ class ComposeMounts:
         return bool(written) and not is_source_code(directory, (source, *written))
 
     def _is_inside_data(self, parents: Iterable[PurePosixPath]) -> bool:
-        return any(self._writable_targets.get(str(one)) and self._holds_data(str(one)) for one in parents)
+        return any(
+            self._writable_targets.get(str(parent)) and self._holds_data(str(parent)) for parent in parents
+        )
 
     def _mount_directory(self, mount: ContainerMount, source: str, path: Path) -> ContainerMount:
         if self._holds_data(source):

@@ -81,7 +81,7 @@ class ComposePorts:
                 if container not in services:
                     raise ComposeValueError("the value must be SERVICE:PORT, with a service from this file")
                 found.append((EXPLICIT, ContainerPort(container, parse_int(port))))
-        for container in sorted(services, key=lambda one: self.rank(one)[0]):
+        for container in sorted(services, key=lambda name: self.rank(name)[0]):
             with compose_context.collect_errors(f"{container}.ports"):
                 found += self._find_service_ports(container, services[container])
         found += self._find_referenced_ports()
@@ -99,15 +99,15 @@ class ComposePorts:
             port for entry in as_list(service.get("expose")) for port in _parse_ports(container, entry)
         ]
         declared = [
-            (one, raw) for key, raw in environment.items() if (one := ADDRESS_VARIABLE.fullmatch(key))
+            (address, raw) for key, raw in environment.items() if (address := ADDRESS_VARIABLE.fullmatch(key))
         ]
-        for one, raw in declared:
-            if one[3] or not raw or str(raw).startswith("/") or one[2] not in self._declared:
-                numbered = [int(other[3]) for other, _ in declared if other[2] == one[2] and other[3]]
+        for address, raw in declared:
+            if address[3] or not raw or str(raw).startswith("/") or address[2] not in self._declared:
+                numbered = [int(other[3]) for other, _ in declared if other[2] == address[2] and other[3]]
                 hinted = 0 if self._declared else self._compose_context.inputs.port
-                port = int(one[3] or (numbered or [hinted])[0])
-                self._declared.setdefault(one[2], (container, port))
-                if self._declared[one[2]][0] == container or self._declared[one[2]][1] != port != 0:
+                port = int(address[3] or (numbered or [hinted])[0])
+                self._declared.setdefault(address[2], (container, port))
+                if self._declared[address[2]][0] == container or self._declared[address[2]][1] != port != 0:
                     yield (
                         DECLARED,
                         ContainerPort(container, port, "tcp" if port in NEVER_HTTP_PORTS else "http"),
@@ -129,13 +129,16 @@ class ComposePorts:
             for name in ADDRESS_PLACEHOLDER.findall(
                 " ".join(map(str, service.get("environment", {}).values()))
             ):
-                one = ADDRESS_VARIABLE.fullmatch(name)
-                assert one is not None, "only addresses are marked"
+                address = ADDRESS_VARIABLE.fullmatch(name)
+                assert address is not None, "only addresses are marked"
                 if not self._declared:
-                    self._declared[one[2]] = (container, int(one[3] or self._compose_context.inputs.port))
-                if one[2] in self._declared:
-                    owner, port = self._declared[one[2]]
-                    yield DECLARED, ContainerPort(owner, int(one[3] or port))
+                    self._declared[address[2]] = (
+                        container,
+                        int(address[3] or self._compose_context.inputs.port),
+                    )
+                if address[2] in self._declared:
+                    owner, port = self._declared[address[2]]
+                    yield DECLARED, ContainerPort(owner, int(address[3] or port))
 
     def _order_ports(self, found: list[tuple[int, ContainerPort]]) -> tuple[ContainerPort, ...]:
         def rank(entry: tuple[int, ContainerPort]) -> tuple[object, ...]:
@@ -183,7 +186,7 @@ class ComposePorts:
         """Return a sort key for a container. A lower key means that it is more likely the user-facing one."""
         image = as_text(self._services[container].get("image")).rpartition("/")[2].partition(":")[0]
         is_auxiliary = _AUXILIARY_NAME.search(f"{container} {image}") or DATABASE_IMAGE.match(image)
-        is_dependency = any(container in one.get("depends_on", ()) for one in self._services.values())
+        is_dependency = any(container in service.get("depends_on", ()) for service in self._services.values())
         return bool(is_auxiliary), not _FRONTEND_NAME.search(container), is_dependency
 
     def _choose_base_url(self, extension: YamlMapping) -> str:
@@ -238,10 +241,10 @@ class ComposePorts:
         """
 
         def get_url(mark: re.Match[str]) -> str:
-            one = ADDRESS_VARIABLE.fullmatch(mark[1])
-            assert one is not None, "only addresses are marked"
-            container, port = self._declared.get(one[2], ("", 0))
-            meant = (container, int(one[3] or port), "http")
+            address = ADDRESS_VARIABLE.fullmatch(mark[1])
+            assert address is not None, "only addresses are marked"
+            container, port = self._declared.get(address[2], ("", 0))
+            meant = (container, int(address[3] or port), "http")
             matches = [
                 candidate
                 for candidate in self.ports
@@ -249,7 +252,7 @@ class ComposePorts:
             ]
             url = self.get_url(matches[0]) if matches else self.base_url
             both = any(name.startswith("SERVICE_URL_") for name in self._variables.referenced)
-            bare = one[1] == "FQDN" and (_BARE_HOST.search(key) or (both and "URL" not in key.upper()))
+            bare = address[1] == "FQDN" and (_BARE_HOST.search(key) or (both and "URL" not in key.upper()))
             if not bare and not raw[: mark.start()].endswith(("://", ".", "@")):
                 return url
             host = url.partition("://")[2]
@@ -266,9 +269,9 @@ class ComposePorts:
         mapping key under which `value` is stored. See `substitute_urls`.
         """
         if isinstance(value, dict):
-            return {name: self.substitute_all_urls(each, name) for name, each in value.items()}
+            return {name: self.substitute_all_urls(child, name) for name, child in value.items()}
         if isinstance(value, list):
-            return [self.substitute_all_urls(each) for each in value]
+            return [self.substitute_all_urls(child) for child in value]
         return self.substitute_urls(value, key) if value and "\0" in value else value
 
 
@@ -281,8 +284,8 @@ def _parse_ports(container: str, entry: Any) -> Iterator[ContainerPort]:
     if kind.lower() not in ("", "tcp", "udp"):
         raise ComposeValueError(f"{kind} is neither tcp nor udp")
     outside = _parse_range(outer)
-    for at, each in enumerate(_parse_range(inner)):
-        port = ContainerPort(container, each, "udp" if kind.lower() == "udp" else "tcp")
+    for at, number in enumerate(_parse_range(inner)):
+        port = ContainerPort(container, number, "udp" if kind.lower() == "udp" else "tcp")
         yield msgspec.structs.replace(port, published=outside[at]) if at < len(outside) else port
 
 

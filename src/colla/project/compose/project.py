@@ -161,8 +161,12 @@ class ComposeProject(msgspec.Struct, frozen=True):
         Raises:
             CollaError: `values_missing`, with a list of the variables.
         """
-        if missing := [ErrorDetail(one.name, one.description) for one in self.variables if one.required]:
-            lines = [f"- {one}" for one in missing]
+        if missing := [
+            ErrorDetail(variable.name, variable.description)
+            for variable in self.variables
+            if variable.required
+        ]:
+            lines = [f"- {detail}" for detail in missing]
             hint = f"Set each one with --env {missing[0].name}=…, or in a file passed with --secrets."
             raise CollaError(
                 "values_missing",
@@ -177,7 +181,7 @@ def find_max_container_memory(nodes: Sequence[NodeSummary]) -> int:
 
     The result is 0 if no node runs containers. It is used to choose a Compose app's default memory limit.
     """
-    return max((one.memory_bytes for one in nodes if CONTAINER in one.environments), default=0)
+    return max((node.memory_bytes for node in nodes if CONTAINER in node.environments), default=0)
 
 
 def read_project_name(path: Path, inputs: ComposeInputs) -> str:
@@ -247,7 +251,7 @@ class _ProjectReader:
         self.containers_by_rank = tuple(
             dict.fromkeys(
                 [
-                    *(one.container for one in self.ports.ports[:1]),
+                    *(port.container for port in self.ports.ports[:1]),
                     *sorted(self.services, key=self.ports.rank),
                 ]
             )
@@ -274,7 +278,10 @@ class _ProjectReader:
         extension: YamlMapping = {}
         for container, section in (
             ("", document[EXTENSION_KEY]),
-            *((name, as_mapping(one.get(EXTENSION_KEY))) for name, one in document["services"].items()),
+            *(
+                (name, as_mapping(service.get(EXTENSION_KEY)))
+                for name, service in document["services"].items()
+            ),
         ):
             extension |= {key: value for key, value in section.items() if key not in ("volume", "jobs")}
             with self.compose_context.collect_errors(f"{EXTENSION_KEY}.jobs"):
@@ -313,7 +320,7 @@ class _ProjectReader:
                 f"{name}.{'build' if service.get('build') else 'image'}"
             ):
                 images[name] = read_image_source(self.compose_context, self.variables, service)
-        built = {one.name: one for one in images.values() if one.context}
+        built = {image.name: image for image in images.values() if image.context}
         containers = []
         for name in self.services:
             image = images.get(name, ImageSource(""))
@@ -323,7 +330,9 @@ class _ProjectReader:
             containers.append(replace(container, image_dir=directory, mounts=self.mounts.read_mounts(name)))
             self._validate(name, containers[-1])
         try:
-            graphlib.TopologicalSorter({one.name: one.depends_on for one in containers}).prepare()
+            graphlib.TopologicalSorter(
+                {container.name: container.depends_on for container in containers}
+            ).prepare()
         except graphlib.CycleError as circle:
             self.compose_context.add_error(
                 "depends_on",
@@ -344,20 +353,20 @@ class _ProjectReader:
         Each goes to the containers that already set a variable of that name, or else to the main container.
         """
         earlier = [
-            key for one in (self.inputs.previous.containers if self.inputs.previous else ())
-            for key, value in one.env.items() if value == secret_placeholder(f"GIVEN_{key}")
+            key for container in (self.inputs.previous.containers if self.inputs.previous else ())
+            for key, value in container.env.items() if value == secret_placeholder(f"GIVEN_{key}")
         ]  # fmt: skip
         flags = self.inputs.previous_origins.flags
-        earlier += [one.removeprefix(ENV_PREFIX) for one in flags if one.startswith(ENV_PREFIX)]
+        earlier += [flag.removeprefix(ENV_PREFIX) for flag in flags if flag.startswith(ENV_PREFIX)]
         for key in dict.fromkeys([*self.inputs.options.env, *earlier]):
             if key in self.variables.referenced or key in self.variables.values:
                 continue
             value = self.variables.store_explicit(f"GIVEN_{key}", self.inputs.options.env.get(key))
             if value is None and ENV_PREFIX + key in flags:
                 value = ""  # An empty value is not stored as a secret.
-            having = [one for one in self.containers if key in one.env]
+            having = [container for container in self.containers if key in container.env]
             for container in having or [
-                one for one in self.containers if one.name == self.containers_by_rank[0]
+                container for container in self.containers if container.name == self.containers_by_rank[0]
             ]:
                 if value is not None:
                     container.env[key] = value
@@ -378,6 +387,15 @@ class _ProjectReader:
             parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
             as_text(extension.get("volume.spread")) or "sites",
         )
+
+    def _list_defaults(self) -> tuple[str, ...]:
+        """Return the settings that colla has chosen because the user has not."""
+        defaults = []
+        if "base_url" not in self.extension:
+            defaults.append("base_url")
+        if not self.inputs.options.memory_bytes and "memory" not in self.extension:
+            defaults.append("limits.memory_bytes")
+        return tuple(defaults)
 
     def build_project(self) -> ComposeProject:
         compose_context = self.compose_context
@@ -413,8 +431,7 @@ class _ProjectReader:
             compose_directory=compose_context.directory,
             data=tuple(self.mounts.data.values()),
             guarded=self.inputs.from_catalog and self.inputs.previous is not None,
-            defaults=("base_url",) * ("base_url" not in extension)
-            + ("limits.memory_bytes",) * (not requested.memory_bytes and "memory" not in extension),
+            defaults=self._list_defaults(),
         )
         requests = [*compose_context.requests, *request_privileges(plan)]
         for image in self.images:
@@ -444,17 +461,19 @@ class _ProjectReader:
         ports = self.ports.ports
         written = [
             msgspec.json.encode(self.containers),
-            *(one for one in self.mounts.files.values() if isinstance(one, bytes)),
+            *(content for content in self.mounts.files.values() if isinstance(content, bytes)),
         ]
         raw = (extension.get("protocol") or (ports[0].protocol if ports else "http")) != "http"
         if ports and ports[0].protocol != "udp":
             ports = (replace(ports[0], protocol="tcp" if raw else "http"), *ports[1:])
-        starts_s = sum(one.healthcheck.start_period_s for one in self.containers if one.healthcheck)
+        starts_s = sum(
+            container.healthcheck.start_period_s for container in self.containers if container.healthcheck
+        )
         # Pages served on one of the app's ports may send requests to its other ports.
         further = [
-            f"http://{one.published or one.number}.{self.name}.localhost"
-            for one in ports[1:]
-            if one.protocol == "http"
+            f"http://{port.published or port.number}.{self.name}.localhost"
+            for port in ports[1:]
+            if port.protocol == "http"
         ]
         return Specification(
             name=self.name,
@@ -471,7 +490,7 @@ class _ProjectReader:
                 path=requested.health_path or "", start_period_s=START_PERIOD_S + starts_s
             ),
             stop_grace_s=max(
-                parse_seconds(one.get("stop_grace_period"), 10.0) for one in self.services.values()
+                parse_seconds(service.get("stop_grace_period"), 10.0) for service in self.services.values()
             ),
             request_timeout_s=self._read_request_timeout(),
             drain_timeout_s=self._read_seconds("drain_timeout_s", DRAIN_TIMEOUT_S),
@@ -501,10 +520,18 @@ class _ProjectReader:
             with self.compose_context.collect_errors(f"{EXTENSION_KEY}.jobs.{name}"):
                 try:
                     rest = {key: value for key, value in raw.items() if key != "container"}
-                    one = msgspec.convert(rest, JobSettings, strict=False)
-                    command = split_command(one.command) if isinstance(one.command, str) else one.command
+                    settings = msgspec.convert(rest, JobSettings, strict=False)
+                    command = (
+                        split_command(settings.command)
+                        if isinstance(settings.command, str)
+                        else settings.command
+                    )
                     job = JobSpec(
-                        one.schedule, command, one.time_zone, one.timeout_s, as_text(raw["container"])
+                        settings.schedule,
+                        command,
+                        settings.time_zone,
+                        settings.timeout_s,
+                        as_text(raw["container"]),
                     )
                     if SECRET_PLACEHOLDER.search(" ".join((*command, job.schedule, job.time_zone))):
                         raise ComposeValueError(
@@ -539,19 +566,19 @@ class _ProjectReader:
                 )
         if internet is None:
             internet = EGRESS_USE in uses
-        return (*(one for one in uses if one != EGRESS_USE), *([EGRESS_USE] if internet else ()))
+        return (*(use for use in uses if use != EGRESS_USE), *([EGRESS_USE] if internet else ()))
 
     def _compute_limits(self) -> ResourceLimits:
         inputs = self.inputs
-        each = [one.limits for one in self.containers]
-        unbounded = sum(not one.memory_bytes for one in each)
+        container_limits = [container.limits for container in self.containers]
+        unbounded = sum(not limits.memory_bytes for limits in container_limits)
         guessed = (unbounded + bool(unbounded)) * DEFAULT_CONTAINER_MEMORY_BYTES
-        memory = sum(one.memory_bytes for one in each) + guessed * (
+        memory = sum(limits.memory_bytes for limits in container_limits) + guessed * (
             2 if inputs.max_node_memory_bytes >= 4 * guessed else 1
         )
         previous = inputs.previous if inputs.keeps_estimate("limits.memory_bytes") else None
-        if unbounded and previous and len(previous.containers) == len(each):
-            memory = max(previous.limits.memory_bytes, *(one.memory_bytes for one in each))
+        if unbounded and previous and len(previous.containers) == len(container_limits):
+            memory = max(previous.limits.memory_bytes, *(limits.memory_bytes for limits in container_limits))
         elif memory // 2 <= inputs.max_node_memory_bytes < memory:
             # Limits are worst cases, and the containers rarely all reach them at once.
             memory = inputs.max_node_memory_bytes
@@ -566,8 +593,8 @@ class _ProjectReader:
     def _read_replicas(self) -> int:
         """Return the number of replicas of the whole pod, or 0 if the file does not specify one."""
         wanted = {
-            name: parse_int(as_mapping(one.get("deploy")).get("replicas", one.get("scale")))
-            for name, one in self.services.items()
+            name: parse_int(as_mapping(service.get("deploy")).get("replicas", service.get("scale")))
+            for name, service in self.services.items()
         }
         replicas = 0 if self.mounts.volumes else min(wanted.values())
         for name, count in wanted.items():
@@ -606,22 +633,22 @@ def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iter
     context = image.context
     recipe = image.dockerfile
     names = [recipe] if isinstance(recipe, Path) else DOCKERFILE_NAMES[::-1]
-    if not _COPY_ALL.search(recipe if isinstance(recipe, str) else read(*(context / one for one in names))):
+    if not _COPY_ALL.search(recipe if isinstance(recipe, str) else read(*(context / name for name in names))):
         return
     lines = read(context / ".containerignore", context / ".dockerignore").splitlines()
-    ignored = [one.strip().removeprefix("**/").removeprefix("./").strip("/") for one in lines]
-    ignored = [one.removesuffix("/**").removesuffix("/*") for one in ignored]
-    for one in data:
-        if one.path and context in one.path.parents and has_entries(one.path):
-            inner = one.path.relative_to(context)
+    ignored = [line.strip().removeprefix("**/").removeprefix("./").strip("/") for line in lines]
+    ignored = [pattern.removesuffix("/**").removesuffix("/*") for pattern in ignored]
+    for local_data in data:
+        if local_data.path and context in local_data.path.parents and has_entries(local_data.path):
+            inner = local_data.path.relative_to(context)
             if not any(
                 fnmatch(part.as_posix(), rule) for part in (inner, *inner.parents[:-1]) for rule in ignored
             ):
                 text = (
-                    f"let the build copy {one.name} into an image that every member can read (to prevent "
-                    f"that, add {inner.as_posix()} to .dockerignore)"
+                    f"let the build copy {local_data.name} into an image that every member can read (to "
+                    f"prevent that, add {inner.as_posix()} to .dockerignore)"
                 )
-                yield GrantRequest(f"read:{one.name}", text)
+                yield GrantRequest(f"read:{local_data.name}", text)
 
 
 @contextmanager
@@ -644,14 +671,16 @@ def stage_project(
         left_out = write_content(project, directory)
         warnings = _stage_images(project, directory, report, list_image_platforms(group))
         warnings += [
-            f"{one} looks private and was not uploaded. Mount it as a single file to upload it as a secret."
-            if one.is_file()
-            else f"{one} was not uploaded, although it is in a mounted directory."
-            for one in left_out
+            f"{path} looks private and was not uploaded. Mount it as a single file to upload it as a secret."
+            if path.is_file()
+            else f"{path} was not uploaded, although it is in a mounted directory."
+            for path in left_out
         ]
         plan = project.plan
         if app := plan.options.app:
-            digests = [one for image in project.images.values() for one in list_short_digests(image.name)]
+            digests = [
+                digest for image in project.images.values() for digest in list_short_digests(image.name)
+            ]
             app = replace(app, images=tuple(dict.fromkeys(digests))[:APP_DIGESTS_MAX])
             plan = replace(plan, options=replace(plan.options, app=app))
         platforms = find_image_platforms(directory / place for place in project.images).entries
@@ -666,7 +695,7 @@ def stage_project(
 def list_short_digests(image: str) -> list[str]:
     """Return the entries of `AppOrigin.images` for the engine's image of that name. This blocks."""
     digests = engine.list_image_digests(image)[: APP_DIGESTS_MAX // PROGRAMS_MAX]
-    return [one[:SHORT_DIGEST_CHARACTERS] for one in digests]
+    return [digest[:SHORT_DIGEST_CHARACTERS] for digest in digests]
 
 
 def _stage_images(
@@ -692,7 +721,7 @@ def _stage_images(
                 else:
                     warnings += build_variants(name, target, platforms, build)
         available = find_image_platforms([target]).entries
-        platforms = [one for one in platforms if one in available] or platforms
+        platforms = [platform for platform in platforms if platform in available] or platforms
     return warnings
 
 
@@ -735,7 +764,7 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
         CollaError: `unreadable` if a file cannot be copied.
     """
     left_out: list[Path] = []
-    data = {one.path for one in project.plan.data if one.path and one.path.is_dir()}
+    data = {data.path for data in project.plan.data if data.path and data.path.is_dir()}
 
     def is_private(place: str, root: Path, relative: str) -> bool:
         path = root / relative
@@ -758,11 +787,13 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
             if isinstance(what, bytes):
                 (directory / place).write_bytes(what)
             elif what.is_dir():
-                for one in copy_tree(what, directory / place, partial(is_private, place, what), shutil.copy2):
-                    if one.kind == "link":  # Storing the files refuses it if it leads outside.
-                        (directory / place / one.path).symlink_to(one.location.readlink())
+                for entry in copy_tree(
+                    what, directory / place, partial(is_private, place, what), shutil.copy2
+                ):
+                    if entry.kind == "link":  # Storing the files refuses it if it leads outside.
+                        (directory / place / entry.path).symlink_to(entry.location.readlink())
                     else:
-                        left_out.append(one.location)
+                        left_out.append(entry.location)
             else:
                 shutil.copy(what, directory / place)
         except (OSError, CollaError) as error:
@@ -777,13 +808,14 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
 def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specification:
     """Return the specification with the images' digest, `VOLUME`s, and exposed port if the file has none."""
     specification = project.plan.specification
-    containers = {one.name: one for one in specification.containers}
+    containers = {container.name: container for container in specification.containers}
     if len(containers) == 1:
         image = read_pinned_reference(directory / specification.containers[0].image_dir)
         specification = replace(specification, image=image)
     if any(
-        set(read_image_volumes(directory / one.image_dir)) - {mount.target for mount in one.mounts}
-        for one in containers.values()
+        set(read_image_volumes(directory / container.image_dir))
+        - {mount.target for mount in container.mounts}
+        for container in containers.values()
     ):
         specification = replace(
             specification, volume=build_volume_spec(project.plan.volume_settings, CONTAINER, directory)
@@ -795,7 +827,7 @@ def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specifica
         for name in project.containers_by_rank
         for port in sorted(
             read_exposed_ports(directory / containers[name].image_dir),
-            key=lambda one: (one in NON_HTTP_PORTS, one not in COMMON_HTTP_PORTS),
+            key=lambda number: (number in NON_HTTP_PORTS, number not in COMMON_HTTP_PORTS),
         )
         # A database next to an app stays unpublished.
         if port not in NON_HTTP_PORTS or len(containers) == 1

@@ -129,7 +129,8 @@ class ComposeVariables:
                     if use[4] in ("-", ":-"):
                         defaults.setdefault(use[3], line[use.end() : _find_closing_brace(line, use.end())])
         self.coolify |= any(
-            ADDRESS_VARIABLE.fullmatch(one) or GENERATED_VARIABLE.fullmatch(one) for one in users
+            ADDRESS_VARIABLE.fullmatch(variable) or GENERATED_VARIABLE.fullmatch(variable)
+            for variable in users
         )
         if self.coolify:
             # In Coolify, all services share one table of variables, which holds every service's defaults and
@@ -141,7 +142,7 @@ class ComposeVariables:
             }
         for name, using in users.items():
             inside = len(using) > 1 or any(
-                DATABASE_IMAGE.search(str(services[one].get("image"))) for one in using
+                DATABASE_IMAGE.search(str(services[container].get("image"))) for container in using
             )
             if name not in defaults and (
                 _APP_SECRET_KEY.fullmatch(name) or (inside and _PASSWORD.fullmatch(name))
@@ -422,5 +423,7 @@ def _sign_jwt(role: str, key: str) -> str:
 
     now_s = int(time.time())
     claims = {"iss": "supabase", "iat": now_s, "exp": now_s + TOKEN_TTL_S, "role": role}
-    signed = b".".join(part(json.dumps(one).encode()) for one in ({"typ": "JWT", "alg": "HS256"}, claims))
+    signed = b".".join(
+        part(json.dumps(section).encode()) for section in ({"typ": "JWT", "alg": "HS256"}, claims)
+    )
     return (signed + b"." + part(hmac.digest(key.encode(), signed, "sha256"))).decode()
