@@ -36,8 +36,10 @@ UNUSED_S: Final = 1.0
 STALLED_MAX: Final = 128
 """A stalled download holds about 3 MB, most of it in the receive buffer of its QUIC stream."""
 BULK_BYTES: Final = 16 << 10
-BULK_STALL_S, SMALL_STALL_S = 1.0, 15.0
-"""How long at least `BULK_BYTES`, or fewer, may wait before their slot counts as stalled.
+BULK_STALL_S = 1.0
+"""How long at least `BULK_BYTES` may wait before their slot counts as stalled."""
+SMALL_STALL_S = 15.0
+"""How long fewer than `BULK_BYTES` may wait before their slot counts as stalled.
 
 Small messages get longer, because they also wait when a busy node sends an event to thousands of clients.
 """
@@ -48,8 +50,11 @@ RESERVED_FILES: Final = 512
 """The file descriptors that no pool may count on, because the node needs them for its own storage."""
 CAPACITY_MIN: Final = 16
 
-MEMBERS, PUBLIC, SERVICES, UNIDENTIFIED = "members", "public", "services", "unidentified"
-"""The first elements of share paths, one for each level of trust."""
+# The first elements of share paths, one for each level of trust.
+MEMBERS = "members"
+PUBLIC = "public"
+SERVICES = "services"
+UNIDENTIFIED = "unidentified"
 
 
 def fit_to_file_limit(slots: int, divisor: int) -> int:
@@ -145,7 +150,8 @@ class PoolSlot:
         else:
             self._pool.root.remove(self.share, self)
             self._leaf = self._pool.root.add(share, self)
-        self.share, self.progressed_at = share, self._pool.clock()
+        self.share = share
+        self.progressed_at = self._pool.clock()
         self._pool.unused.pop(self, None)
         if unused:
             self._pool.unused[self] = self.progressed_at
@@ -155,7 +161,8 @@ class PoolSlot:
         self._bytes += size_bytes
         if self._bytes < PROGRESS_BYTES or self._leaf is None:
             return False
-        self._bytes, self.progressed_at = 0, self._pool.clock()
+        self._bytes = 0
+        self.progressed_at = self._pool.clock()
         self._leaf.slots[self] = self._leaf.slots.pop(self)
         return True
 
@@ -240,7 +247,8 @@ class FairPool:
 
     def _sweep(self) -> None:
         try:
-            now, stalled = self.clock(), _Share()
+            now = self.clock()
+            stalled = _Share()
             for slot in self.waiting:
                 if min(slot.stall_deadlines.values()) <= now:
                     stalled.add(slot.share, slot)

@@ -64,7 +64,7 @@ def measure_work(pid: int) -> tuple[float, int, bool]:
         # Only Linux tells a runnable process from a waiting one.
         is_runnable = psutil.LINUX and process.status() == psutil.STATUS_RUNNING
         family = [process, *process.children()]
-        cpu_s = sum(sum(one.cpu_times()[:4]) for one in family)
+        cpu_s = sum(sum(process.cpu_times()[:4]) for process in family)
         disk_bytes = process.io_counters().read_bytes if hasattr(process, "io_counters") else 0
     except psutil.Error:
         return 0.0, 0, False

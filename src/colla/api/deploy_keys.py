@@ -167,7 +167,9 @@ def _decode_text(text: str, prefix: str, kind: type[T]) -> T | None:
 
 def format_service_kind(specification: SignedSpecification) -> str:
     """Return a service's environment, followed by ` (Compose)` if the service is a pod."""
-    return specification.environment + " (Compose)" * bool(specification.containers)
+    if specification.containers:
+        return specification.environment + " (Compose)"
+    return specification.environment
 
 
 def format_credential(credential: DeployCredential) -> str:

@@ -75,7 +75,7 @@ def is_node_directory(path: Path) -> bool:
 def has_stored_data(directory: Path) -> bool:
     """Return whether a group directory or an archived one holds volumes, objects or others' backups."""
     patterns = (f"{VOLUMES_NAME}/*", "objects/held/*", f"{HOSTED_BACKUPS_NAME}/*/repository")
-    return any(any(directory.glob(one)) for one in patterns)
+    return any(any(directory.glob(pattern)) for pattern in patterns)
 
 
 def list_archives(base: Path) -> list[Path]:

@@ -87,7 +87,9 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     @property
     def status(self) -> str:
         """`active`, `starting` or `inactive`."""
-        return "starting" if self.is_starting else "active" if self.active else "inactive"
+        if self.is_starting:
+            return "starting"
+        return "active" if self.active else "inactive"
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):

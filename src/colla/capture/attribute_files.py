@@ -119,7 +119,9 @@ def decode_records(content: bytes) -> dict[bytes, PathAttributes]:
         document = json.loads(content)
         if document["format_version"] != ATTRIBUTES_VERSION:
             raise OSError("its attribute files were written by another version of colla")
-        return {path.encode(*_ENCODING): _decode_record(one) for path, one in document["paths"].items()}
+        return {
+            path.encode(*_ENCODING): _decode_record(encoded) for path, encoded in document["paths"].items()
+        }
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return {}
 

@@ -65,7 +65,7 @@ class AttributeRestorer:
         self._tree = tree
         self._ledger = ledger
         self._prepare = prepare
-        self._records = {path: one for path, one in read_records(tree).items() if not is_metadata(path)}
+        self._records = {path: record for path, record in read_records(tree).items() if not is_metadata(path)}
         self._is_current = CURRENT_MARKER in ledger.entries
         """If not, the volume is new or its program has deleted the marker, and the disk may be newer."""
         self._changed_files: set[bytes] = set()

@@ -235,7 +235,7 @@ class AttributeTracker:
             content = b"" if name == CURRENT_MARKER else encode_records(self._files[name])
             entry, *pages = list_file_changes(name, content)
             assert isinstance(entry, FileEntry)
-            hashes = bytearray().join(hash_block(one.data) for one in pages if isinstance(one, PageWrite))
+            hashes = bytearray().join(hash_block(page.data) for page in pages if isinstance(page, PageWrite))
             if known is not None and (known.entry.size, known.hashes) == (entry.size, hashes):
                 continue
             if fits(entry):

@@ -28,8 +28,10 @@ POLL_S: Final = 0.25
 SLICE_S: Final = 0.05
 """How long one step may keep a flush barrier waiting, except while it sends a single file."""
 MESSAGE_BYTES: Final = 2 * BLOCK_BYTES
-ROUND_BYTES, ROUND_PATHS = 4 << 20, 128
-"""How much is pre-copied before it enters a batch."""
+ROUND_BYTES = 4 << 20
+"""How many bytes are pre-copied before they enter a batch."""
+ROUND_PATHS = 128
+"""How many paths are pre-copied before they enter a batch."""
 NO_ROOM_RETRY_S: Final = 30.0
 
 

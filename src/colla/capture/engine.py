@@ -347,7 +347,7 @@ class CaptureEngine(abc.ABC):
     def _scan_directory(self, path: bytes) -> list[tuple[bytes, int]]:
         with self._tree.open(path, os.O_DIRECTORY) as directory:
             children = {*self._tree.list_directory(path), *self._ledger.children.get(path, ())}
-            return [(each, SUSPECT) for each in children if not self._is_unchanged_file(each, directory)]
+            return [(child, SUSPECT) for child in children if not self._is_unchanged_file(child, directory)]
 
     def _is_unchanged_file(self, path: bytes, directory: int) -> bool:
         """Return whether a scan can skip a child of the open `directory`. This is its fast path."""

@@ -45,12 +45,15 @@ SQLITE_MAGIC: Final = b"SQLite format 3\0"
 RACY_WINDOW_NS: Final = 100_000_000
 """File timestamps are coarse, so a file modified this recently may change again without a new timestamp."""
 
-METADATA, OPEN, SUSPECT, WRITTEN = 1, 2, 3, 4
-"""Suspicion levels: how likely it is that a path has changed.
-
-`METADATA`: trust the file's stamp even if its ctime has changed. `OPEN`: trust its stamp. `SUSPECT`: trust it
-unless it was racy, and rescan a directory. `WRITTEN`: read the file.
-"""
+# Suspicion levels: how likely it is that a path has changed.
+METADATA = 1
+"""Trust the file's stamp even if its ctime has changed."""
+OPEN = 2
+"""Trust the file's stamp."""
+SUSPECT = 3
+"""Trust the file's stamp unless it was racy, and rescan a directory."""
+WRITTEN = 4
+"""Read the file."""
 
 UNKNOWN_HASH: Final = bytes(HASH_BYTES)
 """A block hash that matches no content."""
@@ -115,7 +118,9 @@ def find_data_blocks(file: int, size: int, offset: int = 0) -> list[range]:
                 break
             if error.errno != errno.EINVAL:
                 raise
-            start, end = offset, count_blocks(size)  # The file system does not report holes.
+            # The file system does not report holes.
+            start = offset
+            end = count_blocks(size)
         ranges.append(range(start // BLOCK_BYTES, end))
         offset = end * BLOCK_BYTES
     return ranges
@@ -153,10 +158,8 @@ class FileTree:
         directory = os.dup(self._root)
         try:
             for step in above:
-                outer, directory = (
-                    directory,
-                    os.open(step, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory),
-                )
+                outer = directory
+                directory = os.open(step, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=outer)
                 os.close(outer)
             yield directory, name or b"."
         finally:
@@ -338,7 +341,7 @@ class VolumeScope:
         self.directories = [os.fsencode(directory) for directory in directories]
         self._prefixes = tuple(directory + b"/" for directory in (*self.directories, METADATA_DIR))
         names = [directory.split(b"/") for directory in self.directories]
-        self.mount_paths = {b"/".join(each[:count]) for each in names for count in range(1, len(each) + 1)}
+        self.mount_paths = {b"/".join(parts[:count]) for parts in names for count in range(1, len(parts) + 1)}
         """The persistent directories and their ancestors.
 
         They may be mount points, so they are never replaced.
@@ -442,7 +445,7 @@ class CaptureLedger:
         """Return a followed entry that this inode had at the last consistency point, under any path."""
         entries = (self.entries[path] for path in self.paths_by_inode.get(inode, ()))
         return next(
-            (one for one in entries if one.delta and one.batch < self._batch), self.earlier.get(inode)
+            (entry for entry in entries if entry.delta and entry.batch < self._batch), self.earlier.get(inode)
         )
 
     def put(self, ledger_entry: LedgerEntry) -> None:
@@ -451,7 +454,8 @@ class CaptureLedger:
         """
         path = ledger_entry.entry.path
         self._forget(path)
-        self.entries[path], ledger_entry.batch = ledger_entry, self._batch
+        self.entries[path] = ledger_entry
+        ledger_entry.batch = self._batch
         self.children.setdefault(parent_path(path), set()).add(path)
         self.size_bytes += ledger_entry.entry.size
         self.listed_bytes += measure_listed_bytes(ledger_entry.entry)
@@ -474,7 +478,9 @@ class CaptureLedger:
     def find_verified(self, stamp: FileStamp) -> LedgerEntry | None:
         """Return an entry with this stamp that was verified at the last consistency point, under any path."""
         entries = (self.entries[path] for path in self.paths_by_inode.get(stamp[0], ()))
-        return next((one for one in entries if one.verified and one.stamp == stamp), self.replaced.get(stamp))
+        return next(
+            (entry for entry in entries if entry.verified and entry.stamp == stamp), self.replaced.get(stamp)
+        )
 
     def drop(self, path: bytes) -> None:
         """Forget a file path and everything below it in this in-memory index.
@@ -493,7 +499,9 @@ class CaptureLedger:
         The volume's root (the empty path) is always a directory.
         """
         ledger_entry = self.entries.get(path)
-        return ledger_entry.entry.kind if ledger_entry else None if path else DIRECTORY
+        if ledger_entry:
+            return ledger_entry.entry.kind
+        return None if path else DIRECTORY
 
     def _forget(self, path: bytes) -> None:
         if (old := self.entries.pop(path, None)) is None:

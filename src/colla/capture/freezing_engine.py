@@ -113,7 +113,9 @@ class FreezingEngine(CaptureEngine):
 
     def _send_changes(self, *, is_precopy: bool) -> None:
         """Compare each path that has an event, or that may have changed without one (mmap, direct I/O)."""
-        self._is_precopying, self._listed_ns, before = is_precopy, time.time_ns(), self._open_inodes
+        self._is_precopying = is_precopy
+        self._listed_ns = time.time_ns()
+        before = self._open_inodes
         self._open_inodes = dict(json.loads(self._call_supervisor("open")))
         for inode, suspicion in (*before.items(), *self._open_inodes.items()):
             for path in (b"",) if inode == ANY_INODE else self._ledger.paths_by_inode.get(inode, ()):

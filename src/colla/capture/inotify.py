@@ -100,13 +100,12 @@ class InotifyWatcher:
                 self._directories.pop(number, None)
             elif length and (directory := self._directories.get(number)) is not None:
                 name = events[at - length : at].rstrip(b"\0")
-                suspicion = (
-                    WRITTEN
-                    if mask & (IN_MODIFY | IN_NAMES)
-                    else SUSPECT
-                    if mask & IN_CLOSE_WRITE
-                    else METADATA
-                )
+                if mask & (IN_MODIFY | IN_NAMES):
+                    suspicion = WRITTEN
+                elif mask & IN_CLOSE_WRITE:
+                    suspicion = SUSPECT
+                else:
+                    suspicion = METADATA
                 yield directory + b"/" + name if directory else name, suspicion
 
 

@@ -18,7 +18,10 @@ from typing import Any
 
 ABI_MIN = 6
 """The oldest usable Landlock ABI. Version 6 (Linux 6.12) scopes signals and abstract sockets; 4 added TCP."""
-CREATE, ADD_RULE, RESTRICT = 444, 445, 446  # These system call numbers are the same on every architecture.
+# These system call numbers are the same on every architecture.
+CREATE = 444
+ADD_RULE = 445
+RESTRICT = 446
 VERSION_FLAG = 1
 BENEATH = 1
 PORT = 2

@@ -250,7 +250,7 @@ class VolumeMaterializer:
             The deployed paths that were not installed because the program has changed them.
         """
         # A failover in `available` mode or a restore can bring back a state from the middle of the import.
-        if any(one.startswith(IMPORT_MARKER_PREFIX) for one in self.ledger.children.get(METADATA_DIR, ())):
+        if any(name.startswith(IMPORT_MARKER_PREFIX) for name in self.ledger.children.get(METADATA_DIR, ())):
             raise OSError("it has only a part of the data that was moved in; restore a later snapshot")
         for path, known in self.ledger.entries.items():
             if (

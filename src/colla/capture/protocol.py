@@ -80,8 +80,10 @@ SCRUB_BLOCKS: Final = 16
 """How many blocks one `ScrubRequest` covers. A flush barrier may have to wait while they are read."""
 LINGER_S: Final = 2.0
 HEARTBEAT_INTERVAL_S: Final = 2.0
-FILE, DIRECTORY, SYMLINK = 0, 1, 2
-"""The kinds of entries. Sockets, pipes and devices are not captured. See also `attribute_files`."""
+# The kinds of entries. Sockets, pipes and devices are not captured. See also `attribute_files`.
+FILE = 0
+DIRECTORY = 1
+SYMLINK = 2
 METADATA_DIR: Final = b".colla"
 IMPORT_MARKER_PREFIX: Final = METADATA_DIR + b"/importing-"
 """A state of a volume that has a file with this prefix holds only a part of an initial import."""
@@ -556,12 +558,14 @@ def locate_hash(block: int) -> slice:
     return slice(block * HASH_BYTES, (block + 1) * HASH_BYTES)
 
 
-def find_differing_blocks(one: bytes | bytearray, other: bytes | bytearray, blocks: range) -> Iterator[int]:
+def find_differing_blocks(
+    hashes: bytes | bytearray, other: bytes | bytearray, blocks: range
+) -> Iterator[int]:
     """Yield those of `blocks` whose hashes differ between two lists. Long equal runs cost little."""
     for first in blocks[::COMPARED_BLOCKS]:
         end = min(blocks.stop, first + COMPARED_BLOCKS)
-        if one[first * HASH_BYTES : end * HASH_BYTES] != other[first * HASH_BYTES : end * HASH_BYTES]:
-            yield from (at for at in range(first, end) if one[locate_hash(at)] != other[locate_hash(at)])
+        if hashes[first * HASH_BYTES : end * HASH_BYTES] != other[first * HASH_BYTES : end * HASH_BYTES]:
+            yield from (at for at in range(first, end) if hashes[locate_hash(at)] != other[locate_hash(at)])
 
 
 def measure_listed_bytes(entry: FileEntry) -> int:

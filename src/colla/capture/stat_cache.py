@@ -39,8 +39,10 @@ ANY_BOOT: Final = "any"
 RECORD: Final = struct.Struct("<QQqq")
 """A file's stamp. Its hashes follow. The records lie between the boot's ID and their own SHA-256."""
 CACHE_BYTES_MAX: Final = INVENTORY_BYTES_MAX + (ENTRIES_MAX + 4) * RECORD.size
-COARSE_WINDOW_NS, COARSE_STEP_NS = 2_000_000_000, 10_000_000
-"""A ctime that is a multiple of the step may come from a file system whose clock ticks every two seconds."""
+COARSE_WINDOW_NS = 2_000_000_000
+"""The time between two ticks of a file system with a coarse clock."""
+COARSE_STEP_NS = 10_000_000
+"""A ctime that is a multiple of this may come from a file system with a coarse clock."""
 VOLUME_BYTES_MIN: Final = 32 << 20
 """The stamps of a smaller volume are neither verified nor stored, because it is quickly read."""
 UNSAVED_BYTES_MAX: Final = 8 << 20
@@ -260,7 +262,9 @@ class StatCacheWriter:
         began_s = time.monotonic()
         try:
             sync_file_system(self._tree)
-            write_stat_cache(self._tree, boot, ((one.stamp, one.hashes) for one in verified if one.stamp))
+            write_stat_cache(
+                self._tree, boot, ((entry.stamp, entry.hashes) for entry in verified if entry.stamp)
+            )
             self.error = ""
         except Exception as error:  # This may run in a thread. The volume's status shows `error`.
             self.error = str(error) or type(error).__name__

@@ -128,8 +128,12 @@ class TrackedEngine(CaptureEngine):
         self._mapped: set[int] = set()
         """The inodes that the server has reported as mapped since the last consistency point."""
         self._still_mapped: set[int] = set()
-        self._refusal, self._refused_s, self._refused_bytes_max = "", 0.0, 0
-        """The last limit that made a system call fail, when it did, and the size limit at that time."""
+        self._refusal = ""
+        """The last limit that made a system call fail."""
+        self._refused_s = 0.0
+        """When that system call failed."""
+        self._refused_bytes_max = 0
+        """The size limit at that time."""
         self._correction_due_s = 0.0
         self.pause_s = 0.0
         """How long the last freeze took."""
@@ -258,11 +262,9 @@ class TrackedEngine(CaptureEngine):
         self._still_mapped = changes.mapped
         self._mapped |= changes.mapped
         for refusal in changes.refusals:
-            self._refusal, self._refused_s, self._refused_bytes_max = (
-                refusal,
-                time.monotonic(),
-                self.bytes_max,
-            )
+            self._refusal = refusal
+            self._refused_s = time.monotonic()
+            self._refused_bytes_max = self.bytes_max
         for inode, fields in changes.deltas.items():
             paths = ledger.paths_by_inode.get(inode, ())
             delta = FileDelta(*fields)

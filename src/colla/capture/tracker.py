@@ -37,8 +37,9 @@ DEPTH_MAX: Final = 256
 """The most components in a path. Recursive tools, including Python's, fail at about 1,000."""
 LENGTH_BYTES_MAX: Final = 512 << 30
 """The longest file. Its block hashes take half of an inventory, even if it is one hole."""
-PATH_TOO_LONG, FILE_TOO_LARGE = "path", "length"
-"""The limits for which the server refuses a system call, apart from the fields of `VolumeUsage`."""
+# The limits for which the server refuses a system call, apart from the fields of `VolumeUsage`.
+PATH_TOO_LONG = "path"
+FILE_TOO_LARGE = "length"
 
 
 class FileDelta(NamedTuple):

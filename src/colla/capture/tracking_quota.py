@@ -32,8 +32,10 @@ PROGRAM_LISTED_BYTES_MAX: Final = LISTED_BYTES_MAX - (1 << 20)
 MARGIN_DIVISOR: Final = 64
 """This part of the size limit is left for colla's own files, like the margins of the two limits above."""
 DISK_ENTRIES_MAX: Final = 900_000
-UNMEASURED_BYTES_MAX, UNMEASURED_ENTRIES_MAX = 64 << 20, 50_000
+UNMEASURED_BYTES_MAX = 64 << 20
 """The disk use at the start is measured only after this much growth, so that it delays no failover."""
+UNMEASURED_ENTRIES_MAX = 50_000
+"""Like `UNMEASURED_BYTES_MAX`, for growth in the number of entries."""
 SECTOR_BYTES: Final = 512
 NO_LIMIT: Final = 1 << 62
 
@@ -57,7 +59,7 @@ class VolumeUsage(NamedTuple):
 
     def plus(self, other: Sequence[int], factor: int = 1) -> VolumeUsage:
         """Return these amounts plus `factor` times the `other` ones."""
-        return VolumeUsage(*[one + factor * more for one, more in zip(self, other, strict=True)])
+        return VolumeUsage(*[amount + factor * more for amount, more in zip(self, other, strict=True)])
 
 
 NOTHING: Final = VolumeUsage()

@@ -49,8 +49,10 @@ from .tracking_fs import (
 )
 from .tracking_quota import VolumeQuotaError
 
-EPOCH_BYTES_MAX, EPOCH_PATHS_MAX = 16 << 20, 1024
-"""How much may change in one epoch before requests wait."""
+EPOCH_BYTES_MAX = 16 << 20
+"""How many bytes may change in one epoch before requests wait."""
+EPOCH_PATHS_MAX = 1024
+"""How many paths may change in one epoch before requests wait."""
 PARKED_S_MAX: Final = 1.0
 SEND_TIMEOUT_S: Final = 10.0
 """A sidecar that does not read its reply for this long is disconnected."""
@@ -162,7 +164,8 @@ class TrackingServer:
         reply = b""
         if (handler := self._handlers.get(code)) is not None:
             try:
-                failure, reply = 0, handler(files.nodes[node_id or ROOT_ID], body) or b""
+                reply = handler(files.nodes[node_id or ROOT_ID], body) or b""
+                failure = 0
             except OSError as error:
                 failure = error.errno or errno.EIO
                 if isinstance(error, VolumeQuotaError):

@@ -51,7 +51,7 @@ async def add_subscription(
             added = await client.add_alert(
                 AlertAddRequest(text, name, tuple(via or ()), any_node, mine, heartbeat)
             )
-    ready = ", ".join(one.node for one in added.senders if one.state == "ready") or "none yet"
+    ready = ", ".join(sender.node for sender in added.senders if sender.state == "ready") or "none yet"
     context.out.print_result(
         added, f"Subscribed {added.name}. Senders: {ready}. Try it with `colla alert test {added.name}`."
     )
@@ -61,17 +61,23 @@ async def add_subscription(
 def _print_warnings(context: CommandContext, subscription: AlertSubscriptionInfo) -> None:
     if context.out.json:
         return
-    for one in subscription.senders:
-        if one.reason:
-            verb = "cannot send" if one.state == "failing" else "does not send"
-            context.out.warn(f"{one.node} {verb} to {subscription.name}: {one.reason}.")
+    for sender in subscription.senders:
+        if sender.reason:
+            verb = "cannot send" if sender.state == "failing" else "does not send"
+            context.out.warn(f"{sender.node} {verb} to {subscription.name}: {sender.reason}.")
     context.out.warn(*subscription.findings)
 
 
+def _format_scope(subscription: AlertSubscriptionInfo) -> str:
+    if subscription.heartbeat:
+        return "-"
+    return "yours" if subscription.mine else "the group"
+
+
 def _format_state(subscription: AlertSubscriptionInfo) -> str:
-    if not any(one.state == "ready" for one in subscription.senders):
-        return "failing" if any(one.state == "failing" for one in subscription.senders) else "no sender"
-    firing = sum(one.is_firing for one in subscription.alerts)
+    if not any(sender.state == "ready" for sender in subscription.senders):
+        return "failing" if any(sender.state == "failing" for sender in subscription.senders) else "no sender"
+    firing = sum(alert.is_firing for alert in subscription.alerts)
     return f"{firing} firing" if firing else "ok"
 
 
@@ -88,19 +94,26 @@ async def list_subscriptions(context: CommandContext) -> None:
     context.out.print_rows(
         subscriptions,
         ("NAME", "KIND", "ABOUT", "SENDERS", "STATUS"),
-        lambda one: (
-            one.name,
-            one.kind,
-            "-" if one.heartbeat else "yours" if one.mine else "the group",
-            ", ".join(s.node if s.state == "ready" else f"{s.node} ({s.state})" for s in one.senders),
-            _format_state(one),
+        lambda subscription: (
+            subscription.name,
+            subscription.kind,
+            _format_scope(subscription),
+            ", ".join(
+                s.node if s.state == "ready" else f"{s.node} ({s.state})" for s in subscription.senders
+            ),
+            _format_state(subscription),
         ),
     )
-    firing = {alert.title: alert for one in subscriptions for alert in one.alerts if alert.is_firing}
+    firing = {
+        alert.title: alert
+        for subscription in subscriptions
+        for alert in subscription.alerts
+        if alert.is_firing
+    }
     for alert in () if context.out.json else firing.values():
         context.out.warn(f"{alert.title} (reported {format_time(alert.sent_s)}).")
-    for one in subscriptions:
-        _print_warnings(context, one)
+    for subscription in subscriptions:
+        _print_warnings(context, subscription)
 
 
 async def remove_subscription(
@@ -128,17 +141,19 @@ async def send_test(
         colla alert test ntfy --via attic
     """
     async with context.open_client() as client:
-        names = [name] if name else [one.name for one in await client.list_alerts()]
+        names = [name] if name else [subscription.name for subscription in await client.list_alerts()]
         if not names:
             raise CollaError("not_found", "You have no subscriptions.", "Add one with `colla alert add URL`.")
         with context.out.show_progress("Sending"):
-            results = [await client.test_alert(one, via) for one in names]
+            results = [await client.test_alert(subscription_name, via) for subscription_name in names]
     for result in results:
         for attempt in result.attempts:
             if attempt.error:
                 context.out.warn(f"{attempt.node} failed to send to {result.name}: {attempt.error}.")
-    failed = [one.name for one in results if not one.delivered]
-    sent = [f"{one.attempts[-1].node} sent a test to {one.name}." for one in results if one.delivered]
+    failed = [result.name for result in results if not result.delivered]
+    sent = [
+        f"{result.attempts[-1].node} sent a test to {result.name}." for result in results if result.delivered
+    ]
     if sent or context.out.json:
         context.out.print_result(results, " ".join(sent))
     if failed:

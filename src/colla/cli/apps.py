@@ -124,7 +124,7 @@ def _show_app(context: CommandContext, app: str, source: str) -> None:
     lines = [("app", found.name), ("description", found.slogan), ("documentation", found.documentation)]
     lines += [("unsupported", item) for item in found.unsupported] or [
         ("category", found.category),
-        ("images", format_list(found.images, "none; it needs no container engine" * found.starter)),
+        ("images", format_list(found.images, "none; it needs no container engine" if found.starter else "")),
         ("memory", f"{format_size(found.memory_bytes)} (estimated; change it with --memory)"),
         ("volumes", format_list(found.volumes, "only those that its images declare")),
         ("generated secrets", format_list(found.generated)),
@@ -281,9 +281,9 @@ async def _select_services(context: CommandContext, names: list[str]) -> list[Se
             return [await client.get_service(name) for name in dict.fromkeys(names)]
         member = (await client.get_node()).member_name
         return [
-            one
-            for one in await client.list_services()
-            if one.origins.app and one.active and one.owner == member
+            service
+            for service in await client.list_services()
+            if service.origins.app and service.active and service.owner == member
         ]
 
 
@@ -298,7 +298,9 @@ async def _find_upgrade(
         origin = require_upgradable(service, (await client.get_node()).member_name)
         values = await client.get_secret_values(service.name)
         secrets = {
-            one.name: values.get(one.name) for one in await client.list_secrets(service.name) if one.is_set
+            secret.name: values.get(secret.name)
+            for secret in await client.list_secrets(service.name)
+            if secret.is_set
         }
         group = list_group_platforms(await client.list_nodes(), "container")
     with context.out.show_progress(f"{service.name}: looking for a newer version") as progress:
@@ -333,10 +335,10 @@ async def manage_catalogs(
         store.remove(source)
         context.out.print_result({"source": source}, f"Removed the catalog {source}.")
         return
-    if not (sources := [source] if source else [one.source for one in store.list_catalogs()]):
+    if not (sources := [source] if source else [catalog.source for catalog in store.list_catalogs()]):
         context.out.note("You have added no catalog. Add one with `colla app catalog coolify`.")
-    for one in sources:
-        _add_catalog(context, one)
+    for catalog_source in sources:
+        _add_catalog(context, catalog_source)
 
 
 def _add_catalog(context: CommandContext, source: str) -> None:

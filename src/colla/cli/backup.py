@@ -16,6 +16,7 @@ from colla.api.backups import (
     BACKUP_INTERVAL_S_MAX,
     BACKUP_INTERVAL_S_MIN,
     BackupEnableRequest,
+    BackupInfo,
     BackupListRequest,
     BackupRepository,
     BackupRestoreRequest,
@@ -163,10 +164,18 @@ async def run_backup(context: CommandContext, name: ServiceArgument) -> None:
     )
 
 
+def _format_verification(backup: BackupInfo) -> str:
+    if backup.is_damaged:
+        return "damaged"
+    return format_time(backup.verified_s) if backup.verified_s else "unknown"
+
+
 def _format_state(schedule: BackupScheduleInfo) -> str:
     if schedule.running_on:
         return f"running on {schedule.running_on}"
-    return "problem" if schedule.error or schedule.findings else "ok" if schedule.last_backup_s else "waiting"
+    if schedule.error or schedule.findings:
+        return "problem"
+    return "ok" if schedule.last_backup_s else "waiting"
 
 
 async def list_backups(
@@ -188,21 +197,21 @@ async def list_backups(
     if name or address or key_file:
         source = _select_source(context, name, address, key_file)
         async with context.open_client() as client:
-            for one in () if address else await client.list_backup_schedules():
-                if one.service == name:
-                    _warn_about_schedule(context, one)
+            for schedule in () if address else await client.list_backup_schedules():
+                if schedule.service == name:
+                    _warn_about_schedule(context, schedule)
             backups = await client.list_backups(source)
         if not backups:
             context.out.note("There are no backups yet.")
         context.out.print_rows(
             backups,
             ("BACKUP", "SERVICE", "NUMBER", "CREATED", "VERIFIED"),
-            lambda one: (
-                one.id[:ID_CHARS],
-                one.service,
-                str(one.sequence),
-                format_time(one.at_s),
-                "damaged" if one.is_damaged else format_time(one.verified_s) if one.verified_s else "unknown",
+            lambda backup: (
+                backup.id[:ID_CHARS],
+                backup.service,
+                str(backup.sequence),
+                format_time(backup.at_s),
+                _format_verification(backup),
             ),
         )
         return
@@ -215,18 +224,20 @@ async def list_backups(
     context.out.print_rows(
         schedules,
         ("SERVICE", "REPOSITORY", "EVERY", "LAST BACKUP", "VERIFIED", "DATA READ", "STATUS"),
-        lambda one: (
-            one.service,
-            one.repository or "-",
-            format_duration(one.interval_s) if one.interval_s else "-",
-            f"{format_time(one.last_backup_s)} on {one.last_node}" if one.last_backup_s else "never",
-            format_time(one.last_verified_s) if one.last_verified_s else "never",
-            format_time(one.last_check_s) if one.last_check_s else "never",
-            _format_state(one),
+        lambda schedule: (
+            schedule.service,
+            schedule.repository or "-",
+            format_duration(schedule.interval_s) if schedule.interval_s else "-",
+            f"{format_time(schedule.last_backup_s)} on {schedule.last_node}"
+            if schedule.last_backup_s
+            else "never",
+            format_time(schedule.last_verified_s) if schedule.last_verified_s else "never",
+            format_time(schedule.last_check_s) if schedule.last_check_s else "never",
+            _format_state(schedule),
         ),
     )
-    for one in schedules:
-        _warn_about_schedule(context, one)
+    for schedule in schedules:
+        _warn_about_schedule(context, schedule)
 
 
 def _warn_about_schedule(context: CommandContext, schedule: BackupScheduleInfo) -> None:
@@ -326,12 +337,12 @@ async def manage_hosted_repositories(
     context.out.print_rows(
         found,
         ("MEMBER", "ID", "SIZE", "OF THAT DELETED", "LAST BACKUP", "DIRECTORY"),
-        lambda one: (
-            one.member if one.is_member else f"{one.member} (former)",
-            shorten_id(one.member_id),
-            format_size(one.size_bytes),
-            format_size(one.deleted_bytes),
-            format_time(one.last_backup_s) if one.last_backup_s else "none",
-            one.path,
+        lambda repository: (
+            repository.member if repository.is_member else f"{repository.member} (former)",
+            shorten_id(repository.member_id),
+            format_size(repository.size_bytes),
+            format_size(repository.deleted_bytes),
+            format_time(repository.last_backup_s) if repository.last_backup_s else "none",
+            repository.path,
         ),
     )

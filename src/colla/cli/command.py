@@ -112,7 +112,7 @@ class WrappedHelpCommand(TyperCommand):
 
         The error for a missing option or argument says what it is, and shows an example.
         """
-        takes_command = any(one.metavar == "COMMAND" and one.nargs == -1 for one in self.params)
+        takes_command = any(param.metavar == "COMMAND" and param.nargs == -1 for param in self.params)
         if takes_command and self.name in COMMANDS_WITH_ARGUMENTS:
             args = self._separate_command(args)
         try:
@@ -128,7 +128,9 @@ class WrappedHelpCommand(TyperCommand):
 
     def _separate_command(self, args: list[str]) -> list[str]:
         """Put `--` before the word after SERVICE, so that later options are its own, as in `docker run`."""
-        with_value = [name for one in self.params if not getattr(one, "is_flag", True) for name in one.opts]
+        with_value = [
+            name for param in self.params if not getattr(param, "is_flag", True) for name in param.opts
+        ]
         words = iter(enumerate(args))
         has_service = False
         for at, word in words:
@@ -154,7 +156,7 @@ class CommandGroup(TyperGroup):
         """Return the command that `args` name. If there is none, fail with those that the user may mean."""
         is_unknown = args[0] not in self.commands and not ctx.resilient_parsing
         if is_unknown and (found := guess_commands(ctx.command_path.split()[1:], args)):
-            choices = " or ".join(f"`colla {one}`" for one in found)
+            choices = " or ".join(f"`colla {guess}`" for guess in found)
             ctx.fail(f"No such command {args[0]!r}. Did you mean {choices}?")
         return super().resolve_command(ctx, args)
 
@@ -299,11 +301,10 @@ STALL_TIMEOUT_S = 10.0
 
 
 FAILURE_CHECK_INTERVAL_S = 0.25
-REFUSAL_GRACE_S, ENVIRONMENT_START_GRACE_S = 3.0, 15.0
-"""How long all nodes must refuse a replica before the rollout fails.
-
-The second, longer value applies while an environment may still be starting or capacity figures may be stale.
-"""
+REFUSAL_GRACE_S = 3.0
+"""How long all nodes must refuse a replica before the rollout fails."""
+ENVIRONMENT_START_GRACE_S = 15.0
+"""Replaces `REFUSAL_GRACE_S` while an environment may still be starting or capacity figures may be stale."""
 RESTART_BACKOFF_MAX_S = 65.0
 """A failure of up to this age may be the reason why a node is still backing off."""
 STALE_REFUSALS = ("no_memory", "no_disk", "replicas_max", "no_volume_replica", "environment_missing")
@@ -409,7 +410,9 @@ class RolloutMonitor:
         if phase.state != "failed":
             return phase
         why = await self._explain()
-        if why is not None and (failures := [one for one in why.failures if one.version == phase.version]):
+        if why is not None and (
+            failures := [failure for failure in why.failures if failure.version == phase.version]
+        ):
             raise self._build_start_error(failures[0], why)
         text = f"{self._report.name}: version {phase.version} was not released. {phase.reason}"
         raise CollaError("does_not_start", text, f"Run `colla logs {self._report.name}` for its output.")
@@ -426,7 +429,9 @@ class RolloutMonitor:
         from colla.project.diagnosis import no_capacity_error
 
         await self._client.check_placement(PlacementCheckRequest(self._report.specification))
-        if refused_s >= ENVIRONMENT_START_GRACE_S or not any(one.code in STALE_REFUSALS for one in why.nodes):
+        if refused_s >= ENVIRONMENT_START_GRACE_S or not any(
+            refusal.code in STALE_REFUSALS for refusal in why.nodes
+        ):
             raise no_capacity_error(self._report.specification, why.nodes)
 
     def _build_start_error(self, failure: ReplicaFailureInfo, why: WhyResponse) -> CollaError:

@@ -58,7 +58,7 @@ async def prepare_compose_project(
         project = read_compose(path, inputs)
     project.check_required_variables()
     _print_project_summary(context, project)
-    if project.generated and any(one.volume for one in found.present):
+    if project.generated and any(local_data.volume for local_data in found.present):
         context.out.warn(
             "A database that is copied keeps its old password. If a generated secret stands for one, give "
             "the old value with --env NAME=VALUE."

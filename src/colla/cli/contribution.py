@@ -601,8 +601,8 @@ def _parse_gateway(text: str | None) -> str | None:
 def _parse_https_ports(text: str | None) -> tuple[int, ...] | msgspec.UnsetType | None:
     if text is None or text == "auto":
         return None if text is None else msgspec.UNSET
-    ports = tuple(int(one) if one.isdecimal() and len(one) <= 5 else 0 for one in text.split(","))
-    if len(ports) != 2 or ports[0] == ports[1] or not all(0 < one < 65536 for one in ports):
+    ports = tuple(int(part) if part.isdecimal() and len(part) <= 5 else 0 for part in text.split(","))
+    if len(ports) != 2 or ports[0] == ports[1] or not all(0 < port < 65536 for port in ports):
         raise typer.BadParameter(
             f"{text!r} must be two different ports, such as 8080,8443, or auto", param_hint="--https-ports"
         )
@@ -615,7 +615,7 @@ def _parse_trusted_proxies(
     listed = _parse_addresses(options.trusted_proxies, check_trusted_proxy, "--trusted-proxy")
     if options.behind_proxy is None:
         return listed
-    others = [one for one in (current if listed is None else listed or ()) if one not in LOCAL_PROXIES]
+    others = [proxy for proxy in (current if listed is None else listed or ()) if proxy not in LOCAL_PROXIES]
     return (*(LOCAL_PROXIES if options.behind_proxy else ()), *others) or msgspec.UNSET
 
 
@@ -626,7 +626,7 @@ def _parse_addresses(
     if texts is None or NONE in texts:
         return None if texts is None else msgspec.UNSET
     try:
-        return tuple(dict.fromkeys(check(one.strip()) for text in texts for one in text.split(",")))
+        return tuple(dict.fromkeys(check(address.strip()) for text in texts for address in text.split(",")))
     except CollaError as error:
         raise typer.BadParameter(f"{error.message} {error.hint}", param_hint=option) from None
 
@@ -668,7 +668,9 @@ def _merge_labels(current: tuple[tuple[str, str], ...], changes: list[str]) -> t
 
 
 def _parse_member_list(names: list[str] | None) -> tuple[str, ...] | None:
-    return None if names is None else () if NONE in names else tuple(names)
+    if names is None:
+        return None
+    return () if NONE in names else tuple(names)
 
 
 def _parse_label_list(texts: list[str] | None, option: str) -> tuple[tuple[str, str], ...] | None:
@@ -731,7 +733,7 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("forwarding", _describe_forwarding(contribution)),
         ("voting", "yes" if contribution.is_voting else "no"),
         ("address", contribution.address or "detected automatically"),
-        ("status", "paused" if contribution.paused else "draining" if contribution.draining else "active"),
+        ("status", _describe_status(contribution)),
     ]
 
 
@@ -750,10 +752,10 @@ def report_contribution_changes(out: CommandOutput, before: Contribution, after:
     old_lists = _list_entries(before)
     new_lists = _list_entries(after)
     for field, entries in old_lists.items():
-        removed = [one for one in entries if one not in new_lists[field]]
+        removed = [entry for entry in entries if entry not in new_lists[field]]
         # An empty list of allowed entries allows all.
         if removed and (new_lists[field] or field not in ("allowed_members", "allowed_labels")):
-            edits = ",".join(f"+{one}" for one in removed)
+            edits = ",".join(f"+{entry}" for entry in removed)
             undo = {
                 "environments": f" To undo that, run `colla node contribute --environments {edits}`.",
                 "agents": f" To undo that, run `colla node contribute --agents {edits}`.",
@@ -778,7 +780,7 @@ def _warn_about_gateway(out: CommandOutput, contribution: Contribution) -> None:
         contribution.trusted_proxies or contribution.vpn_addresses
     ):
         out.note("If a reverse proxy such as Caddy or nginx forwards to this gateway, add --behind-proxy.")
-    own = {one.address for entries in psutil.net_if_addrs().values() for one in entries}
+    own = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
     for address in contribution.vpn_addresses or ():
         if address not in own:
             out.warn(f"This computer does not have the address {address} now. It is used once the VPN is up.")
@@ -792,8 +794,8 @@ def _list_entries(contribution: Contribution) -> dict[str, Sequence[str]]:
         "VPN_addresses": contribution.vpn_addresses or (),
         "allowed_members": contribution.allowed_members,
         "denied_members": contribution.denied_members,
-        "allowed_labels": ["=".join(one) for one in contribution.allowed_labels],
-        "denied_labels": ["=".join(one) for one in contribution.denied_labels],
+        "allowed_labels": ["=".join(label) for label in contribution.allowed_labels],
+        "denied_labels": ["=".join(label) for label in contribution.denied_labels],
     }
 
 
@@ -801,6 +803,12 @@ def _describe_egress(contribution: Contribution) -> str:
     if not contribution.allows_egress:
         return "no"
     return "yes, including port 25" if contribution.port_25 is True else "yes, except port 25"
+
+
+def _describe_status(contribution: Contribution) -> str:
+    if contribution.paused:
+        return "paused"
+    return "draining" if contribution.draining else "active"
 
 
 def _describe_https(contribution: Contribution) -> str:

@@ -400,7 +400,9 @@ async def _deploy_path(
     name = read_service_name(path, options)
     requests = list(request_name(name, options.name or derive_name(path)))
     if before is None:  # The project creates the service, so it may also update it later.
-        options = msgspec.structs.replace(options, grants=(*options.grants, *(one.name for one in requests)))
+        options = msgspec.structs.replace(
+            options, grants=(*options.grants, *(request.name for request in requests))
+        )
     require_grants(name, requests, options.grants)
     plan = plan_redeploy(path, options, before)
     for text in plan.warnings:
@@ -566,7 +568,11 @@ async def deploy_starter_app(
         if before is not None and before.owner != (await client.get_node()).member_name:
             before = None  # The deploy creates another service, which must not get this one's settings.
         plan = plan_starter_app(app, options, before)
-        stored = [one.name for one in await client.list_secrets(before.name) if one.is_set] if before else []
+        stored = (
+            [secret.name for secret in await client.list_secrets(before.name) if secret.is_set]
+            if before
+            else []
+        )
         await _deploy_project(context, client, plan, wait_s, generate_secrets(plan, stored) | secrets)
 
 
@@ -577,12 +583,14 @@ def _print_changes(
     if options.unset and not change.changes and before is not None and before.origins.source:
         earlier = (
             *before.origins.flags,
-            *(one for one in OWN_RECORD_SETTINGS if getattr(before.origins, one) == FLAG),
+            *(setting for setting in OWN_RECORD_SETTINGS if getattr(before.origins, setting) == FLAG),
         )
         if not set(options.unset) & set(earlier):
             context.out.warn("--unset had no effect, because no earlier deploy had that option.")
-    for one in change.changes:
-        context.out.note_verbatim(f"  {one.setting}: {one.values or one.action}")
+    for setting_change in change.changes:
+        context.out.note_verbatim(
+            f"  {setting_change.setting}: {setting_change.values or setting_change.action}"
+        )
     if kept := sorted({*change.kept, *map(format_setting, options.recalled)}):
         hint = "" if kept == ["volume"] else " They override the project's files until you --unset them."
         context.out.note(f"Kept from earlier deploys: {', '.join(kept)}.{hint}")
@@ -705,13 +713,14 @@ async def wait_until_ready(
     watched_s = time.monotonic() + watch_s
     # The new replicas may be those of a restored version, so only the release phase can tell.
     unfinished = await poll_until(
-        monitor.fetch_unfinished_phase, lambda one: one is None, wait_s * bool(running)
+        monitor.fetch_unfinished_phase, lambda phase: phase is None, wait_s if running else 0.0
     )
     if running == 0 or unfinished is not None:
         waited_s = monitor.extend_timeout(wait_s)
+        subject = "new replica" if old_replicas else "replica"
         raise CollaError(
             "timeout",
-            f"No {'new ' * bool(old_replicas)}replica of {report.name} is ready after {waited_s:.0f} s.",
+            f"No {subject} of {report.name} is ready after {waited_s:.0f} s.",
             f"The group keeps trying. Run `colla why {report.name}` or `colla logs {report.name}` "
             "for details.",
         )
@@ -763,7 +772,7 @@ async def _watch_startup(
 
 async def _warn_about_failing_workers(context: CommandContext, client: Client, report: ServiceInfo) -> None:
     """Warn about each worker that has already exited in a current replica, and show its last lines."""
-    replicas = {one.replica for one in report.locations}
+    replicas = {location.replica for location in report.locations}
     lines = [line.text async for line in client.stream_logs(report.name, 1000) if line.replica in replicas]
     for name in report.specification.workers:
         own = [line.removeprefix(f"{name} | ") for line in lines if line.startswith(f"{name} | ")]

@@ -86,13 +86,13 @@ async def list_keys(context: CommandContext, service: ServiceArgument) -> None:
         ("NAME", "ID", "STATUS", "CREATED", "DEPLOYED THE CURRENT VERSION"),
         [
             (
-                one.name,
-                one.id,
-                "revoked" if one.revoked else "valid",
-                format_time(one.created_at_s),
-                format_time(one.deployed_at_s) if one.deployed_at_s else "–",
+                key.name,
+                key.id,
+                "revoked" if key.revoked else "valid",
+                format_time(key.created_at_s),
+                format_time(key.deployed_at_s) if key.deployed_at_s else "–",
             )
-            for one in keys
+            for key in keys
         ],
     )
 
@@ -118,7 +118,7 @@ async def revoke_key(
 def check_key_options(options: DeployOptions, *, has_secrets: bool) -> None:
     """Raise `CollaError` (`bad_usage`) if `colla deploy` has an option that a deploy key cannot apply."""
     others = {"name": options.name, "inactive": not options.activate, "unset": options.unset}
-    given = [format_setting(one).partition(".")[0] for one in options.list_flags()]
+    given = [format_setting(flag).partition(".")[0] for flag in options.list_flags()]
     given += [name for name, value in (others | {"secrets": has_secrets}).items() if value]
     if given:
         raise CollaError(
@@ -223,7 +223,7 @@ async def _wait_for_rollout(
             if is_restored:
                 state = await poll_until(
                     lambda: client.fetch_state(rollout=True),
-                    lambda one: bool(one.ready or one.blocker),
+                    lambda polled: bool(polled.ready or polled.blocker),
                     max(0.0, started_s + wait_s - now_s),
                     ROLLOUT_POLL_S,
                 )

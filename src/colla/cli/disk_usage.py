@@ -65,10 +65,10 @@ async def show_disk_usage(context: CommandContext) -> None:
     ):
         rows += _measure_group(meter, directory, await _fetch_service_names(directory))
         repository = engine_images.get_node_repository(directory / paths.CONTAINER_RUNTIME_NAME)
-        rows += _sum_images(directory.name, [one for one in images if one.repository == repository])
+        rows += _sum_images(directory.name, [image for image in images if image.repository == repository])
     if context.group is None:
         builds = engine_images.get_build_repository()
-        rows += _sum_images("", [one for one in images if one.repository.startswith(builds)])
+        rows += _sum_images("", [image for image in images if image.repository.startswith(builds)])
         rows += _measure_shared(meter, context.home)
     for path in meter.unreadable[:1]:
         context.out.warn(f"Some files are not included, because {path} cannot be read.")

@@ -99,7 +99,9 @@ async def doctor(context: CommandContext, verbose: VerboseOption = False) -> Non
 
 
 def _show_failed_checks(context: CommandContext, checks: list[Finding]) -> None:
-    failed = sorted((one for one in checks if one.status != "ok"), key=lambda one: one.status != "problem")
+    failed = sorted(
+        (check for check in checks if check.status != "ok"), key=lambda check: check.status != "problem"
+    )
     if failed:
         context.out.print_checks(failed)
     passed = format_count(len(checks) - len(failed), "other check" if failed else "check")

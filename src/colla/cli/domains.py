@@ -114,14 +114,14 @@ async def add_domain(
     (name,) = check_domains([name])
     dns_options = (dns, dns_server, dns_user, dns_name, _read_dns_secret() if dns in PROVIDER_KINDS else "")
     async with context.open_client() as client:
-        is_new = all(one.name != name for one in await client.list_domains())
+        is_new = all(domain.name != name for domain in await client.list_domains())
         chosen = tuple(
             gateways or (await _choose_gateways(context, client) if is_new and not behind_proxy else ())
         )
         response = await client.add_domain(
             DomainAddRequest(name, chosen, tuple(removed_gateways or ()), owner, acme_directory, *dns_options)
         )
-        names = format_list([one.node_name for one in response.domain.gateways], "none")
+        names = format_list([gateway.node_name for gateway in response.domain.gateways], "none")
         text = (
             f"{'Added' if is_new else 'Updated'} {name}. Its gateways, which can read its traffic: {names}."
         )
@@ -142,17 +142,17 @@ def _read_dns_secret() -> str:
 
 async def _choose_gateways(context: CommandContext, client: Client) -> list[str]:
     nodes = await client.list_nodes()
-    willing = [one.name for one in nodes if one.https]
+    willing = [node.name for node in nodes if node.https]
     question = f"{format_list(willing)} can serve HTTPS. A gateway reads all traffic of the domain. Use them?"
     if len(willing) > GATEWAYS_MAX or (willing and not context.out.ask_yes_no(question, default=True)):
         hint = f"Choose up to {GATEWAYS_MAX} of {format_list(willing)} with --gateway."
         raise CollaError("bad_domain", "The domain was not added, because its gateways are undecided.", hint)
-    return willing or [one.name for one in nodes if one.me]
+    return willing or [node.name for node in nodes if node.me]
 
 
 async def _offer_consent(context: CommandContext, client: Client, domain: DomainInfo) -> None:
     node = await client.get_node()
-    if node.contribution.allows_https or all(one.node_name != node.name for one in domain.gateways):
+    if node.contribution.allows_https or all(gateway.node_name != node.name for gateway in domain.gateways):
         return
     question = "Open ports 80 and 443 of this computer to the Internet, also on your router?"
     if context.out.ask_yes_no(question, default=False):
@@ -169,9 +169,9 @@ async def _run_checks(context: CommandContext, client: Client, name: str) -> Seq
     shown: set[str] = set()
 
     def is_final(checks: Sequence[Finding]) -> bool:
-        waiting = [one.code for one in checks if one.status == "waiting"]
+        waiting = [check.code for check in checks if check.status == "waiting"]
         # The records to add are known only when all gateways have found their addresses.
-        if not waiting or ("gateways" not in waiting and any(one.status == "problem" for one in checks)):
+        if not waiting or ("gateways" not in waiting and any(check.status == "problem" for check in checks)):
             return True
         if waiting[0] not in shown:
             context.out.note(f"Waiting for the {waiting[0]}.")
@@ -184,11 +184,11 @@ async def _run_checks(context: CommandContext, client: Client, name: str) -> Seq
 def _find_missing_step(name: str, checks: Sequence[Finding]) -> CollaError | None:
     """Return the first problem as an error, or a timeout if something is still in progress, or None."""
     again = f"Then run `colla domain check {name}`."
-    if first := next((one for one in checks if one.status == "problem"), None):
+    if first := next((check for check in checks if check.status == "problem"), None):
         # Nothing may follow a record or a shell command, which the user copies.
         hint = f"{first.advice} {again}" if first.advice.endswith(".") else first.advice
         return CollaError("problems", f"{name} needs another step. {first.text}", hint)
-    if first := next((one for one in checks if one.status == "waiting"), None):
+    if first := next((check for check in checks if check.status == "waiting"), None):
         return CollaError("timeout", f"{name} is not ready yet. {first.text}", f"Wait a little. {again}")
     return None
 
@@ -232,7 +232,7 @@ async def list_domains(context: CommandContext) -> None:
 
 
 def _format_row(domain: DomainInfo) -> tuple[str, ...]:
-    gateways = format_list([f"{one.node_name} ({one.status})" for one in domain.gateways])
+    gateways = format_list([f"{gateway.node_name} ({gateway.status})" for gateway in domain.gateways])
     hosts = format_list([f"{host} ({service})" for host, service in (domain.hosts | domain.ports).items()])
     return domain.name, domain.owner, domain.dns, gateways, hosts
 

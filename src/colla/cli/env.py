@@ -95,7 +95,7 @@ async def list_variables(context: CommandContext, service: ServiceArgument) -> N
     async with context.open_client() as client:
         variables = await client.list_variables(service)
         secrets = {}
-        if any(POD_SECRET_PREFIX in one.value for one in variables):
+        if any(POD_SECRET_PREFIX in variable.value for variable in variables):
             try:
                 secrets = await client.get_secret_values(service)
             except CollaError as error:
@@ -105,8 +105,11 @@ async def list_variables(context: CommandContext, service: ServiceArgument) -> N
         context.out.print_json(variables)
         return
     shown = {name: value for name, value in secrets.items() if name.startswith(POD_SECRET_PREFIX)}
-    columns = 4 if any(one.container for one in variables) else 3
-    rows = [(one.name, substitute_secrets(one.value, shown), one.source, one.container) for one in variables]
+    columns = 4 if any(variable.container for variable in variables) else 3
+    rows = [
+        (variable.name, substitute_secrets(variable.value, shown), variable.source, variable.container)
+        for variable in variables
+    ]
     context.out.print_table(
         ("NAME", "VALUE", "SOURCE", "CONTAINER")[:columns], [row[:columns] for row in rows]
     )

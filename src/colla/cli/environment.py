@@ -166,13 +166,12 @@ def make_paths_absolute(arguments: Sequence[str]) -> tuple[str, ...]:
 
 
 def _format_row(report: EnvironmentSummary) -> tuple[str, ...]:
-    readiness = (
-        "yes"
-        if report.attached
-        else f"no: {report.error or 'starting'}"
-        if report.contributed
-        else "not contributed"
-    )
+    if report.attached:
+        readiness = "yes"
+    elif report.contributed:
+        readiness = f"no: {report.error or 'starting'}"
+    else:
+        readiness = "not contributed"
     return (
         report.kind,
         report.version or "–",

@@ -55,11 +55,11 @@ async def deploy_with_grants(
         try:
             return await deploy(replace(options, grants=grants, project=path))
         except GrantRequiredError as error:
-            if any(one.name in grants for one in error.requests):
+            if any(request.name in grants for request in error.requests):
                 raise  # Repeating the deploy would not help.
             if new := await list_new_requests(error, find_service):
                 _confirm(context, GrantRequiredError(error.service, new))
-            grants = (*grants, *(one.name for one in error.requests))
+            grants = (*grants, *(request.name for request in error.requests))
 
 
 def _has_terminal() -> bool:
@@ -78,7 +78,9 @@ def _confirm(context: CommandContext, error: GrantRequiredError) -> None:
 def remember_grants(context: CommandContext, options: DeployOptions, service_id: str) -> None:
     """Store the local grants of a deploy that has just written the service with this hexadecimal ID."""
     # A fetched repository is in a temporary directory, whose name another user could take later.
-    grants = [one for one in dict.fromkeys(options.grants) if is_local(one) and TEMPORARY_PREFIX not in one]
+    grants = [
+        grant for grant in dict.fromkeys(options.grants) if is_local(grant) and TEMPORARY_PREFIX not in grant
+    ]
     if options.project is None:
         return
     file = _find_grants_file(context, options.project, options)
@@ -100,7 +102,9 @@ async def _recall_grants(context: CommandContext, path: Path, options: DeployOpt
     # The last field is empty, or else incomplete after a crash.
     fields = os.fsdecode(file.read_bytes()).split("\0")[:-1]
     async with context.open_client() as client:
-        return fields[1:] if any([one.id] == fields[:1] for one in await client.list_services()) else []
+        return (
+            fields[1:] if any([service.id] == fields[:1] for service in await client.list_services()) else []
+        )
 
 
 def _find_grants_file(context: CommandContext, path: Path, options: DeployOptions) -> Path:

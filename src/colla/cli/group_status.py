@@ -17,8 +17,12 @@ from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 
-FAILURE_QUERIES_MAX, FAILURE_QUERY_TIMEOUT_S, RECENT_FAILURE_S = 32, 1.0, 3600.0
-"""`status` queries at most this many services, with this timeout, for failures up to this age."""
+FAILURE_QUERIES_MAX = 32
+"""`status` queries at most this many services for failures."""
+FAILURE_QUERY_TIMEOUT_S = 1.0
+"""The timeout of each of those queries."""
+RECENT_FAILURE_S = 3600.0
+"""The age up to which `status` reports a failure."""
 
 
 async def status(context: CommandContext) -> None:
@@ -34,7 +38,7 @@ async def status(context: CommandContext) -> None:
         report = await client.get_status()
         failures, health = await asyncio.gather(_find_recent_failures(client, report), client.get_health())
     health = msgspec.structs.replace(health, causes=(*health.causes, *failures))
-    down = [one.service for one in health.services if one.level == "down"]
+    down = [service.service for service in health.services if service.level == "down"]
     if context.out.json:
         context.out.print_json(msgspec.structs.replace(report, health=health))
     else:
@@ -81,23 +85,24 @@ async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> 
 
 def _show_status(context: CommandContext, report: GroupStatusResponse, health: HealthResponse) -> None:
     out = context.out
-    nodes = [one for one in report.nodes if one.status != "left"]
-    online = sum(one.status == "online" for one in nodes)
+    nodes = [node for node in report.nodes if node.status != "left"]
+    online = sum(node.status == "online" for node in nodes)
     by_status: dict[str, list[str]] = {}
-    for one in report.nodes:
-        by_status.setdefault(format_node_status(one), []).append(one.name)
+    for node_report in report.nodes:
+        by_status.setdefault(format_node_status(node_report), []).append(node_report.name)
     unusual = "; ".join(f"{key}: {format_list(names)}" for key, names in by_status.items() if key != "online")
+    remark = f" ({unusual})" if unusual else ""
     out.print_text(
         f"{report.node.group_name}: {online} of {format_count(len(nodes), 'node')} online"
-        f"{f' ({unusual})' * bool(unusual)}. This node is {report.node.name}."
+        f"{remark}. This node is {report.node.name}."
     )
     if health.services:
-        urls = {one.name: one.url or "–" for one in report.services}
+        urls = {service.name: service.url or "–" for service in report.services}
         rows = [
-            (one.service, one.text.lower(), "–", urls.get(one.service, ""))
-            if one.level in ("starting", "down", "inactive")
-            else (one.service, "running", one.text.lower(), urls.get(one.service, ""))
-            for one in health.services
+            (service.service, service.text.lower(), "–", urls.get(service.service, ""))
+            if service.level in ("starting", "down", "inactive")
+            else (service.service, "running", service.text.lower(), urls.get(service.service, ""))
+            for service in health.services
         ]
         out.print_table(("SERVICE", "STATUS", "SAFETY", "URL"), rows)
     for cause in health.causes:
@@ -137,4 +142,6 @@ def format_node_status(node: NodeSummary) -> str:
     """
     if node.status != "online":
         return "incompatible" if node.incompatibility else node.status
-    return "paused" if node.paused else "draining" if node.draining else "online"
+    if node.paused:
+        return "paused"
+    return "draining" if node.draining else "online"

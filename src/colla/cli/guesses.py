@@ -30,13 +30,13 @@ def guess_commands(group: list[str], words: list[str]) -> list[str]:
     """Return the commands that a user may mean by `words`, which name none in the command group `group`."""
     word = words[0]
     prefix = " ".join(group)
-    verbs = [word, *(one for line in SYNONYMS if word in line.split() for one in line.split())]
+    verbs = [word, *(synonym for line in SYNONYMS if word in line.split() for synonym in line.split())]
     # In `colla delete node attic`, the noun follows the verb.
-    nouns = [prefix] if group else [*(one.removesuffix("s") for one in words[1:2]), ""]
+    nouns = [prefix] if group else [*(noun.removesuffix("s") for noun in words[1:2]), ""]
     candidates = [f"{noun} {verb}".strip() for noun in nouns for verb in verbs]
     if prefix in SERVICE_NOUNS:
-        candidates += [one for one in verbs if one in SERVICE_COMMANDS]
+        candidates += [verb for verb in verbs if verb in SERVICE_COMMANDS]
     candidates += [word, f"{word.removesuffix('s')} ls", f"node {word} ls"]
-    if found := next((one for one in candidates if one in COMMANDS), None):
+    if found := next((candidate for candidate in candidates if candidate in COMMANDS), None):
         return [found]
     return [path for path in COMMANDS if path.split()[-1] in verbs and path.startswith(prefix)][:GUESSES_MAX]

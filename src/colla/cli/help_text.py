@@ -35,8 +35,11 @@ def format_help(command: Any, context: Any) -> str:
             sections.setdefault("Arguments", []).append((format_argument(item), item.help or ""))
     if len(options := sections.get("Options", [])) > FEW_OPTIONS_MAX + 1:  # One of them is --help.
         shown = set(command.epilog.split())
-        common = [one for one in options if shown.intersection(one[0].replace(",", "").split())]
-        parts = {"Common options": common, "More options": [one for one in options if one not in common]}
+        common = [option for option in options if shown.intersection(option[0].replace(",", "").split())]
+        parts = {
+            "Common options": common,
+            "More options": [option for option in options if option not in common],
+        }
         sections = {
             title: entries
             for key, all_entries in sections.items()

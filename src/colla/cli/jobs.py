@@ -104,13 +104,13 @@ async def list_jobs(
     context.out.print_rows(
         found.jobs,
         ("JOB", "SCHEDULE", "TIME ZONE", "NEXT RUN", "LAST RUN", "COMMAND"),
-        lambda one: (
-            one.name,
-            one.job.schedule,
-            one.job.time_zone,
-            format_time(one.next_s) if one.next_s else "–",
-            one.runs[0].state if one.runs else "–",
-            shlex.join(one.job.command),
+        lambda report: (
+            report.name,
+            report.job.schedule,
+            report.job.time_zone,
+            format_time(report.next_s) if report.next_s else "–",
+            report.runs[0].state if report.runs else "–",
+            shlex.join(report.job.command),
         ),
     )
     if not found.jobs:
@@ -185,7 +185,7 @@ def _show_history(context: CommandContext, found: JobListResponse, name: str) ->
                 format_duration(max(0.0, run.finished_s - run.started_s)) if run.finished_s else "–",
                 _format_result(run),
             )
-            for job, run in sorted(runs, key=lambda one: one[1].started_s or one[1].scheduled_s)
+            for job, run in sorted(runs, key=lambda job_run: job_run[1].started_s or job_run[1].scheduled_s)
         ],
     )
     _print_problems(context, found)
@@ -219,7 +219,7 @@ async def _wait_for_result(client: Client, service: str, name: str, run_id: str)
     waited_s = 0.0
     while True:
         job = _find_job(await client.list_jobs(service), name)
-        run = next((one for one in job.runs if one.id == run_id), None)
+        run = next((candidate for candidate in job.runs if candidate.id == run_id), None)
         if run is not None and run.state != "running":
             return run
         if (waited_s := waited_s + RESULT_POLL_S) > job.job.timeout_s + RESULT_SLACK_S:

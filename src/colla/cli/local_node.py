@@ -92,7 +92,8 @@ async def down(
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S), context.open_client() as client:
                 node = await client.get_node()
-                name, process = node.name, identify_node(directory, node.pid)
+                process = identify_node(directory, node.pid)
+                name = node.name
                 slow_notice.cancel()
                 if not keep_replicas:
                     await warn_about_absence(context, client)
@@ -122,7 +123,10 @@ async def _wait_for_handover(context: CommandContext, progress: StatusLine) -> N
         async with context.open_client() as client:
             try:
                 await follow_last_writes(
-                    context, client, progress, lambda node: not any(one.is_primary for one in node.volumes)
+                    context,
+                    client,
+                    progress,
+                    lambda node: not any(volume.is_primary for volume in node.volumes),
                 )
             except asyncio.CancelledError:
                 context.out.note("no longer waiting for the last writes")
@@ -168,7 +172,7 @@ async def follow_last_writes(
         async with asyncio.timeout(STOP_TIMEOUT_S):
             node = await client.get_node()
         now_s = time.monotonic()
-        sending = [one.service for one in node.volumes if one.state == "sending"]
+        sending = [volume.service for volume in node.volumes if volume.state == "sending"]
         if is_done(node) or (now_s >= until_s and not sending):
             return node
         if sending:
@@ -185,11 +189,15 @@ async def follow_last_writes(
 
 
 def _list_unsent_writes(node: LocalNodeInfo) -> list[Finding]:
-    return [unsent_writes_warning(one.service, node.name) for one in node.volumes if one.state == "unsent"]
+    return [
+        unsent_writes_warning(volume.service, node.name)
+        for volume in node.volumes
+        if volume.state == "unsent"
+    ]
 
 
 def _has_busy_volume(node: LocalNodeInfo) -> bool:
-    return any(one.state in BUSY_STATES for one in node.volumes)
+    return any(volume.state in BUSY_STATES for volume in node.volumes)
 
 
 def _find_unresponsive_node(directory: Path) -> ProcessIdentity:
@@ -413,10 +421,9 @@ async def drain(
 
 
 def _describe_stored_data(node: LocalNodeInfo) -> str:
-    stored = [f"the volume of {one.service} ({format_size(one.disk_bytes)})" for one in node.volumes]
-    stored += [f"{format_count(node.objects, 'object')} ({format_size(node.object_bytes)})"] * bool(
-        node.objects
-    )
+    stored = [f"the volume of {volume.service} ({format_size(volume.disk_bytes)})" for volume in node.volumes]
+    if node.objects:
+        stored.append(f"{format_count(node.objects, 'object')} ({format_size(node.object_bytes)})")
     return f"It still stores {', '.join(stored)}. " if stored else ""
 
 
@@ -445,10 +452,14 @@ async def _wait_until_moved(
 
     async def list_waiting() -> list[str]:
         services = [
-            await client.get_service(one.service) for one in before.volumes if one.state in BUSY_STATES
+            await client.get_service(volume.service)
+            for volume in before.volumes
+            if volume.state in BUSY_STATES
         ]
         return [
-            one.name for one in services if one.active and all(at.node == before.node for at in one.locations)
+            service.name
+            for service in services
+            if service.active and all(at.node == before.node for at in service.locations)
         ]
 
     with context.out.show_progress("moving replicas to other nodes") as progress:
@@ -459,7 +470,7 @@ async def _wait_until_moved(
             lambda node: not node.replicas and not _has_busy_volume(node),
             timeout_s,
         )
-        if left := node.replicas or sum(one.state in BUSY_STATES for one in node.volumes):
+        if left := node.replicas or sum(volume.state in BUSY_STATES for volume in node.volumes):
             raise CollaError(
                 "timeout",
                 f"{format_replicas(left)} did not move within {timeout_s:.0f} s.",
@@ -489,7 +500,7 @@ async def _pause(context: CommandContext, *, wait: bool) -> None:
                 )
     for text in _list_unsent_writes(node):
         context.out.warn(text)
-    if busy := ", ".join(one.service for one in node.volumes if one.state in BUSY_STATES):
+    if busy := ", ".join(volume.service for volume in node.volumes if volume.state in BUSY_STATES):
         context.out.warn(f"The last writes of {busy} may not be on other nodes yet. Keep this node online.")
     context.out.print_result(response, "This node is paused. Run `colla node resume` to continue.")
 

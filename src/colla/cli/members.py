@@ -173,9 +173,11 @@ async def run_removal(
     def show(title: str, items: Sequence[RemovalItem]) -> None:
         # With `--json`, stdout is for the result, but whoever is asked to confirm must still see the lists.
         if items and not context.out.json:
-            context.out.print_quotation("\n".join([title, *(f"- {one.text}" for one in items)]))
+            context.out.print_quotation(
+                "\n".join([title, *(f"- {removal_item.text}" for removal_item in items)])
+            )
         elif items and not yes:
-            context.out.warn(f"{title} {'; '.join(one.text for one in items)}.")
+            context.out.warn(f"{title} {'; '.join(removal_item.text for removal_item in items)}.")
 
     async with context.open_client() as client:
         fetch_plan = client.plan_member_removal if kind == "members" else client.plan_node_removal
@@ -194,4 +196,4 @@ async def run_removal(
 
 
 def _subtract(items: Sequence[RemovalItem], shown: Sequence[RemovalItem]) -> list[RemovalItem]:
-    return [one for one in items if one not in shown]
+    return [removal_item for removal_item in items if removal_item not in shown]

@@ -109,15 +109,15 @@ async def show_stats(
         return
     if name:
         (service,) = report.services
-        parts = [one for one in service.nodes if one.current != ResourceUsage()]
-        rows = [(one.name, *_format_usage(one.current)) for one in parts]
+        parts = [part for part in service.nodes if part.current != ResourceUsage()]
+        rows = [(part.name, *_format_usage(part.current)) for part in parts]
         context.out.print_table(("NODE", *USAGE_COLUMNS), rows)
         _show_graphs(context, service.usage, period)
     else:
         _show_overview(context, report, period)
         if node:
             _show_graphs(context, report.nodes[0].usage, period)
-    if partial := [one.usage.name for one in report.services if one.is_partial]:
+    if partial := [service.usage.name for service in report.services if service.is_partial]:
         context.out.note(
             f"For {format_list(partial)}, this is only the part on your own nodes. The owner and "
             "administrators see all of it."
@@ -130,7 +130,7 @@ def _select_node(report: StatsResponse, node: str) -> StatsResponse:
     """Return the part of a report that concerns one node, or all of it if `node` is empty."""
     if not node:
         return report
-    nodes = tuple(one for one in report.nodes if one.usage.name == node)
+    nodes = tuple(node_report for node_report in report.nodes if node_report.usage.name == node)
     if not nodes:
         is_silent = node in report.silent_nodes
         raise CollaError(
@@ -140,7 +140,7 @@ def _select_node(report: StatsResponse, node: str) -> StatsResponse:
         )
     services = []
     for service in report.services:
-        parts = tuple(one for one in service.nodes if one.name == node)
+        parts = tuple(part for part in service.nodes if part.name == node)
         usage = parts[0] if parts else UsageSeries("", ResourceUsage())
         services.append(ServiceUsageInfo(replace(usage, name=service.usage.name), parts, service.is_partial))
     return replace(report, nodes=nodes, services=tuple(services), silent_nodes=())
@@ -153,14 +153,21 @@ def _show_overview(context: CommandContext, report: StatsResponse, period: str) 
     def make_row(kind: str, usage: UsageSeries, cells: Sequence[str]) -> tuple[str, ...]:
         if not out.is_terminal:
             return (kind, usage.name, *_format_usage(usage.current))
-        return (usage.name, *cells, draw_graph([one.cpu_cores for one in usage.history], SMALL_GRAPH_WIDTH))
+        return (
+            usage.name,
+            *cells,
+            draw_graph([sample.cpu_cores for sample in usage.history], SMALL_GRAPH_WIDTH),
+        )
 
     if report.services:
-        rows = [make_row("service", one.usage, _format_usage(one.usage.current)) for one in report.services]
+        rows = [
+            make_row("service", service.usage, _format_usage(service.usage.current))
+            for service in report.services
+        ]
         out.print_table(("SERVICE", *USAGE_COLUMNS, graph), rows)
         if out.is_terminal:
             out.print_text("")
-    rows = [make_row("node", one.usage, _format_node_usage(one)) for one in report.nodes]
+    rows = [make_row("node", node.usage, _format_node_usage(node)) for node in report.nodes]
     out.print_table(("NODE", *USAGE_COLUMNS[:-1], graph), rows)
 
 
@@ -184,8 +191,8 @@ def _show_graphs(context: CommandContext, usage: UsageSeries, period: str) -> No
         return
     context.out.print_text(f"\n{usage.name} in the last {period} (dots: not measured)")
     for title, (field, format_value) in zip(USAGE_COLUMNS, FORMATS.items(), strict=True):
-        values = [getattr(one, field) for one in usage.history]
-        if measured := [one for one in values if one is not None]:
+        values = [getattr(sample, field) for sample in usage.history]
+        if measured := [value for value in values if value is not None]:
             peak = format_value(max(measured))
             context.out.print_verbatim(f"{title:<9} {draw_graph(values, GRAPH_WIDTH)}  peak {peak}")
 
@@ -195,12 +202,12 @@ def draw_graph(values: Sequence[float | None], width: int) -> str:
 
     A bar without any value is a dot. The result is empty if `values` is.
     """
-    peak = max((one for one in values if one is not None), default=0.0)
+    peak = max((value for value in values if value is not None), default=0.0)
     bars = []
     for column in range(width if values else 0):
         first = column * len(values) // width
         part = values[first : max(first + 1, (column + 1) * len(values) // width)]
-        highest = max((one for one in part if one is not None), default=None)
+        highest = max((value for value in part if value is not None), default=None)
         bars.append("·" if highest is None else BARS[round(highest / (peak or 1) * (len(BARS) - 1))])
     return "".join(bars)
 
@@ -230,7 +237,7 @@ def describe_uptime(report: UptimeResponse) -> str:
     """Return a sentence with the uptime. The percentage is rounded down, so only a perfect one is 100%."""
     if report.uptime_ratio is None:
         return f"{report.service} has not been observed running in the last {len(report.days)} days."
-    observed = format_duration(sum(one.up_s + one.down_s for one in report.days))
+    observed = format_duration(sum(day.up_s + day.down_s for day in report.days))
     percent = math.floor(report.uptime_ratio * 10_000) / 100
     incidents = format_count(len(report.incidents), "incident") if report.incidents else "no incident"
     return f"{report.service} was up for {percent:g}% of the {observed} that were observed, with {incidents}."

@@ -136,13 +136,12 @@ async def get(
         colla object get albums/2026 ~/Pictures
     """
     base_name = name.rstrip("/").rpartition("/")[2]
-    target = (
-        Path(base_name)
-        if destination is None
-        else destination / base_name
-        if destination.is_dir()
-        else destination
-    )
+    if destination is None:
+        target = Path(base_name)
+    elif destination.is_dir():
+        target = destination / base_name
+    else:
+        target = destination
     transfer = secrets.token_hex(8)
     async with context.open_client() as client:
         chosen = await _resolve_version(client, name, version) if version else ""

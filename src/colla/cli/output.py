@@ -218,14 +218,19 @@ class CommandOutput:
 
     def warn(self, *warnings: Finding | str) -> None:
         """Print each warning on stderr, also with `--json`. The fixes of a finding are shown as commands."""
-        for one in warnings:
-            self._stderr.write_labeled(("warning: ", "yellow"), self.complete_commands(str(one)))
+        for warning in warnings:
+            self._stderr.write_labeled(("warning: ", "yellow"), self.complete_commands(str(warning)))
 
     def print_checks(self, checks: Sequence[Finding]) -> None:
         """Print the results of checks as a table, with the action that each of them needs."""
         rows = [
-            (one.status, one.code.replace("_", " "), one.text, self.complete_commands(one.advice) or "–")
-            for one in checks
+            (
+                check.status,
+                check.code.replace("_", " "),
+                check.text,
+                self.complete_commands(check.advice) or "–",
+            )
+            for check in checks
         ]
         self.print_table(("STATUS", "CHECK", "RESULT", "ACTION"), rows)
 
@@ -519,7 +524,8 @@ def format_qr_code(text: str) -> str:
     import segno
 
     rows = [list(row) for row in segno.make(text, micro=False).matrix_iter(border=2)]
-    rows += [[0] * len(rows[0])] * (len(rows) % 2)
+    if len(rows) % 2:
+        rows.append([0] * len(rows[0]))
     blocks = {(0, 0): "█", (0, 1): "▀", (1, 0): "▄", (1, 1): " "}
     return "\n".join(
         "".join(blocks[bool(a), bool(b)] for a, b in zip(upper, lower, strict=True))

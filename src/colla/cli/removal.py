@@ -150,9 +150,9 @@ async def _depart(context: CommandContext, now: bool, force: bool) -> None:
                     await client.leave(skip_drain=now, force=force)
                 finally:
                     following.cancel()
-            statuses = [one.status for one in nodes if not one.me]
+            statuses = [node.status for node in nodes if not node.me]
             if statuses and "online" not in statuses:
-                name = next(one.name for one in nodes if one.me)
+                name = next(node.name for node in nodes if node.me)
                 context.out.warn(
                     f"No other node was online, so the group may not learn that {name} has left. If it stays "
                     "listed as offline, an administrator can remove it with `colla node rm NODE`."
@@ -207,7 +207,7 @@ async def uninstall(
     is_complete = context.out.home is None
     installation = find_installation() if is_complete else None
     directories = list_node_directories(context.home, installation)
-    homes = list(dict.fromkeys((context.home.absolute(), *(one.parent for one in directories))))
+    homes = list(dict.fromkeys((context.home.absolute(), *(directory.parent for directory in directories))))
     archives = [archive for home in homes for archive in paths.list_archives(home)]
     for archive in () if force else archives:
         if paths.has_stored_data(archive):
@@ -255,11 +255,10 @@ def _remove_data_directory(home: Path) -> None:
         if path.is_dir():
             shutil.rmtree(path)
     # On Windows, the default data directory is inside another one of the same name.
-    for path in (
-        home / paths.ARCHIVE_DIRECTORY,
-        home,
-        *[home.parent] * (IS_WINDOWS and home.match("colla/colla")),
-    ):
+    directories = [home / paths.ARCHIVE_DIRECTORY, home]
+    if IS_WINDOWS and home.match("colla/colla"):
+        directories.append(home.parent)
+    for path in directories:
         with suppress(OSError):  # It is missing, or holds files of the user.
             path.rmdir()
 

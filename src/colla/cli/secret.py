@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from colla.api.secrets import SecretInfo
 from colla.api.services import ServiceChangeResponse, ServiceInfo
 from colla.cli.command import (
     WAIT_S,
@@ -81,7 +82,7 @@ async def list_secrets(
         await _show_values(context, service, name)
         return
     async with context.open_client() as client:
-        reports = [one for one in await client.list_secrets(service) if name in (None, one.name)]
+        reports = [secret for secret in await client.list_secrets(service) if name in (None, secret.name)]
     if context.out.json:
         context.out.print_json(reports)
         return
@@ -90,7 +91,7 @@ async def list_secrets(
         [
             (
                 item.name,
-                ("required" if item.required else "set") if item.is_set else "missing",
+                _format_status(item),
                 format_time(item.set_at_s) if item.is_set else "–",
                 item.set_by or "–",
                 format_list(item.nodes) or "–",
@@ -100,6 +101,12 @@ async def list_secrets(
     )
     if reports and context.out.is_terminal:
         context.out.note("The nodes that are chosen to run the service can also read them.")
+
+
+def _format_status(secret: SecretInfo) -> str:
+    if not secret.is_set:
+        return "missing"
+    return "required" if secret.required else "set"
 
 
 async def _show_values(context: CommandContext, service: str, name: str | None) -> None:

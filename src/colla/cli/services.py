@@ -140,7 +140,7 @@ async def inspect_service(
             *(("url", url) for url in (report.url, *report.https_urls) if url),
         )
     )
-    for domain in (one for one in report.lost_domains if f"https://{one}/" not in report.https_urls):
+    for domain in (lost for lost in report.lost_domains if f"https://{lost}/" not in report.https_urls):
         context.out.warn(f"Another service claims {domain} too, so this one is not served there.")
     if report.release_notice:
         context.out.warn(report.release_notice)
@@ -248,7 +248,7 @@ async def allow(
     async with context.open_client() as client:
         if add:
             both = dict.fromkeys((*(await client.get_service(name)).runs_on, *who))
-            who = ["any"] if "any" in both else [one for one in both if one != "mine"] or ["mine"]
+            who = ["any"] if "any" in both else [entry for entry in both if entry != "mine"] or ["mine"]
         change = await client.set_allowed_nodes(name, who)
         report = await client.get_service(change.name)
     context.out.print_result(
@@ -416,7 +416,7 @@ async def _prefer_node(context: CommandContext, client: Client, name: str, node:
     context.out.print_result(
         report, f"{name} prefers {node}." if node else f"{name} has no preferred node now."
     )
-    if node and all(one.node_name != node for one in report.locations):
+    if node and all(location.node_name != node for location in report.locations):
         context.out.note(
             f"It moves there once {node} has been ready for it for five minutes. To move it now, run "
             f"`colla service move {name} {node}`."
@@ -484,7 +484,7 @@ async def _build_log_filter(client: Client, name: str, container: str) -> Callab
         and not (specification := (await client.get_service(name)).specification).containers
     ):
         # Only the lines of the other processes have a label.
-        others = (*(f"{one} | " for one in (*specification.workers, "run")), "[release] ")
+        others = (*(f"{worker} | " for worker in (*specification.workers, "run")), "[release] ")
         return lambda text: not text.startswith(others) and not re.match(r"job\.\S+ \| ", text)
     return lambda text: not container or text.startswith(f"{container} | ")
 
@@ -531,8 +531,8 @@ async def explain_service(
     for finding in () if context.out.json else report.findings:
         context.out.print_text(str(finding))
     if (tolerance := report.fault_tolerance) is not None:
-        shown = {one.code for one in report.findings}
-        others = [one for one in tolerance.findings if one.code not in shown]
+        shown = {finding.code for finding in report.findings}
+        others = [finding for finding in tolerance.findings if finding.code not in shown]
         context.out.note(describe_tolerance(tolerance.summary, tolerance.cause, others))
         if tolerance.standby_summary:
             context.out.note(tolerance.standby_summary)
@@ -546,8 +546,8 @@ async def explain_service(
 
 
 def _show_missing_links(context: CommandContext, report: WhyResponse) -> None:
-    for one, other in sorted(map(sorted, report.missing_links)):
-        context.out.print_text(f"{one} and {other} are both online but have no link to each other.")
+    for node, other in sorted(map(sorted, report.missing_links)):
+        context.out.print_text(f"{node} and {other} are both online but have no link to each other.")
     if report.missing_links:
         context.out.print_text(
             "Requests and volume data cannot pass between such nodes. To connect them, run "

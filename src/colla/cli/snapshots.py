@@ -95,14 +95,15 @@ def resolve_state(report: VolumeStatusResponse, at: str) -> tuple[str, str]:
             text = f"{at!r} is neither a snapshot or branch of {report.service} nor a time such as 14:05."
             raise CollaError("not_found", text, hint) from None
         snapshots = sorted(
-            (one for one in report.snapshots if one.at_s <= moment_s), key=lambda one: -one.at_s
+            (snapshot for snapshot in report.snapshots if snapshot.at_s <= moment_s),
+            key=lambda snapshot: -snapshot.at_s,
         )
     if not snapshots:
         text = f"{report.service} has no snapshots yet."
         if report.snapshots:
             text = (
                 f"There is no snapshot at or before that time. The oldest snapshot of {report.service} is "
-                f"from {format_time(min(one.at_s for one in report.snapshots))}."
+                f"from {format_time(min(snapshot.at_s for snapshot in report.snapshots))}."
             )
         raise CollaError("not_found", text, hint)
     return snapshots[0].name, f"snapshot {snapshots[0].name} ({format_time(snapshots[0].at_s)})"

@@ -55,7 +55,7 @@ async def move_service(
     """
     async with context.open_client() as client:
         check_active(before := await client.get_service(name))
-        if any(node in (one.node, one.node_name) for one in before.locations):
+        if any(node in (location.node, location.node_name) for location in before.locations):
             context.out.print_result(before, f"{before.name} already runs on {node}.")
             return
         with context.out.show_progress(f"{before.name}: moving to {node}"):
@@ -70,7 +70,7 @@ async def move_service(
     context.out.print_result(
         report, f"Moved {moved.service} to {moved.node} in {format_duration(moved.duration_s)}."
     )
-    if report.preferred_node not in ("", *(one.node_name for one in report.locations)):
+    if report.preferred_node not in ("", *(location.node_name for location in report.locations)):
         context.out.note(
             f"It will return to its preferred node, {report.preferred_node}. To prevent that, run "
             f"`colla service set {report.name} --prefer none`."
@@ -109,8 +109,8 @@ async def drill(
             steps += await _drill_service(context, client, service, standbys)
     if context.out.json:
         context.out.print_json(steps)
-    if failed := [one for one in steps if not one.passed]:
-        where = format_list([f"{one.service} on {one.node}" for one in failed])
+    if failed := [step for step in steps if not step.passed]:
+        where = format_list([f"{step.service} on {step.node}" for step in failed])
         raise CollaError(
             "drill_failed",
             f"The drill failed for {where}.",
@@ -124,23 +124,26 @@ async def _plan_drill(context: CommandContext, client: Client, name: str | None)
     services = (
         [await client.get_service(name)]
         if name
-        else [one for one in await client.list_services() if one.active]
+        else [service for service in await client.list_services() if service.active]
     )
-    standbys = {one.service: [at.node for at in one.standbys] for one in await client.get_fault_tolerance()}
+    standbys = {
+        tolerance.service: [at.node for at in tolerance.standbys]
+        for tolerance in await client.get_fault_tolerance()
+    }
     plan = {}
-    for one in services:
-        if not one.can_modify:
-            why = f"it belongs to {one.owner}"
-        elif one.name not in standbys:
+    for service in services:
+        if not service.can_modify:
+            why = f"it belongs to {service.owner}"
+        elif service.name not in standbys:
             why = "it is not running"
-        elif one.desired_replicas > 1:
-            why = f"it runs {one.desired_replicas} replicas instead of having standbys"
-        elif not standbys[one.name]:
+        elif service.desired_replicas > 1:
+            why = f"it runs {service.desired_replicas} replicas instead of having standbys"
+        elif not standbys[service.name]:
             why = "it has no online standby that could run it"
         else:
-            plan[one.name] = standbys[one.name]
+            plan[service.name] = standbys[service.name]
             continue
-        context.out.note(f"{one.name} is left out, because {why}.")
+        context.out.note(f"{service.name} is left out, because {why}.")
     if not plan:
         raise CollaError(
             "nothing_to_drill", "No service can be drilled.", "Run `colla status` to see the services."
@@ -156,12 +159,13 @@ async def _drill_service(
     report = await _wait_until_running(client, name)
     steps = []
     usual_status = (await request_home_page(report.url)).status if report.url else None
-    home = [one.node_name for one in report.locations[:1]]
+    home = [location.node_name for location in report.locations[:1]]
     try:
-        for node in [*(one for one in standbys if one not in home), *home]:
-            if [node] == home and [one.node_name for one in report.locations] == home:
+        for node in [*(standby for standby in standbys if standby not in home), *home]:
+            if [node] == home and [location.node_name for location in report.locations] == home:
                 break
-            with context.out.show_progress(f"{name}: moving {'back ' * (node in home)}to {node}"):
+            direction = "back to" if node in home else "to"
+            with context.out.show_progress(f"{name}: moving {direction} {node}"):
                 step = await _run_step(client, report, node, usual_status)
                 report = await _wait_until_running(client, name)
             steps.append(step)
@@ -196,7 +200,9 @@ async def _run_step(client: Client, report: ServiceInfo, node: str, usual_status
         before = await client.get_service(report.name)
         status = None if usual_status is None else (await request_home_page(report.url)).status
         after = await client.get_service(report.name)
-        if before.locations != after.locations or [one.node_name for one in after.locations] != [node]:
+        if before.locations != after.locations or [location.node_name for location in after.locations] != [
+            node
+        ]:
             return conclude(False, "It did not stay there.")
         if status is None:
             return conclude(True, "It is ready, and has no home page to request.")
@@ -220,7 +226,9 @@ async def _run_step(client: Client, report: ServiceInfo, node: str, usual_status
 
 async def _wait_until_running(client: Client, name: str) -> ServiceInfo:
     return await poll_until(
-        lambda: client.get_service(name), lambda one: bool(one.locations) or not one.active, RECOVERY_WAIT_S
+        lambda: client.get_service(name),
+        lambda report: bool(report.locations) or not report.active,
+        RECOVERY_WAIT_S,
     )
 
 

@@ -96,11 +96,11 @@ async def create_token(
         named = [await client.get_service(service) for service in request.services]
         if lan_gateway is None and not dashboard:
             chosen = named or await client.list_services()
-            lan_gateway = not (chosen and all(one.sign_in_page for one in chosen))
+            lan_gateway = not (chosen and all(service.sign_in_page for service in chosen))
         if lan_gateway:
             await _enable_lan_gateway(context, client)
         response = await client.create_token(request)
-    if dashboard and not any(one.link.startswith("https:") for one in response.links):
+    if dashboard and not any(link.link.startswith("https:") for link in response.links):
         context.out.warn("A phone opens the dashboard over HTTPS, and the group has no domain yet.")
     elif not response.links:
         context.out.warn(
@@ -108,8 +108,8 @@ async def create_token(
             "password works on every LAN gateway of the group. To open one, run "
             f"`colla node contribute --gateway lan:8642`{ELSEWHERE}on a node that is connected to a LAN."
         )
-    for one in response.links:
-        context.out.warn(*one.findings)
+    for link in response.links:
+        context.out.warn(*link.findings)
     if context.out.json:
         context.out.print_json(response)
     else:
@@ -126,11 +126,11 @@ def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
         out.print_verbatim(format_qr_code(response.link))
     pairs = [("scan or open", response.link)] if response.link else []
     pairs += [("password", response.password), *response.addresses.items()]
-    for one in response.links:
-        if (one.link, one.addresses) != (response.link, response.addresses):
-            where = NETWORK_LABELS.get(one.network, one.network)
-            pairs += [(f"or open {where}", one.link)] if one.link else []
-            pairs += [(f"{service} {where}", url) for service, url in one.addresses.items()]
+    for link in response.links:
+        if (link.link, link.addresses) != (response.link, response.addresses):
+            where = NETWORK_LABELS.get(link.network, link.network)
+            pairs += [(f"or open {where}", link.link)] if link.link else []
+            pairs += [(f"{service} {where}", url) for service, url in link.addresses.items()]
     out.print_pairs(pairs)
     if token.operator_domain:
         out.note("Whoever has this link can act as you. Open it only in a browser, and never in an app.")

@@ -689,7 +689,9 @@ def _get_default_node_name() -> str:
 
 def make_valid_name(text: str, fallback: str) -> str:
     """Convert `text` to a valid name (a DNS label), or return `fallback` if no character is usable."""
-    plain = "".join(one for one in unicodedata.normalize("NFKD", text) if not unicodedata.combining(one))
+    plain = "".join(
+        character for character in unicodedata.normalize("NFKD", text) if not unicodedata.combining(character)
+    )
     return re.sub(r"[^a-z0-9]+", "-", plain.lower()).strip("-")[:63].strip("-") or fallback
 
 

@@ -106,7 +106,11 @@ async def upgrade(
     if policy is not None:
         await _set_policy(context, policy, yes)
         return
-    published = await _publish(context, files) if files else await _fetch_release(context) if fetch else None
+    published = None
+    if files:
+        published = await _publish(context, files)
+    elif fetch:
+        published = await _fetch_release(context)
     is_change = bool(accept or files or fetch)
     status = published.status if published else await _fetch_status(context)
     if accept and status.offer:
@@ -143,7 +147,11 @@ def find_upgrading_node(directory: Path) -> ProcessIdentity | None:
 
 def _is_process_alive(directory: Path) -> bool:
     # On Windows, the process records its successor and exits, which may happen between reading and checking.
-    return any((one := read_node_identity(directory)) is not None and one.is_alive() for _ in range(2))
+    for _ in range(2):
+        identity = read_node_identity(directory)
+        if identity is not None and identity.is_alive():
+            return True
+    return False
 
 
 async def _set_policy(context: CommandContext, policy: UpgradePolicyName, yes: bool) -> None:
@@ -174,15 +182,15 @@ async def _fetch_release(context: CommandContext) -> PublishReleaseResponse | No
     async with context.open_client() as client:
         node = await client.get_node()
         known = await client.list_releases()
-        if not any(one.me and one.role == "administrator" for one in await client.list_members()):
+        if not any(member.me and member.role == "administrator" for member in await client.list_members()):
             hint = "Ask one. `colla member ls` shows the roles."
             raise CollaError("not_allowed", "Only an administrator can publish a release.", hint)
     release = await fetch_latest_release()
-    for version in (status.version, *(one.version for one in known)):
+    for version in (status.version, *(known_release.version for known_release in known)):
         if is_newer(version, release.version):
             text = f"The project's latest release is colla {release.version}, which is older than {version}."
             raise CollaError("release_too_old", text, "The group already has that newer version.")
-    own = {one.sha256 for one in known if one.node == node.name}
+    own = {known_release.sha256 for known_release in known if known_release.node == node.name}
     if own >= {sha256 for name, sha256 in release.programs.items() if name.startswith("colla-")}:
         context.out.note(f"The group already has the project's latest release, colla {release.version}.")
         return None

@@ -60,13 +60,17 @@ async def import_directory(
         except asyncio.CancelledError:
             out.note("The import was stopped, and complete files stay. Run the command again to resume.")
             raise
-    for one in last.omitted:
-        more = f" and {one.count - 1} more" if one.count > 1 else ""
-        part = "some metadata of " if one.reason == "attributes" else ""
-        out.warn(f"Left out {part}{one.example}{more}: {OMISSIONS.get(one.reason, one.reason)}.")
+    for omission in last.omitted:
+        more = f" and {omission.count - 1} more" if omission.count > 1 else ""
+        part = "some metadata of " if omission.reason == "attributes" else ""
+        out.warn(
+            f"Left out {part}{omission.example}{more}: {OMISSIONS.get(omission.reason, omission.reason)}."
+        )
     summary = f"Imported {format_count(last.copied_files, 'file')} ({format_size(last.sent_bytes)})."
     summary += f" The volume already had {last.same_files}." if last.same_files else ""
-    if missing := sum(one.count for one in last.omitted if one.reason not in EXPECTED_OMISSIONS):
+    if missing := sum(
+        omission.count for omission in last.omitted if omission.reason not in EXPECTED_OMISSIONS
+    ):
         text = f"The import is incomplete, because it left out {format_count(missing, 'path')}. {summary}"
         raise CollaError("import_failed", text, "Resolve the warnings, and run the command again.")
     out.print_result(last, summary)

@@ -318,7 +318,7 @@ class Client:
                 response = parse_response_head(await reader.readuntil(HEAD_END))
                 chunks = _read_body(reader, response)
                 if response.status >= 400:
-                    error = msgspec.json.decode(b"".join([one async for one in chunks]), type=ApiError)
+                    error = msgspec.json.decode(b"".join([chunk async for chunk in chunks]), type=ApiError)
                     raise CollaError(error.code, error.message, error.hint, error.details)
                 async for chunk in chunks:
                     yield chunk

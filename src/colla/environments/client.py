@@ -209,7 +209,8 @@ class EnvironmentClient:
         # The file may be from before a reboot. Its pid can be believed only now that a server has responded,
         # because that server has written the file again.
         current = self._directory.read_handshake()
-        self.info, self._process = info, ProcessIdentity.of(current.pid) if current else None
+        self._process = ProcessIdentity.of(current.pid) if current else None
+        self.info = info
         return True
 
     async def _connect(self, handshake: EnvironmentHandshake) -> None:

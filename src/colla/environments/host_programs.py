@@ -60,7 +60,7 @@ def find_missing_program(
 def list_installed_runtimes(*, is_sandboxed: bool) -> InstalledRuntimes:
     """Return (name, version) for each runtime that works. Only a new or changed one is run, which blocks."""
     found = {"python": ".".join(map(str, sys.version_info[:3]))}
-    for name in (one for one in RUNTIME_TITLES if one != "python"):
+    for name in (runtime for runtime in RUNTIME_TITLES if runtime != "python"):
         if path := find_host_program(name, is_sandboxed=is_sandboxed):
             try:
                 found[name] = _read_version(path, path.stat().st_ctime_ns)

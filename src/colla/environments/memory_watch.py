@@ -40,7 +40,7 @@ async def wait_until_memory_exceeds(shim: ProcessIdentity, get_bytes_max: Callab
 
 def _is_above(shim: ProcessIdentity, bytes_max: int) -> bool:
     processes, files_bytes = _inspect_sandbox(shim) or (
-        [PROC / str(one.pid) for one in list_process_tree(shim)],
+        [PROC / str(process.pid) for process in list_process_tree(shim)],
         0,
     )
     resident_bytes = dict(map(_read_resident_bytes, processes))
@@ -50,7 +50,9 @@ def _is_above(shim: ProcessIdentity, bytes_max: int) -> bool:
     # Forked processes share most of their memory. Proportional sizes are costly and may be unreadable.
     shares = ("Pss_Anon", "Pss_Shmem", "SwapPss")
     return (
-        sum(_sum_bytes(one / "smaps_rollup", shares) or whole for one, whole in resident_bytes.items())
+        sum(
+            _sum_bytes(process / "smaps_rollup", shares) or whole for process, whole in resident_bytes.items()
+        )
         > left_bytes
     )
 
@@ -62,7 +64,7 @@ def _inspect_sandbox(shim: ProcessIdentity) -> tuple[list[Path], int] | None:
         if (root / "proc").stat().st_dev == PROC.stat().st_dev:
             return None
         shared = os.statvfs(root / "dev/shm")
-        processes = [one for one in (root / "proc").iterdir() if one.name.isdigit()]
+        processes = [entry for entry in (root / "proc").iterdir() if entry.name.isdigit()]
     except OSError:
         return None
     return processes, (shared.f_blocks - shared.f_bfree) * shared.f_frsize

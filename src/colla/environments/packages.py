@@ -330,7 +330,7 @@ def _check_size(bundle: WheelBundle) -> None:
                 file.seek(0)
                 if hashlib.file_digest(file, "sha256").hexdigest() != wheel.sha256:
                     raise _make_install_error(f"{wheel.file} does not have the hash in the lock file")
-                size += sum(one.file_size for one in archive.infolist())
+                size += sum(member.file_size for member in archive.infolist())
                 files += len(archive.infolist())
         except (OSError, zipfile.BadZipFile) as error:
             raise make_error(

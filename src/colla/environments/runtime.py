@@ -466,12 +466,14 @@ def kill_tree(process: ProcessIdentity) -> None:
     """
     for _ in range(KILL_PASSES_MAX):
         # Skip zombies, which stay in the tree as long as a hung parent does not reap them.
-        below = [one for one in list_process_tree(process)[1:] if ProcessIdentity.of(one.pid)]
+        below = [
+            descendant for descendant in list_process_tree(process)[1:] if ProcessIdentity.of(descendant.pid)
+        ]
         if not below:
             break
-        for one in below:
+        for descendant in below:
             try:
-                one.kill()
+                descendant.kill()
             except psutil.Error:
                 continue
         psutil.wait_procs(below, timeout=0.02)

@@ -389,8 +389,12 @@ async def probe_tcp(socket: Path, timeout_s: float) -> str:
 
 NEVER_LISTENED_GRACE_S: Final = 2.0
 """The stop grace period for a program that did not become ready within its start period."""
-STARTUP_CHECK_INTERVAL_S, STARTUP_CHECK_GROWTH, STARTUP_CHECK_INTERVAL_S_MAX = 0.02, 1.1, 1.0
-"""The interval between health checks until one passes. It grows, so that they do not keep a program busy."""
+STARTUP_CHECK_INTERVAL_S = 0.02
+"""The initial interval between health checks, until one passes."""
+STARTUP_CHECK_GROWTH = 1.1
+"""The factor by which that interval grows, so that the checks do not keep a program busy."""
+STARTUP_CHECK_INTERVAL_S_MAX = 1.0
+"""The interval at which the growth ends."""
 OVERDUE_CHECK_REST_FACTOR: Final = 50
 """After the start period, the pause after a failed HTTP check is this many times its duration."""
 OVERDUE_CHECK_INTERVAL_S_MAX: Final = 8.0
@@ -933,7 +937,7 @@ class EnvironmentServer:
 
     async def on_health(self, request: web.Request) -> HttpResponse:
         running = sum(replica.phase != "exited" for replica in self._replicas.values())
-        message = " ".join(one.describe() for one in self.task_failures.list_failures()[-3:])
+        message = " ".join(failure.describe() for failure in self.task_failures.list_failures()[-3:])
         capacity = getattr(self._driver, "capacity", None)
         return _json(
             EnvironmentHealth(healthy=True, message=message, replicas_running=running, capacity=capacity)

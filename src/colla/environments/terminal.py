@@ -94,9 +94,14 @@ async def _write_inputs(control: socket.socket, inputs: asyncio.Queue[TerminalIn
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     with suppress(ConnectionError):  # The command has exited, which the reader reports.
         while True:
-            one = await inputs.get()
-            text = one.text + decoder.decode(one.data)
-            line = msgspec.json.encode({"text": text, "rows": one.rows, "columns": one.columns}) + b"\n"
+            terminal_input = await inputs.get()
+            text = terminal_input.text + decoder.decode(terminal_input.data)
+            line = (
+                msgspec.json.encode(
+                    {"text": text, "rows": terminal_input.rows, "columns": terminal_input.columns}
+                )
+                + b"\n"
+            )
             await asyncio.get_running_loop().sock_sendall(control, line)
 
 
@@ -128,8 +133,10 @@ async def run_with_input(
 
 async def _write_stream(stream: socket.socket, inputs: asyncio.Queue[TerminalInput]) -> None:
     while True:
-        one = await inputs.get()
+        terminal_input = await inputs.get()
         with suppress(OSError):  # The command has closed its input, so the rest is discarded.
-            await asyncio.get_running_loop().sock_sendall(stream, one.text.encode() + one.data)
-            if one.eof:
+            await asyncio.get_running_loop().sock_sendall(
+                stream, terminal_input.text.encode() + terminal_input.data
+            )
+            if terminal_input.eof:
                 stream.shutdown(socket.SHUT_WR)

@@ -463,10 +463,12 @@ def make_engine() -> Engine:
 
 def check_imports(module: Module) -> None:
     """Raise `ValueError` if the module imports anything besides WASI or does not export `_start`."""
-    foreign = sorted({f"{one.module}.{one.name}" for one in module.imports if one.module != WASI})
+    foreign = sorted(
+        {f"{imported.module}.{imported.name}" for imported in module.imports if imported.module != WASI}
+    )
     if foreign:
         raise ValueError(f"it imports {', '.join(foreign[:3])}, but only WASI preview 1 is available")
-    if not any(one.name == "_start" for one in module.exports):
+    if not any(export.name == "_start" for export in module.exports):
         raise ValueError("it exports no _start: compile it as a program (command), not as a library")
 
 

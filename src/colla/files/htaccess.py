@@ -92,7 +92,7 @@ def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]]]:
             elif entry.is_symlink():
                 links.append(prefix + entry.name)
     direct = frozenset(denied)
-    denied += [one for one in links if is_denied(direct, os.path.relpath((root / one).resolve(), root))]
+    denied += [link for link in links if is_denied(direct, os.path.relpath((root / link).resolve(), root))]
     return denied, dict(sorted(ignored.items()))
 
 

@@ -79,7 +79,9 @@ def walk(
         directory, prefix = pending.popleft()
         try:
             with os.scandir(directory) as listing:
-                entries = sorted(SourceEntry(prefix + one.name, Path(one), _classify(one)) for one in listing)
+                entries = sorted(
+                    SourceEntry(prefix + entry.name, Path(entry), _classify(entry)) for entry in listing
+                )
         except OSError as error:
             if skip_unreadable:
                 continue
@@ -94,7 +96,9 @@ def walk(
 def _classify(entry: os.DirEntry[str]) -> EntryKind:
     if is_link(entry):
         return "link"
-    return "directory" if entry.is_dir() else "file" if entry.is_file() else "special"
+    if entry.is_dir():
+        return "directory"
+    return "file" if entry.is_file() else "special"
 
 
 def resolve_inside(root: Path, path: str) -> Path:

@@ -91,7 +91,7 @@ class ReplicaBalancer:
             now: The monotonic time in seconds.
         """
         own = self._sticky_replicas.get((located.service, session))
-        return sorted(self.rank(located.locations, now), key=lambda one: one.replica != own)
+        return sorted(self.rank(located.locations, now), key=lambda location: location.replica != own)
 
     def pin_session(self, service: ServiceId, session: Hashable, replica: ReplicaId) -> None:
         """Make `rank_for_session` put `replica` first for the client that `session` identifies.
@@ -108,24 +108,29 @@ class ReplicaBalancer:
         if len(locations) < 2:
             return list(locations)
         failed = self._penalties
-        good = [one for one in locations if one.replica not in failed or failed[one.replica].until <= now]
+        good = [
+            location
+            for location in locations
+            if location.replica not in failed or failed[location.replica].until <= now
+        ]
         if not good:
-            return sorted(locations, key=lambda one: failed[one.replica].until)
+            return sorted(locations, key=lambda location: failed[location.replica].until)
         limit = max(
-            min(one.rtt_s for one in good) * NEAR_RATIO, min(one.rtt_s for one in good) + NEAR_SLACK_S
+            min(location.rtt_s for location in good) * NEAR_RATIO,
+            min(location.rtt_s for location in good) + NEAR_SLACK_S,
         )
         busy = self._active_requests
         random = self._rng.random
         good.sort(
-            key=lambda one: (
-                0.0 if one.rtt_s <= limit else one.rtt_s,
-                busy.get(one.replica, 0),
+            key=lambda location: (
+                0.0 if location.rtt_s <= limit else location.rtt_s,
+                busy.get(location.replica, 0),
                 random(),
             )
         )
         if len(good) < len(locations):
-            bad = [one for one in locations if one not in good]
-            good += sorted(bad, key=lambda one: failed[one.replica].until)
+            bad = [location for location in locations if location not in good]
+            good += sorted(bad, key=lambda location: failed[location.replica].until)
         return good
 
     def record_request(self, replica: ReplicaId, now: float) -> None:

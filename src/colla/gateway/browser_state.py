@@ -172,7 +172,7 @@ class BrowserStateCleaner:
         browser = hash((name, address, headers.get("User-Agent")))
         if self._reload_deadlines.pop(browser, now) > now:
             return False
-        shows_state = any(one in headers for one in ("Cookie", "If-None-Match", "If-Modified-Since"))
+        shows_state = any(name in headers for name in ("Cookie", "If-None-Match", "If-Modified-Since"))
         if _is_secure_context(request) and not shows_state and not _is_own_site(name):
             return False
         self._reload_deadlines[browser] = now + RELOAD_S
@@ -227,9 +227,9 @@ def require_revalidation(kind: BrowserRequestKind, status: int, headers: Headers
         return headers
     if status == 304:
         # These would replace the headers of the cached response, whose type is not known here.
-        return [one for one in headers if one[0].lower() not in ("cache-control", "expires")]
+        return [header for header in headers if header[0].lower() not in ("cache-control", "expires")]
     types = ",".join(value.lower() for name, value in headers if name.lower() == "content-type")
-    is_page = "/" not in types or any(one in types for one in ("html", "xml", "unknown", "*"))
+    is_page = "/" not in types or any(marker in types for marker in ("html", "xml", "unknown", "*"))
     if is_page or 300 <= status < 400 or kind is BrowserRequestKind.PAGE:
         controls = ",".join(value for name, value in headers if name.lower() == "cache-control")
         if status != 101 and split_header_list(controls)[0] not in ("no-cache", "no-store"):

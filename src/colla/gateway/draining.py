@@ -40,7 +40,7 @@ class RequestDrainer:
         self._draining.add(replica)
         try:
             while loop.time() < deadline_s:
-                if not any(one.has_request_in_progress(writes_only=writes_only) for one in streams):
+                if not any(stream.has_request_in_progress(writes_only=writes_only) for stream in streams):
                     return
                 await asyncio.sleep(POLL_S)
         finally:

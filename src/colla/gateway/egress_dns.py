@@ -118,7 +118,7 @@ async def _resolve(response: dns.message.Message, own_hosts: Sequence[str], thre
             response.set_rcode(dns.rcode.NXDOMAIN)
         elif found and not public:
             _block(response, NOT_PUBLIC)
-        elif wanted := [one for one in public if (":" in one) == (kind == RdataType.AAAA)][:ADDRESSES_MAX]:
+        elif wanted := [ip for ip in public if (":" in ip) == (kind == RdataType.AAAA)][:ADDRESSES_MAX]:
             response.answer.append(dns.rrset.from_text_list(name, ADDRESS_TTL_S, "IN", kind, wanted))
     elif kind in FORWARDED_TYPES:
         try:
@@ -126,7 +126,7 @@ async def _resolve(response: dns.message.Message, own_hosts: Sequence[str], thre
         except dns.resolver.NXDOMAIN:
             response.set_rcode(dns.rcode.NXDOMAIN)
         else:
-            response.answer += [one for one in answer.answer if one.rdtype in FORWARDED_TYPES]
+            response.answer += [rrset for rrset in answer.answer if rrset.rdtype in FORWARDED_TYPES]
 
 
 async def _may_exist(name: dns.name.Name, own_hosts: Sequence[str]) -> bool:

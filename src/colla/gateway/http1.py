@@ -27,8 +27,10 @@ INTERIM_RESPONSES_MAX = 8
 READ_BYTES = 128 * 1024
 CHUNK_LINE_BYTES_MAX = 4 * 1024
 TRAILER_BYTES_MAX = 16 * 1024
-CACHED_HEADS_MAX, CACHED_HEAD_BYTES_MAX = 256, 2048
-"""How many parsed response heads are cached, and up to which size. A popular page repeats its head."""
+CACHED_HEADS_MAX = 256
+"""How many parsed response heads are cached. A popular page repeats its head."""
+CACHED_HEAD_BYTES_MAX = 2048
+"""The size up to which a response head is cached."""
 
 SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"))
 NOT_DELIVERED = b"COLLA/1 not delivered" + HEAD_END
@@ -312,10 +314,12 @@ class ResponseReader:
         if self._chunks is not None:
             piece = self._chunks.feed(data)
             if self._chunks.done:
-                self.complete, self._buffer = True, self._chunks.get_remainder()
+                self._buffer = self._chunks.get_remainder()
+                self.complete = True
             return piece
         if len(data) >= self._remaining:
-            data, self._buffer = data[: self._remaining], data[self._remaining :]
+            self._buffer = data[self._remaining :]
+            data = data[: self._remaining]
             self.complete = True
         self._remaining -= len(data)
         return data

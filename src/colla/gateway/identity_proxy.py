@@ -51,8 +51,10 @@ It exceeds `upstream_pool.IDLE_S`.
 
 SIGNATURES_MAX = 256
 """How many signed sets of identity headers are cached."""
-CACHED_REQUESTS_MAX, CACHED_REQUEST_BYTES_MAX = 256, 2048
-"""How many sanitized request heads are cached, and up to which size."""
+CACHED_REQUESTS_MAX = 256
+"""How many sanitized request heads are cached."""
+CACHED_REQUEST_BYTES_MAX = 2048
+"""The size up to which a request head is cached."""
 
 _REQUEST_PREFIX = re.compile(rb"[A-Z][A-Z_-]{0,31}(?:\Z| [^\r\n]*\r?\Z| [^ ]+ HTTP/1\.[01]\r\n)")
 _METHOD = re.compile(rb"(?!CONNECT )([A-Z][A-Z_-]{0,31}) ")

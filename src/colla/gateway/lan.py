@@ -151,7 +151,7 @@ class LanGateway(SignInGateway):
         for gone in self._listening.keys() - wanted:
             self._close_listener(self._listening.pop(gone))
         self._service_by_address = {
-            at: one for at, one in self._service_by_address.items() if (at[0], one) in wanted
+            at: service for at, service in self._service_by_address.items() if (at[0], service) in wanted
         }
         failures = []
         for ip, service in wanted:
@@ -198,11 +198,11 @@ class LanGateway(SignInGateway):
         Only services with an open port on `ip`, one of this machine's LAN addresses, are included.
         """
         here = [
-            (one, port)
-            for (at, port), one in self._service_by_address.items()
-            if at == ip and holder.may_use(one)
+            (service, port)
+            for (at, port), service in self._service_by_address.items()
+            if at == ip and holder.may_use(service)
         ]
-        return dict(sorted((self._names[one], format_origin(ip, port) + "/") for one, port in here))
+        return dict(sorted((self._names[service], format_origin(ip, port) + "/") for service, port in here))
 
     async def _route_before_host(
         self, request: web.BaseRequest, target: str, host: str, visitor: Visitor

@@ -61,10 +61,12 @@ IDLE_CLIENT_S = 75.0
 """How long a client may keep a connection open without completing a request head."""
 LINGER_S = 1.0
 """How long the rest of a request is read and discarded after an early response."""
-HANDOFF_S, SWEEP_S = 0.2, 0.05
-"""After how long the general path takes over a request, and how often that is checked.
+HANDOFF_S = 0.2
+"""After how long the general path takes over a request."""
+SWEEP_S = 0.05
+"""How often requests are checked against `HANDOFF_S`.
 
-Their sum is below the shortest delay after which the general path acts, `balancer.HEDGE_MIN_S`.
+The sum of the two is below the shortest delay after which the general path acts, `balancer.HEDGE_MIN_S`.
 """
 REFUSAL_DELAY_S: Final = 1.0
 """A refusal is sent after this pause. It would otherwise make a flood faster, and cost the node as much."""
@@ -168,7 +170,9 @@ class ListenerServer(RedactingServer):
     def _sweep(self) -> None:
         self._sweep_timer = self.loop.call_later(SWEEP_S, self._sweep) if self.in_flight else None
         overdue_s = self.loop.time() - HANDOFF_S
-        for connection in [one for one, started_s in self.in_flight.items() if started_s <= overdue_s]:
+        for connection in [
+            candidate for candidate, started_s in self.in_flight.items() if started_s <= overdue_s
+        ]:
             connection.hand_off()
 
     def pre_shutdown(self) -> None:

@@ -41,8 +41,10 @@ DELAY_MAX_S: Final = 2.0
 AUTHENTICATED_S: Final = 600.0
 """How long after a request with a valid access token a client is exempt from load shedding."""
 LOG_INTERVAL_S: Final = 60.0
-RECENT_REQUESTS, HEAVY_REQUESTS = 256, 32
-"""A client that has sent `HEAVY_REQUESTS` of the last `RECENT_REQUESTS` is a cause of any overload."""
+RECENT_REQUESTS = 256
+"""How many of the latest requests are considered to find the causes of an overload."""
+HEAVY_REQUESTS = 32
+"""A client that has sent this many of the last `RECENT_REQUESTS` is a cause of any overload."""
 CANCELED_COST: Final = 4
 """A client may cancel requests at its rate and its burst divided by this number."""
 CANCELED_DEBT_MAX_S: Final = 60.0

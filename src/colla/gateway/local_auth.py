@@ -116,7 +116,7 @@ def find_udp_uids(end: tuple[str, int], other: tuple[str, int]) -> set[int | Non
     with suppress(OSError, AttributeError, struct.error):  # The kernel has no such socket, or no sock_diag.
         return {_query_sock_diag(socket.IPPROTO_UDP, other, end)}
     port = b":%04X" % end[1]
-    bound = [one.split()[0] for one in _format_proc_endpoints(end, other)]
+    bound = [endpoint.split()[0] for endpoint in _format_proc_endpoints(end, other)]
     tables = (table.with_name(table.name.replace("tcp", "udp")) for table in CONNECTION_TABLES)
     rows = (row for table in tables for row in _read_matching_rows(table, port))
     return {int(row[7]) for row in rows if row[1] in bound or row[1].lstrip(b"0") == port}
@@ -226,7 +226,8 @@ def find_peer_uid(connection: socket.socket | None) -> int | None:
     if connection is None:
         return None
     try:
-        peer, own = connection.getpeername()[:2], connection.getsockname()[:2]
+        peer = connection.getpeername()[:2]
+        own = connection.getsockname()[:2]
     except OSError:
         return None
     return find_connection_uid(peer, own)

@@ -283,7 +283,7 @@ class _ServiceClient(ClientMixin):
         return None
 
     def get_allowed_scope(self, scope: str | None) -> str:
-        return " ".join(one for one in SCOPES if one in (scope or "").split())
+        return " ".join(supported for supported in SCOPES if supported in (scope or "").split())
 
     def check_redirect_uri(self, redirect_uri: str) -> bool:
         return redirect_uri in self._context.redirect_uris
@@ -416,7 +416,7 @@ class _AuthlibServer(AuthorizationServer[Any, SignedInUser, LocalResponse]):
     ) -> LocalResponse:
         text = json.dumps(body) if isinstance(body, dict) else body or ""
         return LocalResponse(
-            status or 400, [one for one in headers if one[0] != "Cache-Control"], text.encode()
+            status or 400, [header for header in headers if header[0] != "Cache-Control"], text.encode()
         )
 
     def save_token(self, token: dict[str, Any], request: Any) -> None:

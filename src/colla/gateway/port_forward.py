@@ -231,7 +231,7 @@ class UdpPortForward(PortForward):
                 if len(self._senders) >= UDP_SENDERS_MAX:
                     return
                 sender = UdpSession(
-                    lambda one: self._is_permitted(source) and self._socket.sendto(one, source)
+                    lambda datagram: self._is_permitted(source) and self._socket.sendto(datagram, source)
                 )
                 self._senders[source] = sender, spawn(self._relay(source, sender))
             self._senders[source][0].waiting.put_nowait(data)
@@ -401,7 +401,7 @@ class PortForwardManager:
         shared forwards cannot use up the limit. Raises as `open`.
         """
         async with self._sharing:
-            self._shared = {name: one for name, one in self._shared.items() if one in self._open}
+            self._shared = {name: shared for name, shared in self._shared.items() if shared in self._open}
             forward = self._shared.pop(host_name, None)
             self._shared[host_name] = await self.open(host_name) if forward is None else forward
             if len(self._shared) > SHARED_FORWARDS_MAX:
@@ -516,7 +516,7 @@ class PortForwardManager:
                 left_s = deadline - loop.time()
                 timeout_s = min(next_after_s, left_s) if waiting else left_s
                 done, _ = await asyncio.wait(attempts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-                for finished in [one for one in list(attempts) if one in done]:
+                for finished in [attempt for attempt in list(attempts) if attempt in done]:
                     location = attempts.pop(finished)
                     try:
                         return finished.result()

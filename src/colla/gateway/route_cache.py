@@ -260,7 +260,7 @@ def _encode_response_head(
 ) -> bytes:
     names = [name.lower() for name, _ in headers]
     if head.status in (204, 304):
-        headers = [one for one in headers if one[0].lower() != "content-length"]
+        headers = [header for header in headers if header[0].lower() != "content-length"]
     elif method != "HEAD" and "content-length" not in names:
         headers.append(("Content-Length", str(body_bytes)))
     if body_bytes and "content-type" not in names:

@@ -581,7 +581,7 @@ async def build_upstream_request(
     upgrade = wants_websocket(request)
     headers = _filter_headers(request, host)
     if not authorization:
-        headers = [one for one in headers if one[0].lower() != "authorization"]
+        headers = [header for header in headers if header[0].lower() != "authorization"]
     headers += [
         ("X-Forwarded-For", visitor.address),
         ("X-Forwarded-Proto", visitor.scheme),
@@ -655,7 +655,9 @@ def is_cross_site_request(
         # Each member chooses their gateway's port, so `http://NAME.localhost` means that service on this
         # listener's port.
         port = f":{own[1]}" if own is not None and own[1] else ""
-        if any(origin == (one + port if one.endswith(".localhost") else one) for one in origins):
+        if any(
+            origin == (allowed + port if allowed.endswith(".localhost") else allowed) for allowed in origins
+        ):
             return False
         if split_host(origin.partition("://")[2]) != own:
             return True
@@ -668,8 +670,8 @@ def is_cross_site_request(
 
 def strip_gateway_cookies(cookies: str) -> str:
     """Return a Cookie header's value without the cookies that the gateway sets for itself."""
-    each = (one.strip() for one in cookies.split(";"))
-    return "; ".join(one for one in each if not one.startswith(_GATEWAY_COOKIES))
+    stripped = (cookie.strip() for cookie in cookies.split(";"))
+    return "; ".join(cookie for cookie in stripped if not cookie.startswith(_GATEWAY_COOKIES))
 
 
 def _filter_headers(request: web.BaseRequest, host: str) -> Headers:
@@ -1238,10 +1240,8 @@ class Gateway:
             route.share = connection.assign_share(
                 request, PUBLIC if is_anonymous else MEMBERS, located.service
             )
-            route.host, route.user_agent = (
-                request.headers.get("Host", ""),
-                request.headers.get("User-Agent", ""),
-            )
+            route.host = request.headers.get("Host", "")
+            route.user_agent = request.headers.get("User-Agent", "")
             if not is_anonymous:
                 connection.record_authenticated()
             # Clearing a browser takes several steps, so its requests must not get the same response.

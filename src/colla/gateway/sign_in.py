@@ -320,7 +320,9 @@ class SignInGateway(Gateway):
             if (holder := self._authenticate(password)) is not None and holder.may_use(service):
                 return self._make_credential(password, source, service)
         for cookie in _list_cookies(request, SERVICE_COOKIE)[:1]:
-            keys = (_derive_key(one, origin.name) for one in _list_browser_keys(request, origin))
+            keys = (
+                _derive_key(browser_key, origin.name) for browser_key in _list_browser_keys(request, origin)
+            )
             session = next(filter(None, (read_session(key, cookie) for key in keys)), b"")
             if opened := self._tokens.open_session(session, service):
                 return self._make_session_credential(opened[1], session, service)
@@ -377,8 +379,8 @@ class SignInGateway(Gateway):
     def _abort_revoked(self) -> None:
         loop = asyncio.get_running_loop()
         self._recheck = loop.call_later(RECHECK_S, self._abort_revoked) if self._active_requests else None
-        ones = {one.caller: one for one in self._active_requests.values()}
-        ended = {caller for caller, one in ones.items() if not one.is_valid()}
+        by_caller = {credential.caller: credential for credential in self._active_requests.values()}
+        ended = {caller for caller, credential in by_caller.items() if not credential.is_valid()}
         for transport, credential in self._active_requests.items():
             if credential.caller in ended:
                 transport.abort()
@@ -523,12 +525,14 @@ class SignInGateway(Gateway):
     ) -> web.Response:
         """Send a signed-in browser to the service that it came from, or show it the home page."""
         usable = {
-            host: one for host, one in self._tokens.list_hosted(origin.name).items() if holder.may_use(one.id)
+            host: service
+            for host, service in self._tokens.list_hosted(origin.name).items()
+            if holder.may_use(service.id)
         }
         if (host := request.query.get("host")) is None:
             if request.method == "POST":
                 return _redirect("/")
-            urls = {one.name: origin.build_url(name, "/") for name, one in reversed(usable.items())}
+            urls = {service.name: origin.build_url(name, "/") for name, service in reversed(usable.items())}
             listed = pages.render_service_list(holder.name, holder.expires_s, dict(sorted(urls.items())))
             link = pages.DASHBOARD_LINK if holder.sees_dashboard and self.dashboard else ""
             return pages.make_home_page(holder.group, listed + link)
@@ -642,7 +646,7 @@ def _list_browser_keys(request: web.BaseRequest, origin: _HttpsOrigin) -> list[b
     """Return the candidates for the browser's key. A host without a sign-in page uses the empty one."""
     if not origin.login_host:
         return [b""]
-    return [decode_cookie(one) for one in _list_cookies(request, BROWSER_COOKIE)]
+    return [decode_cookie(cookie) for cookie in _list_cookies(request, BROWSER_COOKIE)]
 
 
 def _read_nonce(request: web.BaseRequest) -> bytes:
@@ -653,9 +657,9 @@ def _read_nonce(request: web.BaseRequest) -> bytes:
 def _list_cookies(request: web.BaseRequest, name: str) -> list[str]:
     """Return a cookie's values. Unlike aiohttp's parser, this is not confused by a sibling's odd cookie."""
     pairs = (
-        one.strip(" ").partition("=")
+        cookie.strip(" ").partition("=")
         for line in request.headers.getall("Cookie", ())
-        for one in line.split(";")
+        for cookie in line.split(";")
     )
     return [value for found, _, value in pairs if found == name][-COOKIE_VALUES_MAX:]
 
@@ -672,7 +676,7 @@ def _check_return_path(text: str) -> str:
 
 def _redirect(location: str, *cookies: str) -> web.Response:
     headers = [*PAGE_HEADERS.items(), ("Server", "colla"), ("Location", location)]
-    return web.Response(status=303, headers=headers + [("Set-Cookie", one) for one in cookies])
+    return web.Response(status=303, headers=headers + [("Set-Cookie", cookie) for cookie in cookies])
 
 
 def _parse_basic_password(request: web.BaseRequest) -> str:

@@ -197,7 +197,7 @@ class ConnectionLimiter:
 
 
 async def pump(
-    one: ByteStream,
+    stream: ByteStream,
     other: ByteStream,
     on_bytes: Callable[[int], object] | None = None,
     slot: PoolSlot | None = None,
@@ -225,13 +225,13 @@ async def pump(
                 on_bytes(len(data))
         await sink.finish()
 
-    both = [spawn_awaited(copy_stream(one, other, "in")), spawn_awaited(copy_stream(other, one, "out"))]
+    both = [spawn_awaited(copy_stream(stream, other, "in")), spawn_awaited(copy_stream(other, stream, "out"))]
     try:
         await asyncio.gather(*both)
     finally:
         for direction in both:
             direction.cancel()
-        await asyncio.gather(one.abort(), other.abort(), return_exceptions=True)
+        await asyncio.gather(stream.abort(), other.abort(), return_exceptions=True)
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.gather(*both, return_exceptions=True)
 

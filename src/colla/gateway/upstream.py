@@ -347,7 +347,9 @@ class _HedgedRequest:
         self._deadline -= self._started_at - attempt.started_at
         self._attempts.append(attempt)
         self._attempt_counts[attempt.location.replica] = 1
-        self._candidates = deque(one for one in self._candidates if one.replica != attempt.location.replica)
+        self._candidates = deque(
+            candidate for candidate in self._candidates if candidate.replica != attempt.location.replica
+        )
         attempt.notify = self._wake
 
     def count_sends(self) -> int:
@@ -420,10 +422,12 @@ class _HedgedRequest:
         located = client.resolver.locate(self._request.name) or self._located
         present = {location.replica for location in located.locations}
         listed = [
-            one for one in in_flight if one.phase is AttemptPhase.SENT and one.location.replica in present
+            attempt
+            for attempt in in_flight
+            if attempt.phase is AttemptPhase.SENT and attempt.location.replica in present
         ]
         was_waiting = self._was_waiting
-        self._was_waiting = any(now - one.progressed_at < self._response_s for one in listed)
+        self._was_waiting = any(now - attempt.progressed_at < self._response_s for attempt in listed)
         if not self._was_waiting:
             if was_waiting and not listed and self._request.replayable and self._extend_deadline():
                 return
@@ -432,7 +436,7 @@ class _HedgedRequest:
             self._has_outwaited_replica = bool(listed)
             raise self._make_error("timed_out" if in_flight else "all_failed")
         if self._request.replayable:
-            new = [one for one in located.locations if one.replica not in self._attempt_counts]
+            new = [location for location in located.locations if location.replica not in self._attempt_counts]
             self._candidates = deque(client.balancer.rank(new, now))
 
     def _extend_deadline(self) -> bool:
@@ -450,16 +454,18 @@ class _HedgedRequest:
         """Return the event loop time at which to act even if no attempt makes progress."""
         if now >= self._deadline:
             return now + RECHECK_S
-        hedge_at = max((one.progressed_at for one in in_flight), default=now) + self._hedge_s
+        hedge_at = max((attempt.progressed_at for attempt in in_flight), default=now) + self._hedge_s
         return min(self._deadline, hedge_at if hedge_at > now else now + RECHECK_S)
 
     def _hedge(self) -> None:
         """Start another attempt if all attempts in flight have been silent for the hedging delay."""
         now = self._loop.time()
-        in_flight = [one for one in self._attempts if one.in_flight]
-        if not in_flight or now < max(one.progressed_at for one in in_flight) + self._hedge_s:
+        in_flight = [attempt for attempt in self._attempts if attempt.in_flight]
+        if not in_flight or now < max(attempt.progressed_at for attempt in in_flight) + self._hedge_s:
             return
-        if any(not one.in_flight and one.phase is not AttemptPhase.FAILED for one in self._attempts):
+        if any(
+            not attempt.in_flight and attempt.phase is not AttemptPhase.FAILED for attempt in self._attempts
+        ):
             return
         if not self._request.replayable:
             # Only one replica may receive this request, so cancel an attempt that is still connecting before
@@ -579,9 +585,11 @@ class _HedgedRequest:
             located = await resolver.locate_fresh(name, self._deadline - self._loop.time())
         if located is not None and located.service == self._located.service:
             self._located = located
-            busy = {one.location.replica for one in self._attempts if one.in_flight}
-            untried = [one for one in located.locations if one.replica not in self._attempt_counts]
-            again = untried or [one for one in located.locations if one.replica not in busy]
+            busy = {attempt.location.replica for attempt in self._attempts if attempt.in_flight}
+            untried = [
+                location for location in located.locations if location.replica not in self._attempt_counts
+            ]
+            again = untried or [location for location in located.locations if location.replica not in busy]
             self._candidates = deque(self._client.balancer.rank(again, self._loop.time()))
 
     # -- waiting
@@ -604,9 +612,9 @@ class _HedgedRequest:
         if not self._attempt_counts and not self._located.locations:
             kind = "no_replica"
         elif self._located.stateful:
-            if not self._request.replayable and any(one.sent for one in self._attempts):
+            if not self._request.replayable and any(attempt.sent for attempt in self._attempts):
                 kind = "interrupted"
-            elif not any(one.phase is AttemptPhase.SENT for one in self._attempts):
+            elif not any(attempt.phase is AttemptPhase.SENT for attempt in self._attempts):
                 # The only replica is down or is not primary. The service's notice says which.
                 kind = "no_replica"
         return UpstreamError(kind, self._located, list(dict.fromkeys(map(_describe_failure, self._attempts))))
@@ -629,8 +637,8 @@ def _choose_sticky(
         session = SHARED_SESSION
     found = balancer.rank_for_session(located, session.key, now)
     if session.replica_tag:
-        found.sort(key=lambda one: make_replica_tag(one.replica) != session.replica_tag)
-    chosen = min(found, key=lambda one: refused_at.get(one.replica, float("-inf")), default=None)
+        found.sort(key=lambda location: make_replica_tag(location.replica) != session.replica_tag)
+    chosen = min(found, key=lambda location: refused_at.get(location.replica, float("-inf")), default=None)
     if chosen is None or now < refused_at.get(chosen.replica, float("-inf")) + REFRESH_INTERVAL_S:
         return None
     if not session.replica_tag or make_replica_tag(chosen.replica) != session.replica_tag:
@@ -668,7 +676,9 @@ class _StickyRequest(_HedgedRequest):
                     return attempt
                 self._handle_failure(attempt)
                 self._refresh_locations()
-                if attempt.sent or all(one.replica != location.replica for one in self._located.locations):
+                if attempt.sent or all(
+                    listed.replica != location.replica for listed in self._located.locations
+                ):
                     self._extend_deadline()
                 if attempt.failure is None or isinstance(attempt.failure, TunnelError):
                     self._refused_at[location.replica] = self._loop.time()
@@ -705,7 +715,7 @@ class _StickyRequest(_HedgedRequest):
             if now - attempt.started_at < self._hedge_s:
                 continue
             self._refresh_locations()
-            replicas = [one.replica for one in self._located.locations]
+            replicas = [location.replica for location in self._located.locations]
             is_listed = attempt.location.replica in replicas
             if attempt.phase is AttemptPhase.OPENING:
                 connect_timed_out = len(replicas) > 1 and now - attempt.started_at >= timeouts.total_s

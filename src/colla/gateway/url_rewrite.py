@@ -119,7 +119,14 @@ class UrlRewriter:
         if plain and self._base_url.startswith("https:"):
             refused += "|secure|samesite=none"
         return ";".join(
-            [pair, *(one for one in attributes if not re.fullmatch(refused, one.strip().lower()))]
+            [
+                pair,
+                *(
+                    attribute
+                    for attribute in attributes
+                    if not re.fullmatch(refused, attribute.strip().lower())
+                ),
+            ]
         )
 
     def rewrite_body(self, chunk: bytes, *, last: bool) -> bytes:
@@ -130,7 +137,8 @@ class UrlRewriter:
         """
         data = self._pending + chunk
         end = len(data) if last or len(self._pending) > PENDING_BYTES_MAX else data.rfind(b">") + 1
-        data, self._pending = data[:end], data[end:]
+        self._pending = data[end:]
+        data = data[:end]
         for slash in ("/", "\\/"):
             base_url = self._base_url.replace("/", slash)
             client_origin = self._client_origin.replace("/", slash)

@@ -78,7 +78,7 @@ def is_trusted_proxy(peer: str, proxies: tuple[str, ...]) -> bool:
         return UNIX_PEER in proxies
     address = normalize_address(peer)
     return address != UNKNOWN_ADDRESS and any(
-        one != UNIX_PEER and ip_address(address) in ip_network(one) for one in proxies
+        proxy != UNIX_PEER and ip_address(address) in ip_network(proxy) for proxy in proxies
     )
 
 

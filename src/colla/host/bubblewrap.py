@@ -48,7 +48,9 @@ def suggest_fix(problem: str) -> str:
     """Return a shell command, or else an instruction, that fixes a problem reported by `find_problem`."""
     steps = []
     if shutil.which("bwrap") is None:
-        steps = [f"{one} bubblewrap" for one in INSTALL_COMMANDS if shutil.which(one.split()[0])][:1]
+        steps = [f"{command} bubblewrap" for command in INSTALL_COMMANDS if shutil.which(command.split()[0])][
+            :1
+        ]
         if not steps:
             return "Install the package bubblewrap."
     if any(words in problem for words in APPARMOR_DENIALS) or (

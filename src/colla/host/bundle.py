@@ -119,8 +119,10 @@ def find_bundles() -> list[Path]:
         sources = [Path(os.environ[BUNDLE_VARIABLE])] if os.environ[BUNDLE_VARIABLE] else []
     else:
         sources = [file for file in INSTALLED_BUNDLES if file.is_file()] or [CHECKOUT_BUNDLES]
-    names = [name_bundle_file(one) for one in BUNDLE_PLATFORMS]
-    return [file for one in sources for file in (one, *(one / name for name in names)) if file.is_file()]
+    names = [name_bundle_file(platform) for platform in BUNDLE_PLATFORMS]
+    return [
+        file for source in sources for file in (source, *(source / name for name in names)) if file.is_file()
+    ]
 
 
 def read_installer(file: Path, sha256: str) -> InstallerInfo:
@@ -144,7 +146,7 @@ def is_shell_script(installer: InstallerInfo) -> bool:
 
 def format_requirements(installers: Sequence[InstallerInfo]) -> str:
     """Return the systems on which one of the installers runs, as a phrase."""
-    return ", or ".join(one.requirements for one in installers)
+    return ", or ".join(installer.requirements for installer in installers)
 
 
 def _build_selection(
@@ -156,16 +158,23 @@ def _build_selection(
     command that prints the hash of its input. If no installer fits, the code `fallback` runs first.
     """
     hasher = 'k=sha256sum;type $k>/dev/null 2>&1||k="shasum -a256";'
-    settings = [f"h={one.sha256} z={one.size_bytes} p={locate(one)}" for one in installers]
+    settings = [
+        f"h={installer.sha256} z={installer.size_bytes} p={locate(installer)}" for installer in installers
+    ]
     if not installers[0].platform:
         return f"{settings[0]};{hasher}"
     branches = []
     offered = []
-    for one, setting in zip(installers, settings, strict=True):
-        found = re.search(r"glibc 2\.([0-9]{1,3})", one.requirements)
-        glibc = 0 if one.platform == MACOS_ARM64 else int(found[1]) if found else GLIBC_MINOR_MIN
-        branches.append(f'"{SHELL_SYSTEMS[one.platform]}")m={glibc} {setting};;')
-        offered.append(one.platform + f" with glibc 2.{glibc}+" * bool(glibc))
+    for installer, setting in zip(installers, settings, strict=True):
+        found = re.search(r"glibc 2\.([0-9]{1,3})", installer.requirements)
+        if installer.platform == MACOS_ARM64:
+            glibc = 0
+        elif found:
+            glibc = int(found[1])
+        else:
+            glibc = GLIBC_MINOR_MIN
+        branches.append(f'"{SHELL_SYSTEMS[installer.platform]}")m={glibc} {setting};;')
+        offered.append(f"{installer.platform} with glibc 2.{glibc}+" if glibc else installer.platform)
     return (
         'y="$(uname -sm) $(getconf LONG_BIT 2>/dev/null)-bit";'
         "g=$(getconf GNU_LIBC_VERSION 2>/dev/null);m=999;"
@@ -247,7 +256,7 @@ def _build_invite_head(join_token: str, installers: Sequence[InstallerInfo]) -> 
         return head
 
     def count_bytes_to_end(installer: InstallerInfo) -> str:
-        return str(sum(one.size_bytes for one in installers[installers.index(installer) :]))
+        return str(sum(counted.size_bytes for counted in installers[installers.index(installer) :]))
 
     return (
         f"{head}{_build_selection(installers, count_bytes_to_end)}\n"

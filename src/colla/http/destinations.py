@@ -124,7 +124,8 @@ def is_internal_host(authority: str, *, if_unknown: bool = False) -> bool:
     host = ""
     try:
         host = urlsplit(f"//{authority}").hostname or ""
-        found, site = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM), list_local_networks()
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        site = list_local_networks()
     except (OSError, ValueError):
         return if_unknown or not may_be_public_name(host) or is_ip_address(host)
     return not all(is_external_address(str(address[0]), site) for *_, address in found)
@@ -179,7 +180,7 @@ def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
     if isinstance(address, ipaddress.IPv6Address):
         # Packets to a 6to4 or Teredo address are tunneled to the IPv4 addresses that it embeds.
         if embedded := address.teredo or (address.sixtofour and (address.sixtofour,)):
-            return all(is_external_address(str(one), own) for one in embedded)
+            return all(is_external_address(str(embedded_address), own) for embedded_address in embedded)
         if address not in GLOBAL_UNICAST:
             return False
     return address.is_global and not address.is_multicast

@@ -67,10 +67,10 @@ def list_local_networks() -> list[Network]:
         OSError: The interfaces or the routing tables cannot be read.
     """
     found = [
-        _get_interface_network(one.address.partition("%")[0], one.netmask)
+        _get_interface_network(address.address.partition("%")[0], address.netmask)
         for addresses in psutil.net_if_addrs().values()
-        for one in addresses
-        if one.family in (socket.AF_INET, socket.AF_INET6)
+        for address in addresses
+        if address.family in (socket.AF_INET, socket.AF_INET6)
     ]
     if IS_LINUX:
         names = {name for name, state in read_interface_states().items() if state.is_point_to_point}
@@ -133,7 +133,9 @@ def _list_gateways(attributes: dict[int, bytes]) -> Iterator[Address]:
 
 
 def _parse_attributes(data: bytes) -> dict[int, bytes]:
-    return {struct.unpack_from("=H", one, 2)[0]: one[4:] for one in _split_records(data, "=H")}
+    return {
+        struct.unpack_from("=H", attribute, 2)[0]: attribute[4:] for attribute in _split_records(data, "=H")
+    }
 
 
 def _split_records(data: bytes, length_format: str) -> Iterator[bytes]:

@@ -28,15 +28,17 @@ from colla.model.errors import CollaError
 IS_LINUX: Final[bool] = sys.platform == "linux"
 IS_MACOS: Final[bool] = sys.platform == "darwin"
 IS_WINDOWS: Final[bool] = sys.platform == "win32"
-SYSTEM_NAME: Final = "Windows" if IS_WINDOWS else "macOS" if IS_MACOS else "Linux"
+SYSTEM_NAME: Final = {"win32": "Windows", "darwin": "macOS"}.get(sys.platform, "Linux")
 VOTES_BY_DEFAULT: Final = not IS_MACOS
 """Whether a node stores volumes and votes unless its owner decides. Nobody has tested that on macOS."""
 LINUX_HINT: Final = (
     "On Windows, install colla in WSL 2 for that." if IS_WINDOWS else "Use a Linux computer or VM for that."
 )
 """What to do about a feature that works only on Linux."""
-OWN_WINDOWS_USER, OTHER_WINDOWS_USER = 0, -1
-"""Windows has no numeric user IDs, so these stand for this process's user and for all others."""
+OWN_WINDOWS_USER = 0
+"""Windows has no numeric user IDs, so this stands for this process's user."""
+OTHER_WINDOWS_USER = -1
+"""Stands for every other user on Windows."""
 
 
 def require_linux(what: str) -> None:

@@ -28,7 +28,7 @@ def read_interface_states() -> dict[str, InterfaceState]:
     """Return the state of each network interface by its name. Raises `OSError` if they cannot be listed."""
     if sys.platform != "linux":
         found = psutil.net_if_stats().items()
-        return {name: InterfaceState(one.isup, "pointopoint" in one.flags) for name, one in found}
+        return {name: InterfaceState(stats.isup, "pointopoint" in stats.flags) for name, stats in found}
     import fcntl
 
     # psutil also asks for each link's speed, and fails for all if one driver or an emulator cannot tell it.

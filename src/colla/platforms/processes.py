@@ -41,8 +41,9 @@ MACOS_OPEN_FILES_MAX: Final = 10_240
 WINDOWS_EXITS_OVER_QUOTA: Final = (1816, 0xC0000044)
 """`ERROR_NOT_ENOUGH_QUOTA` and `STATUS_QUOTA_EXCEEDED`, with which Windows ends a process of a job."""
 
-SYS_PIDFD_SEND_SIGNAL, SYS_PIDFD_OPEN = 424, 434
-"""The numbers of these system calls are the same on x86-64 and arm64."""
+# The numbers of these system calls are the same on x86-64 and arm64.
+SYS_PIDFD_SEND_SIGNAL = 424
+SYS_PIDFD_OPEN = 434
 
 
 def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:

@@ -106,9 +106,9 @@ class InMemoryCaptureReceiver:
         """Apply one batch of changes to the stored state, asserting that each change is valid."""
         named = set()
         sources = {
-            one.source: bytes(self.contents[one.source])
-            for one in batch
-            if isinstance(one, protocol.FileCopy)
+            message.source: bytes(self.contents[message.source])
+            for message in batch
+            if isinstance(message, protocol.FileCopy)
         }
         for change in batch:
             path = change.path
@@ -146,11 +146,13 @@ class InMemoryCaptureReceiver:
 
     def _drop(self, path: bytes) -> None:
         below = (
-            [] if path in self.contents else [each for each in self.entries if each.startswith(path + b"/")]
+            []
+            if path in self.contents
+            else [listed for listed in self.entries if listed.startswith(path + b"/")]
         )
-        for each in (path, *below):
-            self.entries.pop(each, None)
-            self.contents.pop(each, None)
+        for dropped in (path, *below):
+            self.entries.pop(dropped, None)
+            self.contents.pop(dropped, None)
 
     def _read(self, path: bytes, offset: int, count: int) -> bytes:
         return bytes(self.contents[path][offset : offset + count])

@@ -30,7 +30,7 @@ class EngineAdvisory(NamedTuple):
 
     def affects(self, version: tuple[int, ...]) -> bool:
         """Return whether the upstream release `version` lacks the fix."""
-        fixes = [_parse_version(one) for one in self.fixed_in]
+        fixes = [_parse_version(release) for release in self.fixed_in]
         return version < next((fix for fix in fixes if fix[:2] == version[:2]), fixes[-1])
 
 
@@ -72,17 +72,17 @@ def judge_engine(versions: dict[str, str]) -> tuple[str, tuple[str, ...]]:
     for program, text in versions.items():
         version = _parse_version(text)
         names.append(name := f"{program} {'.'.join(map(str, version))}".strip())
-        listed = [one for one in ADVISORIES if one.program == program]
+        listed = [advisory for advisory in ADVISORIES if advisory.program == program]
         if not listed:
             unlisted.append(program)
         elif not version:
             warnings.append(f"The version of {program} is unknown, so it may have known vulnerabilities.")
         else:
-            affecting = [one for one in listed if one.affects(version)]
-            blocked += [one.name for one in affecting if one.is_blocked]
-            if remaining := [one for one in affecting if not one.is_blocked]:
-                effects = "; ".join(f"{one.effect} ({one.name})" for one in remaining)
-                fixed = max((one.fixed_in[-1] for one in remaining), key=_parse_version)
+            affecting = [advisory for advisory in listed if advisory.affects(version)]
+            blocked += [advisory.name for advisory in affecting if advisory.is_blocked]
+            if remaining := [advisory for advisory in affecting if not advisory.is_blocked]:
+                effects = "; ".join(f"{advisory.effect} ({advisory.name})" for advisory in remaining)
+                fixed = max((advisory.fixed_in[-1] for advisory in remaining), key=_parse_version)
                 warnings.append(
                     f"{name} lacks fixes that {fixed} has, unless your distribution added them. They concern "
                     f"an image that: {effects}."

@@ -26,8 +26,10 @@ from colla.model.service import ContainerSpec
 
 HOST_CAPABILITIES: Final = ("AUDIT_WRITE", "IPC_LOCK", "MKNOD", "SYS_NICE", "SYS_RESOURCE")
 """Capabilities that have no effect in a user namespace, and would act on the host without one."""
-GO_DIRECTORY, GO_SYMLINK, GO_TYPE_MASK = 1 << 31, 1 << 27, 0x8F28_0000
-"""The type bits of Go's `fs.FileMode`, in which the archive API reports a file's mode."""
+# The type bits of Go's `fs.FileMode`, in which the archive API reports a file's mode.
+GO_DIRECTORY = 1 << 31
+GO_SYMLINK = 1 << 27
+GO_TYPE_MASK = 0x8F28_0000
 NOBODY: Final = "65534:65534"
 
 
@@ -76,19 +78,19 @@ def build_docker_request(
         "Mounts": [
             {
                 "Type": "bind",
-                "Source": one["source"],
-                "Target": one["destination"],
-                "ReadOnly": "ro" in one["options"],
+                "Source": mount["source"],
+                "Target": mount["destination"],
+                "ReadOnly": "ro" in mount["options"],
             }
-            for one in mounted
-            if one["type"] == "bind"
+            for mount in mounted
+            if mount["type"] == "bind"
         ],
         "Tmpfs": {
-            one["destination"]: ",".join(
-                ["exec", *(word for word in one["options"] if word != "notmpcopyup")]
+            mount["destination"]: ",".join(
+                ["exec", *(word for word in mount["options"] if word != "notmpcopyup")]
             )
-            for one in mounted
-            if one["type"] == "tmpfs"
+            for mount in mounted
+            if mount["type"] == "tmpfs"
         },
         "ShmSize": program.shm_bytes,
         "GroupAdd": program.groups,
@@ -185,7 +187,7 @@ class DockerImageView:
         resolved = f"/{mounts.resolve_in_root(self.root, path).relative_to(self.root)}"
         name = self._create_container(f"{self.root.name}.{self._copies}", resolved)
         volumes = self._engine.call("GET", f"/containers/{name}/json")["Mounts"]
-        return next(Path(one["Source"]) for one in volumes if one["Destination"] == resolved)
+        return next(Path(volume["Source"]) for volume in volumes if volume["Destination"] == resolved)
 
 
 class DockerPodBuilder:
@@ -217,7 +219,7 @@ class DockerPodBuilder:
         view = self._views[program.name] = self._views_by_image[image.id]
         for name in rootfs.ACCOUNT_FILES:
             view.fetch(f"/etc/{name}", with_content=True)
-        for path in ("/proc", "/sys", "/dev", program.workdir, *(one["destination"] for one in mounted)):
+        for path in ("/proc", "/sys", "/dev", program.workdir, *(mount["destination"] for mount in mounted)):
             view.fetch(path)
         rootfs.check_root(view.root, mounted)
         user = program.user or image.user

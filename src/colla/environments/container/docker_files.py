@@ -29,7 +29,9 @@ def run_on_directory(engine: ContainerEngine, command: list[str], path: Path) ->
 
     The engine is left as it was. Raises `EnvironmentCallError`.
     """
-    if not any("name=rootless" in one for one in engine.call("GET", "/info").get("SecurityOptions") or ()):
+    if not any(
+        "name=rootless" in option for option in engine.call("GET", "/info").get("SecurityOptions") or ()
+    ):
         command = [f"{os.getuid()}:{os.getgid()}" if word == "0:0" else word for word in command]
     job = secrets.token_hex(16)
     name = helper_name(job, command[0])

@@ -275,7 +275,7 @@ class ContainerReplica:
         await self._inner.append_log(lines)
 
     def _container(self, program: str = "") -> str:
-        names = [one.name for one in self._spec.specification.containers] or [
+        names = [container.name for container in self._spec.specification.containers] or [
             get_default_container(self._spec)
         ]
         if program and program not in names:
@@ -313,10 +313,12 @@ class ContainerReplica:
         return read_work_counters([process for init in inits for process in list_process_tree(init)])
 
     def stats(self) -> ReplicaStats:
-        running = [one for one in read_report(self._paths.path).init_processes.values() if one.is_alive()]
+        running = [init for init in read_report(self._paths.path).init_processes.values() if init.is_alive()]
         # The namespaces and memory maps of a root Docker daemon's containers are closed to this user.
-        hidden = [one.pid for init in running if is_other_users(init.pid) for one in list_process_tree(init)]
-        pids = list_container_pids(one.pid for one in running) + hidden
+        hidden = [
+            process.pid for init in running if is_other_users(init.pid) for process in list_process_tree(init)
+        ]
+        pids = list_container_pids(init.pid for init in running) + hidden
         seconds = 0.0
         memory_bytes = 0
         for pid in pids:
@@ -366,7 +368,7 @@ def _remove_containers(engine: ContainerEngine, paths: ReplicaPaths) -> None:
             engine.remove(container)
     # The engine also reports success for a removal that is still in progress.
     if engine.list_containers(paths.path.name) or any(
-        one.is_alive() for one in report.init_processes.values()
+        init.is_alive() for init in report.init_processes.values()
     ):
         raise make_error("engine_failed", "The containers still exist.", "Check the engine.", retryable=True)
 
@@ -426,7 +428,11 @@ def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
 
 def _list_images(artifact: Path) -> list[ContainerImage]:
     found = (path.parent for depth in range(3) for path in artifact.glob("*/" * depth + MANIFEST))
-    directories = [one for one in found if (one / "blobs").is_dir() and one.resolve() == one]
+    directories = [
+        directory
+        for directory in found
+        if (directory / "blobs").is_dir() and directory.resolve() == directory
+    ]
     return [read_image(directory) for directory in directories[:PROGRAMS_MAX] or [artifact]]
 
 

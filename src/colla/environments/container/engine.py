@@ -297,8 +297,8 @@ class ContainerEngine:
         """Return the names of the replica's containers, including stopped ones."""
         wanted = quote(msgspec.json.encode({"label": [f"{LABEL}={replica}"]}))
         return [
-            one["Names"][0].lstrip("/")
-            for one in self.call("GET", f"/containers/json?all=true&filters={wanted}")
+            container["Names"][0].lstrip("/")
+            for container in self.call("GET", f"/containers/json?all=true&filters={wanted}")
         ]
 
     def remove(self, container: str) -> None:
@@ -363,7 +363,9 @@ def parse_docker_info(info: dict[str, Any]) -> EngineCapabilities:
     Raises:
         EnvironmentCallError: `no_engine` if the daemon's settings do not allow colla to isolate containers.
     """
-    options = {one.partition(",")[0].removeprefix("name="): one for one in info.get("SecurityOptions") or ()}
+    options = {
+        option.partition(",")[0].removeprefix("name="): option for option in info.get("SecurityOptions") or ()
+    }
     if "profile=unconfined" in options.get("seccomp", "profile=unconfined"):
         raise make_error(
             "no_engine",

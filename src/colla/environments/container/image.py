@@ -409,7 +409,10 @@ def _walk(file: _Layer, bytes_max: int, entries_max: int) -> LayerSize:
         names.clear()
         if kind == ord("S"):
             raise InvalidLayerError("it holds a sparse file")
-        size = 0 if kind in _WITHOUT_CONTENT else size if pax_size is None else pax_size
+        if kind in _WITHOUT_CONTENT:
+            size = 0
+        elif pax_size is not None:
+            size = pax_size
         pax_size = None
         total = total + size
         entries = entries + 1

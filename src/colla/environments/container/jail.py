@@ -111,10 +111,8 @@ def main(arguments: list[str]) -> int:
         The command's exit code.
     """
     split = arguments.index("--")
-    (root_host_id, ids, volume_dir, mount_dir, empty, *visible_paths), command = (
-        arguments[:split],
-        arguments[split + 1 :],
-    )
+    root_host_id, ids, volume_dir, mount_dir, empty, *visible_paths = arguments[:split]
+    command = arguments[split + 1 :]
     command[0] = str(Path(command[0]).resolve())  # A virtual environment is not visible in the sandbox.
     system_call("unshare", NAMESPACES["pid"] | NAMESPACES["net"] | NAMESPACES["ipc"])
     (ready_read_fd, ready_write_fd) = os.pipe()

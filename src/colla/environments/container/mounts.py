@@ -61,7 +61,9 @@ class PodMounts:
         persistent_paths = list_persistent_paths(spec)
         # A nested path would be a volume subpath that `plan.has_volume_subpath` does not detect.
         outer = (
-            tuple(f"{one}/" for one in (VOLUMES, *persistent_paths)) if spec.specification.containers else ()
+            tuple(f"{directory}/" for directory in (VOLUMES, *persistent_paths))
+            if spec.specification.containers
+            else ()
         )
         self._persistent_paths = {
             volume_name(SINGLE_CONTAINER_NAME, target): target
@@ -198,7 +200,7 @@ class PodMounts:
             for mount in program.mounts
             if mount.kind == "volume" and not mount.no_copy
         ]
-        for path, mount, name, user in sorted(wanted, key=lambda one: len(one[0].parts)):
+        for path, mount, name, user in sorted(wanted, key=lambda request: len(request[0].parts)):
             if self._is_empty(path):
                 try:
                     copy = copy_directory and functools.partial(copy_directory, name)

@@ -142,8 +142,8 @@ def probe_direct_egress() -> None:
     """Set up direct egress in a new network namespace, in which this thread stays. Raises `OSError`."""
     system_call("unshare", NAMESPACES["net"])
     _send_netlink_request(NEW_LINK, 0, _link("lo"))
-    for one in interception.intercept_connections():
-        one.close()
+    for intercepting_socket in interception.intercept_connections():
+        intercepting_socket.close()
 
 
 def create_pod_network(networks: int) -> None:
@@ -427,8 +427,8 @@ class PodConnectionLimiter:
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             finally:
                 self.open -= 1
-                for one in copies:
-                    one.cancel()
+                for copy_task in copies:
+                    copy_task.cancel()
                 await asyncio.gather(*copies, return_exceptions=True)  # They must let go of the sockets.
 
 

@@ -185,7 +185,9 @@ def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, Container
     artifact = check_artifact(spec.artifact)
     specified = spec.specification.containers or _list_image_containers(spec, read_image(artifact))
     programs = {program.name: program for program in specified}
-    waits = {one.name: [*one.depends_on, *filter(None, [one.network_of])] for one in specified}
+    waits = {
+        program.name: [*program.depends_on, *filter(None, [program.network_of])] for program in specified
+    }
     named = [
         *(name for names in waits.values() for name in names),
         *(port.container for port in list_ports(spec)),
@@ -194,7 +196,7 @@ def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, Container
         raise _make_spec_error(f"The service refers to a container {missing[0]}, which it does not define")
     if (
         len(programs) < len(specified)
-        or len({name for one in specified for name in one.networks}) > NETWORKS_MAX
+        or len({name for program in specified for name in program.networks}) > NETWORKS_MAX
     ):
         raise _make_spec_error(
             f"The service has two containers with the same name, or more than {NETWORKS_MAX} networks"
@@ -350,7 +352,9 @@ def has_volume_subpath(program: ContainerSpec) -> bool:
 
 def is_subpath_writable_by(program: ContainerSpec, other: ContainerSpec) -> bool:
     """Return whether the container `other` could replace a volume subpath that `program` mounts."""
-    writable = tuple(f"{one.source}/" for one in other.mounts if one.kind == "volume" and not one.read_only)
+    writable = tuple(
+        f"{mount.source}/" for mount in other.mounts if mount.kind == "volume" and not mount.read_only
+    )
     return any(mount.kind == "volume" and mount.source.startswith(writable) for mount in program.mounts)
 
 

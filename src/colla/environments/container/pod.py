@@ -99,8 +99,10 @@ STARTUP_WINDOW_S: Final = 60.0
 RESTART_S_MAX: Final = 5.0
 EXPECTED_PORT_WAIT_S: Final = 10.0
 """How long a program is expected at a port that its image exposes, before other ports are accepted."""
-CHECK_SOON_S, CHECK_HEALTHY_S = 2.0, 30.0
+CHECK_SOON_S = 2.0
 """The minimum time between health checks. For each one, Podman leaves two processes for five minutes."""
+CHECK_HEALTHY_S = 30.0
+"""The minimum time between health checks while the container is healthy."""
 GUARD_FREEZE_S_MAX: Final = 30.0
 WATCH_S: Final = 1.0
 UNMEASURED_S_MAX: Final = 60.0
@@ -299,7 +301,11 @@ class PodContainer:
         failures = 0
         pause_s = 0.25
         while not pod.ending.is_set():
-            excused = any(one.is_starting_up() for one in pod.containers.values() if self._may_need(one))
+            excused = any(
+                container.is_starting_up()
+                for container in pod.containers.values()
+                if self._may_need(container)
+            )
             started_s = time.monotonic()
             exit = await self._run()
             if time.monotonic() - started_s > STARTUP_WINDOW_S:
@@ -310,7 +316,9 @@ class PodContainer:
             is_critical = program.essential or self is pod.primary_container
             if not again or not self._can_restart_alone() or (failures >= FAILURES_MAX and is_critical):
                 self.finished = True
-                needed = self is pod.primary_container or all(one.finished for one in pod.containers.values())
+                needed = self is pod.primary_container or all(
+                    container.finished for container in pod.containers.values()
+                )
                 if needed or (is_critical and (again or self.code)):
                     pod.end(exit)
                 else:
@@ -335,14 +343,14 @@ class PodContainer:
     def waits_for(self, name: str) -> bool:
         """Return whether this container depends on the container `name`, directly or transitively."""
         behind = {name}
-        for one in self.pod.containers.values():
-            if behind & {*one.program.depends_on, one.program.network_of}:
-                behind.add(one.program.name)
+        for container in self.pod.containers.values():
+            if behind & {*container.program.depends_on, container.program.network_of}:
+                behind.add(container.program.name)
         return self.program.name in behind - {name}
 
     def _can_restart_alone(self) -> bool:
-        others = [one.program for one in self.pod.containers.values() if one is not self]
-        shares_network = any(one.network_of == self.program.name for one in others)
+        others = [container.program for container in self.pod.containers.values() if container is not self]
+        shares_network = any(program.network_of == self.program.name for program in others)
         return bool(others) and not shares_network and not plan.has_volume_subpath(self.program)
 
     def is_condition_settled(self, condition: Condition) -> bool:
@@ -359,7 +367,7 @@ class PodContainer:
         errors. The guess is True for an essential container, other than the one that serves the main port,
         whose image declares volumes and is used by no other container of the replica.
         """
-        alone = sum(one.image.id == self.image.id for one in self.pod.containers.values()) == 1
+        alone = sum(container.image.id == self.image.id for container in self.pod.containers.values()) == 1
         checked = self.program.healthcheck is not None and bool(self.program.healthcheck.command)
         return (
             alone
@@ -425,7 +433,9 @@ class PodContainer:
         assert self._output is not None, "the container was attached"
         await asyncio.wait([self._output], timeout=OUTPUT_DRAIN_S)
         self._cleanup.close()
-        self._output, self.running, self.code = None, False, int(found["ExitCode"])
+        self.code = int(found["ExitCode"])
+        self._output = None
+        self.running = False
         if not self.code:
             self.reached.add("completed")
         self.pod.publish_report()
@@ -440,7 +450,8 @@ class PodContainer:
         text = ""
         if len(self.pod.containers) > 1:
             who = f"The container {self.program.name}"
-            text = f' Its last log line was "{self._last_line}".' * bool(self._last_line)
+            if self._last_line:
+                text = f' Its last log line was "{self._last_line}".'
         if out_of_memory:
             return ReplicaExit(
                 reason="out_of_memory", message=f"{who} needed more memory than its limit allows."
@@ -466,7 +477,8 @@ class PodContainer:
         self._set_status("is not healthy yet")
         # Databases pass their check during initialization, before they listen. Docker also waits one
         # interval.
-        until_s = time.monotonic() + max(check.interval_s, EXPECTED_PORT_WAIT_S) * bool(self.image.ports)
+        port_wait_s = max(check.interval_s, EXPECTED_PORT_WAIT_S) if self.image.ports else 0.0
+        until_s = time.monotonic() + port_wait_s
         while time.monotonic() < until_s and not (self.network and self.network.list_listening_ports(False)):  # noqa: ASYNC110 - see POLL_S
             await asyncio.sleep(POLL_S)
         failures = 0
@@ -499,7 +511,9 @@ class PodContainer:
         exposed = sorted(
             self.image.ports, key=lambda number: (number not in (80, 8080, 3000, 8000), number < 1024)
         )
-        return [port.number] if port.number else [int(text)] if text.isdecimal() else exposed
+        if port.number:
+            return [port.number]
+        return [int(text)] if text.isdecimal() else exposed
 
     def resolve_port(self, port: ContainerPort) -> tuple[str, int] | None:
         """Return the IP address and port number in the container to which connections for `port` should go.
@@ -541,10 +555,12 @@ class PodContainer:
         grace period. It never kills the container; the caller or the environment server does that after the
         full period.
         """
-        needing = [one for one in self.pod.containers.values() if one.waits_for(self.program.name)]
+        needing = [
+            container for container in self.pod.containers.values() if container.waits_for(self.program.name)
+        ]
         with suppress(TimeoutError):
             async with asyncio.timeout(self.pod.spec.specification.stop_grace_s / 2):
-                await self.pod.wait_until(lambda: not any(one.running for one in needing))
+                await self.pod.wait_until(lambda: not any(container.running for container in needing))
         if self.running:
             self.send_signal(plan.stop_signal(self.program))
             await self.pod.wait_until(lambda: not self.running)
@@ -597,7 +613,9 @@ class Pod:
         self.containers = {
             program.name: PodContainer(self, program, image) for program, image in self._programs
         }
-        self.addresses = network.PodAddressTable([one for one, _ in self._programs], self.spec.own_hosts)
+        self.addresses = network.PodAddressTable(
+            [program for program, _ in self._programs], self.spec.own_hosts
+        )
         self.ports = plan.list_ports(pod_plan.spec)
         self._primary_port = plan.get_primary_port(pod_plan.spec)
         self.primary_container = self.containers[self._primary_port.container] if self._primary_port else None
@@ -645,16 +663,20 @@ class Pod:
         await self.spawn(self._start_pod())
         await self.ending.wait()
         self._kill_due_s = time.monotonic() + self.spec.specification.stop_grace_s
-        stopping = [self.spawn(one.stop()) for one in self.containers.values()]
+        stopping = [self.spawn(container.stop()) for container in self.containers.values()]
         await asyncio.wait(
             stopping, timeout=self.spec.specification.stop_grace_s if self._report.exit else None
         )
         for task in self._tasks:
             task.cancel()
-        for one in self.containers.values():
-            one.send_signal(signal.SIGKILL)
+        for container in self.containers.values():
+            container.send_signal(signal.SIGKILL)
         await asyncio.gather(
-            *(wait_for_process_exit(one.init_process) for one in self.containers.values() if one.init_process)
+            *(
+                wait_for_process_exit(container.init_process)
+                for container in self.containers.values()
+                if container.init_process
+            )
         )
         if self._supervisor is not None:
             await asyncio.to_thread(self._supervisor.end)
@@ -668,8 +690,8 @@ class Pod:
 
     def _remove_containers(self) -> None:
         if self.docker is None:
-            for one in reversed(self.containers.values()):
-                self.engine.remove(one.name)
+            for container in reversed(self.containers.values()):
+                self.engine.remove(container.name)
             self._report.containers_removed = True
             return
         # The environment server removes the runner's own container, and any that was still being created.
@@ -718,8 +740,8 @@ class Pod:
         if not self.ending.is_set():
             self._report.exit = exit
             self.ending.set()
-        for one in self.containers.values() if at_once else ():
-            one.send_signal(signal.SIGKILL)
+        for container in self.containers.values() if at_once else ():
+            container.send_signal(signal.SIGKILL)
 
     async def wait_until(self, predicate: Callable[[], bool]) -> None:
         """Wait until `predicate` returns True.
@@ -740,9 +762,13 @@ class Pod:
         report = self._report
         containers = self.containers.items()
         report.problem = self._describe_problem()
-        report.init_processes = {name: one.init_process for name, one in containers if one.init_process}
+        report.init_processes = {
+            name: container.init_process for name, container in containers if container.init_process
+        }
         report.freezers = [
-            str(one.cgroups.freezer) for _, one in containers if one.cgroups and one.cgroups.freezer
+            str(container.cgroups.freezer)
+            for _, container in containers
+            if container.cgroups and container.cgroups.freezer
         ]
         try:
             write_atomically(
@@ -752,10 +778,10 @@ class Pod:
             log_warning(f"cannot write the pod's status report: {error}")
 
     def _describe_problem(self) -> str:
-        for name, one in self.containers.items():
-            if one.problem and one.program.essential:
-                return f"the container {name} {one.problem}"
-            if not self._report.ready and one.is_unchecked_database() and one.is_starting_up():
+        for name, container in self.containers.items():
+            if container.problem and container.program.essential:
+                return f"the container {name} {container.problem}"
+            if not self._report.ready and container.is_unchecked_database() and container.is_starting_up():
                 return f"the container {name} is not listening yet"
         if (
             self._report.ready
@@ -796,11 +822,15 @@ class Pod:
         if self._supervisor is not None:
             self._supervisor.begin_capture()
         await asyncio.wait(
-            [self.spawn(one.attach()) for one in self.containers.values() if not one.program.network_of]
+            [
+                self.spawn(container.attach())
+                for container in self.containers.values()
+                if not container.program.network_of
+            ]
         )
         if not self.ending.is_set():
             for work in (
-                *(one.supervise() for one in self.containers.values()),
+                *(container.supervise() for container in self.containers.values()),
                 self._wait_until_ready(),
                 self._watch_resource_usage(),
                 self._watch_disk(),
@@ -918,9 +948,9 @@ class Pod:
         """Return whether `port` reaches an HTTP port of its container, or of one that shares its network."""
         namespace = self._find_network_owner(port.container)
         return self.containers[port.container].resolve_port(port) in (
-            self.containers[one.container].resolve_port(one)
-            for one in self.ports
-            if one.protocol == "http" and self._find_network_owner(one.container) == namespace
+            self.containers[other_port.container].resolve_port(other_port)
+            for other_port in self.ports
+            if other_port.protocol == "http" and self._find_network_owner(other_port.container) == namespace
         )
 
     def _find_network_owner(self, name: str) -> str:
@@ -953,7 +983,9 @@ class Pod:
         limits = self.spec.specification.limits.bounds
         while len(self.containers) > 1:
             await asyncio.sleep(WATCH_S)
-            uses = [one.cgroups.read_usage() for one in self.containers.values() if one.cgroups]
+            uses = [
+                container.cgroups.read_usage() for container in self.containers.values() if container.cgroups
+            ]
             exceeded = [
                 name for name, limit in limits.items() if sum(use.get(name, 0) for use in uses) > limit
             ]
@@ -975,7 +1007,11 @@ class Pod:
             await asyncio.sleep(WATCH_S)
             directories = [
                 self._paths.scratch,
-                *(one.writable_layer for one in self.containers.values() if one.writable_layer),
+                *(
+                    container.writable_layer
+                    for container in self.containers.values()
+                    if container.writable_layer
+                ),
             ]
             now = {directory: mounts.free_bytes(directory) for directory in directories}
             filling = any(
@@ -993,9 +1029,9 @@ class Pod:
             measure_disk_usage(directories, self.written_bytes_max)
             + mounts.count_deleted_open_bytes(self.list_pids())
             + sum(
-                docker.measure_writable_layer(self.engine, one.name)
-                for one in self.containers.values()
-                if self.docker and one.running and one.writable_layer is None
+                docker.measure_writable_layer(self.engine, container.name)
+                for container in self.containers.values()
+                if self.docker and container.running and container.writable_layer is None
             )
             > self.written_bytes_max
         ):
@@ -1085,7 +1121,11 @@ class Pod:
             return ours.detach()
 
     def _running_cgroups(self) -> dict[int, processes.ContainerCgroups]:
-        both = ((one.init_process, one.cgroups) for one in self.containers.values() if one.running)
+        both = (
+            (container.init_process, container.cgroups)
+            for container in self.containers.values()
+            if container.running
+        )
         return {first.pid: groups for first, groups in both if first and groups}
 
     def list_pids(self) -> list[int]:
@@ -1141,14 +1181,14 @@ class Pod:
         frozen until `stack` exits. Raises `OSError` if the path is a symlink or they cannot be frozen.
         """
         writers = [
-            one
-            for one in self.containers.values()
-            if one is not container
-            and one.init_process
-            and plan.is_subpath_writable_by(container.program, one.program)
+            other
+            for other in self.containers.values()
+            if other is not container
+            and other.init_process
+            and plan.is_subpath_writable_by(container.program, other.program)
         ]
         # Signals would not hold back a health check that starts meanwhile.
-        if not all(one.cgroups and one.cgroups.freezer for one in writers):
+        if not all(writer.cgroups and writer.cgroups.freezer for writer in writers):
             raise OSError(
                 f"{container.program.name} mounts a part of a volume that another container writes, which "
                 "needs cgroups, and this rootless Docker has none"
@@ -1221,7 +1261,7 @@ def main() -> int:
     listeners = open_listeners(pod_plan, paths)
     try:
         if os.getuid() and engine.is_root_docker:
-            passed = [one for one in listeners if one >= 0]
+            passed = [listener for listener in listeners if listener >= 0]
             signals = (signal.SIGTERM, *FORWARDED_SIGNALS)
             return asyncio.run(
                 runner_container.run_in_container(pod_plan, path, paths.app_socket, passed, signals)

@@ -28,8 +28,10 @@ from colla.environments.protocol import (
 )
 from colla.tasks import spawn_linked
 
-RETRY_S, RETRY_PAUSE_S = 3.0, 0.1
-"""For how long and how often a call is repeated while the container is paused or the command is starting."""
+RETRY_S = 3.0
+"""For how long a call is repeated while the container is paused or the command is starting."""
+RETRY_PAUSE_S = 0.1
+"""The pause between those calls."""
 
 
 async def run_terminal(
@@ -96,12 +98,12 @@ async def _write_inputs(
         await _resize(engine, exec_id, request.rows, request.columns)
     with suppress(ConnectionError):  # The command has exited, which the reader reports.
         while True:
-            one = await inputs.get()
-            if request.tty and one.rows and one.columns:
-                await _resize(engine, exec_id, one.rows, one.columns)
-            writer.write(one.text.encode() + one.data)
+            terminal_input = await inputs.get()
+            if request.tty and terminal_input.rows and terminal_input.columns:
+                await _resize(engine, exec_id, terminal_input.rows, terminal_input.columns)
+            writer.write(terminal_input.text.encode() + terminal_input.data)
             await writer.drain()
-            if one.eof and not request.tty:
+            if terminal_input.eof and not request.tty:
                 writer.write_eof()
                 return
 

@@ -62,10 +62,12 @@ def compute_capacity(
 
     The quotas' `used` figures are not used, because they count a deleted replica for a while.
     """
-    active = [one["spec"] for one in other_pods if one["status"].get("phase") not in ("Succeeded", "Failed")]
+    active = [pod["spec"] for pod in other_pods if pod["status"].get("phase") not in ("Succeeded", "Failed")]
     left: dict[str, float] = {}
     # A quota with scopes may not apply to colla's pods. If it does, it is reported when it refuses one.
-    for quota in (one["spec"] for one in quotas if not {"scopes", "scopeSelector"} & one["spec"].keys()):
+    for quota in (
+        listed["spec"] for listed in quotas if not {"scopes", "scopeSelector"} & listed["spec"].keys()
+    ):
         for key, hard in quota.get("hard", {}).items():
             bound, _, name = key.removeprefix("count/").rpartition(".")
             if name in ("cpu", "memory", "pods"):
@@ -187,7 +189,7 @@ class NamespaceClient:
                     await output.put(message[1:])
         status = json.loads(message[1:])
         causes = status.get("details", {}).get("causes", ())
-        codes = [int(one["message"]) for one in causes if one.get("reason") == "ExitCode"]
+        codes = [int(cause["message"]) for cause in causes if cause.get("reason") == "ExitCode"]
         if status["status"] != "Success" and not codes:
             hint = "Check that the image contains the command."
             raise make_error("exec_failed", f"The command did not run: {status.get('message')}", hint)

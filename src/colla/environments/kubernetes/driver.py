@@ -93,7 +93,11 @@ def find_pod_exit(pod: KubernetesObject | None, waited_s: float) -> ReplicaExit 
         return ReplicaExit(reason="lost", message="Its pod was deleted in the Kubernetes cluster.")
     status = pod["status"]
     state = (status.get("containerStatuses") or [{}])[0].get("state", {})
-    conditions = {one["type"]: one for one in status.get("conditions", ()) if one["status"] == "False"}
+    conditions = {
+        condition["type"]: condition
+        for condition in status.get("conditions", ())
+        if condition["status"] == "False"
+    }
     waiting = state.get("waiting", {})
     ended = state.get("terminated")
     if status.get("reason") or "deletionTimestamp" in pod["metadata"]:
@@ -235,7 +239,8 @@ class KubernetesReplica:
         self._ended.set()
         if self._stopping:
             return ReplicaExit(reason="stopped", code=exit.code)
-        return replace(exit, message=exit.message + self._hint * (exit.reason == "exited"))
+        hint = self._hint if exit.reason == "exited" else ""
+        return replace(exit, message=exit.message + hint)
 
     async def _watch(self) -> ReplicaExit:
         began_s = time.monotonic()
@@ -300,14 +305,16 @@ class KubernetesReplica:
                     with suppress(ValueError):  # The kubelet's own error messages have no time.
                         at = datetime.fromisoformat(stamp).timestamp()
                         if stamp > known:
-                            self._last_stamp, number = stamp, next(self._numbers)
+                            number = next(self._numbers)
+                            self._last_stamp = stamp
                             self.lines.append(
                                 ReplicaLogLine(number=number, at=at, stream="stdout", text=text)
                             )
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
         """Delete the pod. Kubernetes always sends the image's own stop signal, and not `signal`."""
-        self._stopping, seconds = True, max(1, math.ceil(grace_s))
+        seconds = max(1, math.ceil(grace_s))
+        self._stopping = True
         await self._cluster.delete(f"pods/{self.handle}", gracePeriodSeconds=str(seconds))
         self._stop_deadline_s = min(self._stop_deadline_s, time.monotonic() + seconds + KUBELET_TIMEOUT_S)
         await self._ended.wait()
@@ -341,7 +348,9 @@ class KubernetesReplica:
             return ""
         try:
             request = ReplicaExecRequest(command=check.command, timeout_s=check.timeout_s + RETRY_S)
-            (code,) = [one.exit_code async for one in self.exec(request) if one.exit_code is not None]
+            (code,) = [
+                output.exit_code async for output in self.exec(request) if output.exit_code is not None
+            ]
             if code:  # A timeout looks the same as a failure, so ask whether the API server responds at all.
                 await self._cluster.list_objects("pods", f"{manifests.REPLICA_LABEL}={self._spec.replica}")
         except EnvironmentCallError as error:
@@ -405,7 +414,7 @@ class KubernetesDriver:
             self.info = replace(self.info, isolation="container")
         self.info = replace(self.info, engine=f"the Kubernetes namespace {self._cluster.name}")
         records = (paths.read_record() for paths in self._directory.list_replica_paths())
-        self._live = {one.spec.replica for one in records if one and one.exit is None}
+        self._live = {record.spec.replica for record in records if record and record.exit is None}
         await self._sweep()
         await self._read_capacity()
         self._tasks = [
@@ -415,9 +424,9 @@ class KubernetesDriver:
 
     async def _sweep(self) -> None:
         found = [
-            one["metadata"]["labels"][manifests.REPLICA_LABEL]
+            listed["metadata"]["labels"][manifests.REPLICA_LABEL]
             for resource in ("pods", POLICIES)
-            for one in await self._cluster.list_objects(resource, f"{manifests.NODE_LABEL}={self._node}")
+            for listed in await self._cluster.list_objects(resource, f"{manifests.NODE_LABEL}={self._node}")
         ]
         # A Secret cannot be listed, but it is created after its policy and deleted before it.
         for replica in dict.fromkeys(found):
@@ -479,7 +488,9 @@ class KubernetesDriver:
 
     async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> KubernetesReplica:
         """Follow the pod that has the replica's label. If there is none, the replica is reported as lost."""
-        self._replicas = {key: one for key, one in self._replicas.items() if one.paths.path.exists()}
+        self._replicas = {
+            key: replica for key, replica in self._replicas.items() if replica.paths.path.exists()
+        }
         replica = self._replicas[spec.replica] = KubernetesReplica(
             self._cluster, spec, paths, partial(self.abandon, paths)
         )

@@ -76,8 +76,8 @@ def resolve_user(container: ContainerSpec, image: ContainerImage) -> tuple[int, 
     name, _, group = (container.user or image.user or "0").partition(":")
     if not name.isdecimal():
         accounts = (line.split(":") for line in _read_passwd(image).splitlines())
-        name = next((one[2] for one in accounts if len(one) > 2 and one[0] == name), "")
-    uid, gid = (int(one) if one.isdecimal() and len(one) < 10 else None for one in (name, group))
+        name = next((account[2] for account in accounts if len(account) > 2 and account[0] == name), "")
+    uid, gid = (int(field) if field.isdecimal() and len(field) < 10 else None for field in (name, group))
     return uid or 0, gid
 
 
@@ -122,7 +122,9 @@ def build_pod(spec: ReplicaSpec, container: ContainerSpec, user: tuple[int, int 
         command = arguments
         arguments = []
     # The extra capabilities are safe only in a user namespace.
-    capabilities = [one for one in container.capabilities if one in DEFAULT_CAPABILITIES and uid == 0]
+    capabilities = [
+        capability for capability in container.capabilities if capability in DEFAULT_CAPABILITIES and uid == 0
+    ]
     security = {
         "runAsUser": uid,
         "runAsGroup": gid,
@@ -133,7 +135,9 @@ def build_pod(spec: ReplicaSpec, container: ContainerSpec, user: tuple[int, int 
     }
     mounts = {f"scratch-{number}": mount for number, mount in enumerate(container.mounts)}
     architectures = [
-        IMAGE_ARCHITECTURES[one] for one in spec.specification.platforms if one in IMAGE_ARCHITECTURES
+        IMAGE_ARCHITECTURES[platform]
+        for platform in spec.specification.platforms
+        if platform in IMAGE_ARCHITECTURES
     ]
     main = {
         "name": "app",
@@ -146,7 +150,7 @@ def build_pod(spec: ReplicaSpec, container: ContainerSpec, user: tuple[int, int 
         "envFrom": [{"secretRef": {"name": format_object_name(spec.replica)}}],
         "resources": build_resources(spec, container),
         "securityContext": security,
-        "volumeMounts": [{"name": name, "mountPath": one.target} for name, one in mounts.items()],
+        "volumeMounts": [{"name": name, "mountPath": mount.target} for name, mount in mounts.items()],
         "tty": container.tty,
         "stdin": container.stdin_open,
     }
@@ -164,8 +168,8 @@ def build_pod(spec: ReplicaSpec, container: ContainerSpec, user: tuple[int, int 
             "sysctls": [{"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}],
         },
         "volumes": [
-            {"name": name, "emptyDir": {"medium": "Memory" if one.kind == "tmpfs" else ""}}
-            for name, one in mounts.items()
+            {"name": name, "emptyDir": {"medium": "Memory" if mount.kind == "tmpfs" else ""}}
+            for name, mount in mounts.items()
         ],
     }
 
@@ -175,7 +179,7 @@ def build_resources(spec: ReplicaSpec, container: ContainerSpec) -> dict[str, An
     limits = spec.specification.limits
     memory = str(min(limits.memory_bytes, container.limits.memory_bytes or limits.memory_bytes))
     most_cpus = min(max(limits.cpus, 1.0), spec.contributed_cpus or math.inf)
-    requested, most = (f"{max(1, round(1000 * one))}m" for one in (min(limits.cpus, most_cpus), most_cpus))
+    requested, most = (f"{max(1, round(1000 * cpus))}m" for cpus in (min(limits.cpus, most_cpus), most_cpus))
     return {
         "requests": {"cpu": requested, "memory": memory, "ephemeral-storage": str(MIB)},
         "limits": {"cpu": most, "memory": memory, "ephemeral-storage": SCRATCH_LIMIT},

@@ -37,8 +37,10 @@ RESPONSE_BYTES_MAX = 4096
 UDP_DNS_BYTES_MAX = 512
 DNS_HEADER_BYTES = 12
 TRUNCATED = 0x02
-LOG_REPEAT_S, LOG_LINES_MAX = 60.0, 20
-"""In each period of this length, this many different messages are logged, each of them once."""
+LOG_REPEAT_S = 60.0
+"""The length of the period in which a message is logged only once."""
+LOG_LINES_MAX = 20
+"""How many different messages are logged in each such period."""
 AT_LIMIT = "[colla] New connections wait, because the service has reached its limit of outgoing connections."
 ICMP_CODES = {"refused": (3, 4), "unreachable": (1, 3), "blocked": (13, 1)}
 """The codes of "destination unreachable" in IPv4 and IPv6. The program sees ECONNREFUSED for `refused`."""
@@ -98,32 +100,32 @@ class DirectEgress:
         self.connecting: dict[ConnectionKey, NodeRequest] = {}
         self.logged: set[str] = set()
         self.log_period_end_s = 0.0
-        self.raw = {one.family: one for one in sockets if one.type == socket.SOCK_RAW}
-        for one in sockets:
-            one.setblocking(False)
+        self.raw = {sock.family: sock for sock in sockets if sock.type == socket.SOCK_RAW}
+        for sock in sockets:
+            sock.setblocking(False)
             callback: Callable[[Any, int], None]
-            if one.type == socket.SOCK_STREAM:
-                is_resolver = one.getsockname()[0] not in (IPV4.source, IPV6.source)
+            if sock.type == socket.SOCK_STREAM:
+                is_resolver = sock.getsockname()[0] not in (IPV4.source, IPV6.source)
                 callback = self.accept_dns_client if is_resolver else self.accept_connection
-                self.listeners += [] if is_resolver else [one]
+                self.listeners += [] if is_resolver else [sock]
             else:
-                callback = self.receive_syns if one.type == socket.SOCK_RAW else self.receive_dns_query
-            selector.register(one, selectors.EVENT_READ, callback)
+                callback = self.receive_syns if sock.type == socket.SOCK_RAW else self.receive_dns_query
+            selector.register(sock, selectors.EVENT_READ, callback)
 
     def step(self) -> float | None:
         """Drop the requests that have timed out, and return the seconds until the next one does, or None."""
         now = time.monotonic()
-        for request in [one for one in self.requests if one.deadline_s <= now]:
+        for request in [pending for pending in self.requests if pending.deadline_s <= now]:
             self.release(request).close()
-        return min((one.deadline_s - now for one in self.requests), default=None)
+        return min((request.deadline_s - now for request in self.requests), default=None)
 
     def close(self) -> None:
         """Close all sockets, except those that `relay` has taken over."""
         for request in list(self.requests):
             self.release(request).close()
-        for one in self.sockets:
-            self.selector.unregister(one)
-            one.close()
+        for sock in self.sockets:
+            self.selector.unregister(sock)
+            sock.close()
 
     def accept_remaining(self) -> None:
         """Pass on the connections that the program has made but that have not been accepted yet."""

@@ -165,7 +165,9 @@ def _open_listener(version: IpVersion) -> socket.socket:
 def _attach_filter(sock: socket.socket, *instructions: tuple[int, int, int, int]) -> None:
     import ctypes
 
-    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *one) for one in instructions))
+    code = ctypes.create_string_buffer(
+        b"".join(struct.pack("HBBI", *instruction) for instruction in instructions)
+    )
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
     sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
 
@@ -354,7 +356,7 @@ def main() -> None:
         except OSError as error:
             channel.sendall(str(error).encode())
         else:
-            socket.send_fds(channel, [b"."], [one.fileno() for one in sockets])
+            socket.send_fds(channel, [b"."], [sock.fileno() for sock in sockets])
 
 
 if __name__ == "__main__":

@@ -252,7 +252,9 @@ class Shim:
 
     def fork_while_thawed(self) -> int:
         """Fork once change capture has thawed the program. A freeze by signals would miss a new process."""
-        is_own_freeze = any(one.freezes for one in self.requests.open)  # Only this thread can end that one.
+        is_own_freeze = any(
+            request.freezes for request in self.requests.open
+        )  # Only this thread can end that one.
         is_locked = not is_own_freeze and self.freezer_lock.acquire(timeout=THAW_WAIT_S)
         try:
             return os.fork()
@@ -366,7 +368,7 @@ class Shim:
         found = [self.target[1][1]] if self.target and self.target[0] != socket.AF_UNIX else []
         return [
             *(() if self.config["raw"] else (self.port, *found)),
-            *(one.port for one in self.outbound_ports),
+            *(outbound.port for outbound in self.outbound_ports),
         ]
 
     def relay_extra_port(self, client: socket.socket, upstream: socket.socket, first_bytes: bytes) -> None:
@@ -652,7 +654,8 @@ class HealthCheckRunner:
         changes, which bounds the size of the file.
         """
         if last_result != self.last_result and self.changes < CHECK_CHANGES_MAX:
-            self.last_result, self.changes = last_result, self.changes + 1
+            self.last_result = last_result
+            self.changes += 1
             self.shim.write_status(check=last_result)
 
     def kill(self) -> None:
@@ -835,14 +838,16 @@ class ShimControlRequest:
         command = [str(word) for word in request["command"]]
         timeout_s = float(request["timeout_s"])
         self.is_logged = bool(request.get("logged"))
-        running = sum(bool(one.pid) and one.is_logged == self.is_logged for one in self.requests.open)
+        running = sum(
+            bool(request.pid) and request.is_logged == self.is_logged for request in self.requests.open
+        )
         if running >= (LOGGED_REQUESTS_MAX if self.is_logged else REQUESTS_MAX):
             raise ValueError("too many commands are running")
         self.deadline_s = time.monotonic() + min(timeout_s, TIMEOUT_S_MAX)
         if "terminal" in request:
             self.begin_terminal(command, request["terminal"])
             return
-        inputs = {one.input_id: one for one in self.requests.open}
+        inputs = {request.input_id: request for request in self.requests.open}
         source = inputs[request["stdin"]] if request.get("stdin") else None
         self.pid = self.shim.fork_while_thawed()
         if not self.pid:
@@ -1414,7 +1419,8 @@ class DiskQuotaMonitor:
                 homes |= {f"~/{below}".rstrip("/")} if top == "home" else set()
                 tmp_bytes += size if top == "tmp" else 0
         if tmp_bytes > self.tmp_bytes:
-            self.tmp_bytes, self.tmp_growths = tmp_bytes, self.tmp_growths + 1
+            self.tmp_bytes = tmp_bytes
+            self.tmp_growths += 1
         if homes:
             self.unpersisted_dir = homes.pop() if len(homes) == 1 else "~"
         elif self.tmp_growths >= TMP_GROWTHS:

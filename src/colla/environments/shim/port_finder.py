@@ -76,7 +76,8 @@ class PortFinder:
             The address, or None if none is known yet, and whether it is the one that the program was told to
             use.
         """
-        self.has_new_response, auto = False, self.config["listen"] == "auto"
+        self.has_new_response = False
+        auto = self.config["listen"] == "auto"
         send_request = auto and not self.config["raw"] and not self.config["checked"]
         for target in self.assigned:
             if self.probe_address(target, send_request) is None:
@@ -100,7 +101,12 @@ class PortFinder:
                 self.discovered[target] = now
                 self.write_status(silent=sorted({address[1] for _, address in self.discovered}))
         self.chosen = next(
-            (one for one in self.discovered if one not in self.assigned and self.is_serving(one, now)), None
+            (
+                candidate
+                for candidate in self.discovered
+                if candidate not in self.assigned and self.is_serving(candidate, now)
+            ),
+            None,
         )
         return self.chosen, False
 
@@ -190,4 +196,6 @@ def list_listening_addresses(pids: list[int]) -> list[ListenAddress]:
                     found.append((family, (address, int(port, 16))))
                     if address == "::1" and not any(packed):
                         found.append((socket.AF_INET, ("127.0.0.1", int(port, 16))))  # IPv6 may be disabled.
-    return sorted((one for one in found if one[1][1] != NODE_INSPECTOR), key=lambda one: one[1][1])
+    return sorted(
+        (target for target in found if target[1][1] != NODE_INSPECTOR), key=lambda target: target[1][1]
+    )

@@ -53,11 +53,11 @@ class TerminalRelay:
     def receive(self, data: bytes) -> None:
         """Take bytes from the connection. Only the environment writes there, so they are well-formed."""
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
-        for one in map(json.loads, lines):
-            if one["rows"] and one["columns"]:
-                self._resize(one["rows"], one["columns"])
+        for message in map(json.loads, lines):
+            if message["rows"] and message["columns"]:
+                self._resize(message["rows"], message["columns"])
             if len(self._input) < INPUT_BYTES_MAX:
-                self._input += one["text"].encode()
+                self._input += message["text"].encode()
 
     def finish(self, trailer: bytes) -> None:
         """Queue the last output of the command, which has exited, and then `trailer`."""

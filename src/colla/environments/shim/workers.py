@@ -12,8 +12,10 @@ import signal
 import time
 from collections.abc import Callable
 
-RESTART_FIRST_S, RESTART_S_MAX = 1.0, 60.0
-"""The bounds of the exponential backoff. It starts over after a worker has run for `RESTART_S_MAX`."""
+RESTART_FIRST_S = 1.0
+"""The first delay of the exponential backoff."""
+RESTART_S_MAX = 60.0
+"""The longest delay of the backoff, which starts over after a worker has run for this long."""
 
 
 class WorkerProcess:
@@ -43,7 +45,7 @@ class WorkerSupervisor:
         spawn: Callable[[str, list[str]], int],
         note: Callable[[str, str], None],
     ) -> None:
-        self.workers = [WorkerProcess(*one) for one in commands.items()]
+        self.workers = [WorkerProcess(*named_command) for named_command in commands.items()]
         self.spawn = spawn
         self.note = note
         self.kill_at_s: float | None = None
@@ -51,7 +53,7 @@ class WorkerSupervisor:
     @property
     def is_running(self) -> bool:
         """Whether any worker has a process."""
-        return any(one.pid for one in self.workers)
+        return any(worker.pid for worker in self.workers)
 
     def step(self) -> float | None:
         """Start or kill the workers that are due, and return the seconds until the next one is, or None."""
@@ -68,7 +70,7 @@ class WorkerSupervisor:
                     worker.pid = self.spawn(worker.name, worker.command)
                 except OSError as error:
                     self.schedule_restart(worker, f"could not be started ({error.strerror})")
-        return min((one.due_s - now_s for one in self.workers if not one.pid), default=None)
+        return min((worker.due_s - now_s for worker in self.workers if not worker.pid), default=None)
 
     def stop(self, grace_s: float) -> None:
         """Ask the workers to exit, and kill them after `grace_s` seconds. The earliest deadline applies."""
@@ -87,7 +89,8 @@ class WorkerSupervisor:
         for worker in self.workers:
             if worker.pid == pid:
                 signal_group(pid, signal.SIGKILL)  # Its children would otherwise pile up with each restart.
-                worker.pid, code = 0, os.waitstatus_to_exitcode(status)
+                code = os.waitstatus_to_exitcode(status)
+                worker.pid = 0
                 if self.kill_at_s is None:
                     how = f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
                     self.schedule_restart(worker, how)

@@ -55,7 +55,7 @@ class Web(internal.Web):
         start, end = (datetime.fromisoformat(query[name][0]) for name in ("start", "end"))
         with self._storage.acquire_lock("r", user):
             calendars = self._list_calendars(user)
-            events = [event for one in calendars.values() for event in list_events(one, start, end)]
+            events = [event for calendar in calendars.values() for event in list_events(calendar, start, end)]
         return (
             200,
             {"Content-Type": "application/json", "Cache-Control": "no-store"},
@@ -94,10 +94,10 @@ class Web(internal.Web):
     def _list_calendars(self, user):
         """Return the calendars that can hold events, by path. Phones also create lists of reminders."""
         return {
-            one.path: one
-            for one in self._storage.discover(f"/{user}/", "1")
-            if one.tag == "VCALENDAR"
-            and "VEVENT" in (one.get_meta("C:supported-calendar-component-set") or "VEVENT")
+            collection.path: collection
+            for collection in self._storage.discover(f"/{user}/", "1")
+            if collection.tag == "VCALENDAR"
+            and "VEVENT" in (collection.get_meta("C:supported-calendar-component-set") or "VEVENT")
         }
 
 
@@ -107,7 +107,7 @@ def refuse(reason):
 
 def is_repeating(stored):
     events = stored.vobject_item.vevent_list
-    return any(name in one.contents for one in events for name in ("rrule", "rdate", "recurrence-id"))
+    return any(name in event.contents for event in events for name in ("rrule", "rdate", "recurrence-id"))
 
 
 def list_events(calendar, start, end):
@@ -143,7 +143,10 @@ def edit_event(stored, href, change):
             event.add(name, change[field])
     if "start" in change:
         kind = datetime if "T" in change["start"] else date
-        event.start, event.end = kind.fromisoformat(change["start"]), kind.fromisoformat(change["end"])
+        start = kind.fromisoformat(change["start"])
+        end = kind.fromisoformat(change["end"])
+        event.start = start
+        event.end = end
     event.sequence += 1
     event.DTSTAMP = event.LAST_MODIFIED = datetime.now(UTC)
     return parsed.to_ical().decode()
