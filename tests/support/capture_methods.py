@@ -62,7 +62,7 @@ class ProgramView(NamedTuple):
 
 
 @contextmanager
-def serve_volume(live: Path, method: str) -> Iterator[ProgramView]:
+def serve_volume(live: Path, method: str, spare_bytes: int = 1 << 30) -> Iterator[ProgramView]:
     """Yield the program's view of `live`, which is a mount if `method` is `tracking`."""
     if method != "tracking":
         yield ProgramView(live)
@@ -78,7 +78,7 @@ def serve_volume(live: Path, method: str) -> Iterator[ProgramView]:
         filter="",
         folders=["data"],
         ignore=[],
-        spare_bytes=1 << 30,
+        spare_bytes=spare_bytes,
     )
     command = [sys.executable, "-S", "-c", MOUNT_BOOTSTRAP, sandbox.get_import_root(), json.dumps(config)]
     # The shell also unmounts if the test is killed.

@@ -180,7 +180,7 @@ class TrackedEngine(CaptureEngine):
 
     def list_open_inodes(self) -> Collection[int]:
         """Return the files that are open for writing, and then process all changes so far."""
-        inodes = set(self._tracker.list_open_inodes())
+        inodes = self._tracker.list_open_inodes()
         self._take(TAKE_AND_THROTTLE)
         return inodes
 

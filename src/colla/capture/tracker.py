@@ -31,7 +31,7 @@ CHANGED, FULL = range(2)
 HOLD_S: Final = 2.0
 """How long the server waits for `RELEASE`, without serving the program."""
 INODE_PREFIX: Final = LOCAL_PREFIX + b"inode-"
-"""This name in the mount's root, followed by an inode number, opens a file that the program has open."""
+"""This name in the mount's root, followed by an inode number, is the *alias* of a file that is open."""
 GROUP_PAGES: Final = 256
 DEPTH_MAX: Final = 256
 """The most components in a path. Recursive tools, including Python's, fail at about 1,000."""
@@ -91,6 +91,22 @@ class TrackedChanges(NamedTuple):
     refusals: set[str]
 
 
+class ServerState(NamedTuple):
+    """The reply to `LIST`.
+
+    Attributes:
+        write_only: The inodes that are open with `O_WRONLY`.
+        mappable: The inodes that are open with `O_RDWR`, which allows a writable shared mapping.
+        aliased: The inodes whose alias the kernel may have cached.
+        bytes_max: The size limit that the server has from a sidecar, or 0.
+    """
+
+    write_only: set[int]
+    mappable: set[int]
+    aliased: set[int]
+    bytes_max: int
+
+
 class Tracker:
     """A connection to the tracking file system. Methods raise `OSError` if the server has died."""
 
@@ -108,7 +124,7 @@ class Tracker:
         self._notices: set[int] = set()
         with theirs:
             socket.send_fds(control, [b"\0"], [theirs.fileno()])
-        self.bytes_max: int = self._call(LIST)[2]  # The reply also proves that the recording has begun.
+        self.bytes_max = self._list().bytes_max  # The reply also proves that the recording has begun.
         """The size limit that the server has from an earlier connection, or 0."""
 
     def close(self) -> None:
@@ -126,23 +142,27 @@ class Tracker:
             self._notices.add(self._receive())
         return self._notices
 
-    def list_open_inodes(self) -> list[int]:
+    def list_open_inodes(self) -> set[int]:
         """Return the files that are open for writing. No write waits from now until the next `take`."""
-        writable: list[int] = self._call(LIST)[0]
-        return writable
+        state = self._list()
+        return state.write_only | state.mappable
 
     def flush_mappings(self) -> None:
         """Make the kernel hand the server every page that has been written through a shared mapping.
 
         syncfs(2) would be simpler, but recent kernels do not wait for FUSE in it.
         """
-        wanted = set(self._call(LIST)[1])
-        for inode in self._mappable.keys() - wanted:
+        state = self._list()
+        for inode in self._mappable.keys() - state.mappable:
             os.close(self._mappable.pop(inode))
-        for inode in wanted - self._mappable.keys():
+        for inode in state.aliased - state.mappable:
+            # Only a lookup that fails makes the kernel drop the alias, which keeps a deleted file on disk.
+            with contextlib.suppress(FileNotFoundError):
+                os.lstat(self._get_alias(inode))
+        for inode in state.mappable - self._mappable.keys():
             # The kernel has written all pages of a file by the time that it is closed.
             with contextlib.suppress(FileNotFoundError):
-                self._mappable[inode] = os.open(b"%b/%b%d" % (self._mount, INODE_PREFIX, inode), os.O_RDONLY)
+                self._mappable[inode] = os.open(self._get_alias(inode), os.O_RDONLY)
         for file in self._mappable.values():
             os.fdatasync(file)
 
@@ -166,6 +186,12 @@ class Tracker:
     def report_usage(self, command: int, bytes_max: int, replicated: tuple[int, int, int]) -> None:
         """Send `ESTIMATE` or `CORRECT`, with what the volume held at the last `take`."""
         self._socket.sendall(REQUEST.pack(command, bytes_max, *replicated))
+
+    def _get_alias(self, inode: int) -> bytes:
+        return b"%b/%b%d" % (self._mount, INODE_PREFIX, inode)
+
+    def _list(self) -> ServerState:
+        return ServerState(*self._call(LIST))
 
     def _call(self, command: int, bytes_max: int = 0) -> Any:
         self._socket.sendall(REQUEST.pack(command, bytes_max, 0, 0, 0))

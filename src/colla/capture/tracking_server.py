@@ -5,8 +5,10 @@ the replica's sandbox and outlives every sidecar and node. It exits when the rep
 (see `tracker`). If it dies first, every system call on the mount fails, and the supervisor ends the replica.
 
 Back-pressure: once an epoch has many changes, requests that add more wait for the next one, and reads go on.
-None waits longer than `PARKED_S_MAX`, because the kernel can neither freeze nor kill a process whose request
-the server has read. This module uses only the standard library.
+A request that lacks disk space waits too while deleted files hold some, because the kernel and the sidecar
+let go of those a moment after the program. Neither wait is longer than `PARKED_S_MAX`, because the kernel can
+neither freeze nor kill a process whose request the server has read. This module uses only the standard
+library.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from .tracker import (
     TAKE_AND_HOLD,
     TAKE_AND_STALL,
     TAKE_AND_THROTTLE,
+    ServerState,
 )
 from .tracking_fs import (
     FOREVER_S,
@@ -92,6 +95,8 @@ class TrackingServer:
         self._buffer = memoryview(bytearray(WRITE_BYTES_MAX + PAGE_BYTES))
         self._sidecar: socket.socket | None = None
         self._parked: deque[tuple[float, memoryview]] = deque()
+        self._awaiting_space: deque[tuple[float, memoryview]] = deque()
+        """The requests that wait for the space of deleted files, each after its deadline."""
         self._last_command = LIST
         self._due_notices: set[int] = set()
         self._poller = select.poll()
@@ -107,7 +112,9 @@ class TrackingServer:
                 replica's sandbox has been set up.
         """
         while True:
-            timeout_ms = max(0.0, self._parked[0][0] - time.monotonic()) * 1000 if self._parked else None
+            deadlines = [queue[0][0] for queue in (self._parked, self._awaiting_space) if queue]
+            timeout_ms = max(0.0, min(deadlines) - time.monotonic()) * 1000 if deadlines else None
+            deleted_count = len(self._files.deleted)
             ready = dict(self._poller.poll(timeout_ms))
             if self._control.fileno() in ready:
                 if not self._accept():
@@ -119,6 +126,8 @@ class TrackingServer:
                 return
             while self._parked and (not self._must_wait or self._parked[0][0] <= time.monotonic()):
                 self._handle(self._parked.popleft()[1])
+            if self._awaiting_space:
+                self._retry_awaiting_space(has_more_space=len(self._files.deleted) < deleted_count)
             self._send_notices()
 
     # --- the kernel ---
@@ -149,7 +158,14 @@ class TrackingServer:
             self._handle(request)
         return True
 
-    def _handle(self, request: memoryview) -> None:
+    def _retry_awaiting_space(self, *, has_more_space: bool) -> None:
+        if has_more_space or self._awaiting_space[0][0] <= time.monotonic():
+            for _ in range(len(self._awaiting_space)):
+                deadline_s, request = self._awaiting_space.popleft()
+                self._handle(request, deadline_s)
+
+    def _handle(self, request: memoryview, deadline_s: float | None = None) -> None:
+        """Answer a request, or let it wait for disk space. It has a deadline if it has waited before."""
         files = self._files
         body = request[IN_HEADER.size :]
         code, number, node_id, uid, gid = IN_HEADER.unpack_from(request)
@@ -166,10 +182,15 @@ class TrackingServer:
             try:
                 reply = handler(files.nodes[node_id or ROOT_ID], body) or b""
                 failure = 0
+            except VolumeQuotaError as error:
+                deadline_s = deadline_s or time.monotonic() + PARKED_S_MAX
+                if error.limit == "disk_bytes" and files.deleted and time.monotonic() < deadline_s:
+                    self._awaiting_space.append((deadline_s, memoryview(bytes(request))))
+                    return
+                failure = errno.ENOSPC
+                files.changes.refusals.add(error.limit)
             except OSError as error:
                 failure = error.errno or errno.EIO
-                if isinstance(error, VolumeQuotaError):
-                    files.changes.refusals.add(error.limit)
             except (OverflowError, NotImplementedError):  # A number does not fit, or the C library is old.
                 failure = errno.EINVAL
         with contextlib.suppress(FileNotFoundError):  # The request was aborted.
@@ -209,9 +230,13 @@ class TrackingServer:
         if command == LIST:
             # Both fdatasync and a freeze would wait for a parked request.
             self._last_command = LIST
-            only_writing = self._files.open_counts[os.O_WRONLY]
-            mappable = self._files.open_counts[os.O_RDWR]
-            self._send(([*only_writing, *mappable], list(mappable), self._files.quota.bytes_max))
+            state = ServerState(
+                write_only=set(self._files.open_counts[os.O_WRONLY]),
+                mappable=set(self._files.open_counts[os.O_RDWR]),
+                aliased=self._files.aliased,
+                bytes_max=self._files.quota.bytes_max,
+            )
+            self._send(tuple(state))
         elif command in (ESTIMATE, CORRECT):
             self._files.quota.set_size_limit(bytes_max)
             self._files.quota.correct(replicated, is_estimate=command == ESTIMATE)
@@ -231,7 +256,7 @@ class TrackingServer:
         if CHANGED in self._due_notices and (changes.paths or changes.deltas or changes.refusals):
             self._due_notices.discard(CHANGED)
             self._send(CHANGED)
-        if FULL in self._due_notices and self._is_full:
+        if FULL in self._due_notices and (self._is_full or self._awaiting_space):
             self._due_notices.discard(FULL)
             self._send(FULL)
 
