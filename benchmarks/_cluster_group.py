@@ -28,7 +28,7 @@ from colla.api.invites import InviteRequest
 from colla.api.local_node import NodeEventInfo
 from colla.api.objects import ObjectPutResponse
 from colla.api.services import DeployRequest, ServiceInfo
-from colla.gateway.server import sticky_cookie_name
+from colla.gateway.stages.forward import sticky_cookie_name
 from colla.gateway.upstream import make_replica_tag
 from colla.model.contribution import NO_CONTRIBUTION, Contribution, full_contribution
 from colla.model.errors import CollaError

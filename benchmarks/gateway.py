@@ -40,7 +40,8 @@ from aiohttp import web
 
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.interface import ByteStream, CallerClaim, ListedService, ResolvedService, UpstreamLocation
-from colla.gateway.server import Gateway, ListenerConfig
+from colla.gateway.listener import ListenerConfig
+from colla.gateway.server import Gateway
 from colla.gateway.tunnels import SocketStream, TunnelHeader, UnixEndpoint, connect, open_tunnel, serve_tunnel
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 

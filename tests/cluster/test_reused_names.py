@@ -17,7 +17,8 @@ from dashboard_group import CHROMIUM
 from playwright.async_api import Browser, Page, async_playwright
 
 from colla.gateway.interface import ResolvedService, UpstreamLocation
-from colla.gateway.server import Gateway, ListenerConfig
+from colla.gateway.listener import ListenerConfig
+from colla.gateway.server import Gateway
 from colla.gateway.tunnels import SocketStream
 from colla.node.ingress.origin_file import load_origin_history
 

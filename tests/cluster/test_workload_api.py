@@ -14,7 +14,7 @@ import pytest
 from real_nodes import RealNode, deploy, get_replica_locations, make_group
 from waiting import eventually
 
-from colla.gateway.server import sticky_cookie_name
+from colla.gateway.stages.forward import sticky_cookie_name
 from colla.gateway.upstream import make_replica_tag
 
 pytestmark = [

@@ -14,7 +14,8 @@ import pytest
 from aiohttp import web
 
 import colla
-from colla.gateway.server import Gateway, ListenerConfig
+from colla.gateway.listener import ListenerConfig
+from colla.gateway.server import Gateway
 from colla.node.api.routes import respond_or_report_error
 from colla.node.links.relays import RelayServer
 

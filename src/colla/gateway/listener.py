@@ -1,6 +1,6 @@
 """The client connections of one gateway listener: their limits, their admission, and the fast path.
 
-aiohttp serves a connection's requests through the general path in `server`. `GatewayConnection` sits before
+aiohttp serves a connection's requests through the general path, `pipeline`. `GatewayConnection` sits before
 it and keeps the usual request for itself: one that is in the `route_cache` and finds a pooled connection to a
 replica. That needs no task, timer or aiohttp object per request. If the replica fails, is slow or streams its
 response, the request is handed to the general path together with its attempt, so retries and timeouts exist
@@ -20,10 +20,13 @@ import functools
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from aiohttp import web
 
 from colla.fair_pool import PUBLIC, FairPool, PooledConnection, SharePath, fit_to_file_limit
 from colla.gateway.access_log import AccessLog
+from colla.gateway.hosts import LOCAL_SUFFIXES
+from colla.gateway.interface import GATEWAY_PORT, LOOPBACK
 from colla.gateway.load_control import (
     AUTHENTICATED_S,
     ClientUsage,
@@ -72,6 +75,25 @@ REFUSAL_DELAY_S: Final = 1.0
 """A refusal is sent after this pause. It would otherwise make a flood faster, and cost the node as much."""
 CLIENT_CLOSED_STATUS: Final = 499
 """nginx's status for the access log if the client left before the response began."""
+
+
+class ListenerConfig(msgspec.Struct, frozen=True):
+    """The address of one gateway listener, and which requests it accepts.
+
+    Attributes:
+        public_only: True for a contributed listener, which is open to other machines, serves only public
+            services and lists none. False for the loopback listener of the node's owner.
+        suffixes: The domains under which service names are resolved: `localhost` and any domains of the
+            node's owner.
+        proxies: The trusted proxies, whose `X-Forwarded-*` headers are accepted (`visitors`): IP addresses,
+            networks in CIDR notation, or `UNIX_PEER`.
+    """
+
+    address: str = LOOPBACK
+    port: int = GATEWAY_PORT
+    public_only: bool = False
+    suffixes: tuple[str, ...] = LOCAL_SUFFIXES
+    proxies: tuple[str, ...] = ()
 
 
 class GatewayHandlers(NamedTuple):

@@ -26,6 +26,9 @@ from socket import socket
 
 from colla.fair_pool import MEMBERS, PoolSlot, fit_to_file_limit, identify_client
 from colla.gateway.balancer import ReplicaBalancer
+from colla.gateway.cross_site import is_cross_site_request
+from colla.gateway.error_pages import CROSS_SITE_REQUEST, render_error_text
+from colla.gateway.hosts import FrontPageHost, ServiceHost, classify_host
 from colla.gateway.http1 import HEAD_BYTES_MAX
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError
 from colla.gateway.interface import (
@@ -45,15 +48,7 @@ from colla.gateway.interface import (
     preferred_port,
 )
 from colla.gateway.local_auth import can_identify_peers, find_peer_uid, find_udp_uids
-from colla.gateway.server import (
-    CROSS_SITE_REQUEST,
-    FrontPageHost,
-    ServiceHost,
-    classify_host,
-    is_cross_site_request,
-    render_error_text,
-    strip_gateway_cookies,
-)
+from colla.gateway.stages.forward import strip_gateway_cookies
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
 from colla.gateway.waiting import QueuedRequest, ReplacementQueue, WaitingClient
 from colla.http.head import HEAD_END, split_head

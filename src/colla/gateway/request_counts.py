@@ -17,6 +17,21 @@ STATUS_CLASSES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx")
 DURATION_BOUNDS_S: Final = (0.005, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0)
 
 
+class GatewayStats(msgspec.Struct):
+    """The request counters of a gateway since it started.
+
+    Attributes:
+        delivered: The requests that a replica responded to.
+        interrupted: The number of streamed responses that the replica ended early.
+        undelivered: The requests that no replica responded to.
+    """
+
+    requests: int = 0
+    delivered: int = 0
+    interrupted: int = 0
+    undelivered: int = 0
+
+
 class ServiceRequestCounts(msgspec.Struct):
     """The requests to one service.
 
@@ -44,3 +59,12 @@ class RequestCounter:
         counts.by_status[min(max(status // 100, 1), 5) - 1] += 1
         counts.by_duration[bisect_left(DURATION_BOUNDS_S, duration_s)] += 1
         counts.duration_s += duration_s
+
+
+def count_fast_request(
+    stats: GatewayStats, requests: RequestCounter, service: ServiceId, status: int, duration_s: float
+) -> None:
+    """Count a request that the fast path has completed, as the stages would have counted it."""
+    requests.count(service, status, duration_s)
+    stats.requests += 1
+    stats.delivered += 1

@@ -1,7 +1,7 @@
 """A gateway's decision on how to proxy a request, and the cache that lets the fast path reuse it.
 
 The fast path has no rules of its own for routing, authentication or headers. It only repeats what the general
-path in `server` has just decided for an equivalent request, like the flow cache of a software switch.
+path (`pipeline`) has just decided for an equivalent request, like the flow cache of a software switch.
 
 Invariants:
 - Two requests are equivalent if they have the same sender, method and headers. Only the target, the body and

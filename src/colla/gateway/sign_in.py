@@ -19,21 +19,15 @@ Invariants:
 - The dashboard is at `DASHBOARD_PATH` of the sign-in page, for a token that includes it. It is read-only
   unless this node terminated TLS itself and the token is an operator token for it (decision 0100).
 - Replicas see neither the password nor the cookies.
-- A request in progress is aborted within `RECHECK_S` after its token has expired or been revoked.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import functools
 import os
 import re
 import time
-from base64 import b64decode
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from random import Random
-from typing import Literal, NamedTuple, Protocol
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
 from urllib.parse import parse_qs, urlencode
 
 import msgspec
@@ -41,26 +35,19 @@ from aiohttp import web
 
 from colla.fair_pool import MEMBERS
 from colla.gateway import sign_in_pages as pages
-from colla.gateway.browser_state import OriginHistory, is_worker_script, make_worker_response
-from colla.gateway.http1 import Headers
-from colla.gateway.interface import ResolvedService, Resolver, TokenCaller, TunnelOpener
-from colla.gateway.listener import GatewayConnection
-from colla.gateway.server import (
+from colla.gateway.browser_state import is_worker_script, make_worker_response
+from colla.gateway.cross_site import is_cross_site_request
+from colla.gateway.error_pages import (
     CROSS_SITE_REQUEST,
     PAGE_HEADERS,
-    DomainHost,
-    Gateway,
     GatewayErrorPage,
     GatewayRejectionError,
-    build_upstream_request,
-    classify_host,
-    inactive_service_page,
-    is_cross_site_request,
     make_error_response,
-    read_request_body,
-    split_host,
-    wants_websocket,
 )
+from colla.gateway.hosts import DomainHost, classify_host
+from colla.gateway.interface import Resolver, TokenCaller
+from colla.gateway.listener import GatewayConnection
+from colla.gateway.request_body import read_request_body
 from colla.gateway.sign_in_pages import (
     DASHBOARD_PATH,
     HTTPS_PAGE_HEADERS,
@@ -68,12 +55,21 @@ from colla.gateway.sign_in_pages import (
     TOKEN_INVALID,
     TOKEN_PATH,
 )
+from colla.gateway.stages.authorize import TokenGrant
+from colla.gateway.stages.identify import IncomingRequest
+from colla.gateway.token_auth import (
+    TOKEN_REQUIRED,
+    AccessTokenLookup,
+    HostedService,
+    TokenAuthenticator,
+    TokenCredential,
+    TokenHolder,
+    is_forged,
+    list_passwords,
+)
 from colla.gateway.token_sessions import create_session, decode_cookie, encode_cookie, read_session
-from colla.gateway.visitors import Visitor
 from colla.model.ids import KEY_BYTES, ServiceId, digest
 
-TOKEN_HEADER = "X-Colla-Access-Token"
-"""The header in which an app sends a token's password if it needs `Authorization` for itself."""
 SIGN_IN_PATH = "/.colla/login"
 """The path at which a public service has its visitor signed in. The visitor returns to the path in `next`."""
 SESSION_PATH = "/.colla/session"
@@ -89,16 +85,7 @@ NONCE_LIFETIME_S = 3600
 COOKIE_VALUES_MAX = 8
 """The most values of one cookie that are tried. A sibling service can add values of `BROWSER_COOKIE`."""
 RETURN_PATH_CHARACTERS_MAX = 2048
-RECHECK_S = 2.0
 
-TOKEN_REQUIRED = GatewayErrorPage(
-    401,
-    "token_required",
-    "Access token required",
-    "The request has no valid access token. The token may have expired or been revoked.",
-    "A member can create one with `colla token create NAME`. Use its password with any user name, or send it "
-    f"in the header {TOKEN_HEADER}.",
-)
 DASHBOARD_TOKEN_REQUIRED = GatewayErrorPage(
     401,
     "token_required",
@@ -107,126 +94,10 @@ DASHBOARD_TOKEN_REQUIRED = GatewayErrorPage(
     "Create one with `colla token create NAME --dashboard`, or in the dashboard under Settings, Phone.",
 )
 PAGE_UNKNOWN = GatewayErrorPage(404, "page_unknown", "No such page", "The sign-in page is at /.")
-# Browsers treat all ports of an address, and all names of a domain, as one site. Another service's page could
-# therefore embed this one with its cookie.
-ISOLATION_HEADERS = [
-    ("Cross-Origin-Resource-Policy", "same-origin"),
-    ("Content-Security-Policy", "frame-ancestors 'self'"),
-]
-_PASSWORD = re.compile(r"[A-Za-z0-9 -]{1,64}")
 _RETURN_PATH = re.compile(r"/[!-~]*")
 
-CredentialSource = Literal["header", "basic", "cookie"]
 RemoteDashboardHandler = Callable[[web.BaseRequest, str, str, bool], Awaitable[web.StreamResponse]]
 """Serves the dashboard, given the target below `DASHBOARD_PATH`, the member and whether it is read-only."""
-
-
-class TokenHolder(msgspec.Struct, frozen=True):
-    """The holder of a valid access token. If `services` is empty, the token grants access to all services.
-
-    Attributes:
-        name: The token's name.
-        group: The name of the group that issued the token.
-        expires_s: When the token expires, in seconds since the Unix epoch.
-        member: The name of the member who created the token.
-        sees_dashboard: Whether that member let the token open the dashboard.
-        operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
-    """
-
-    name: str
-    group: str
-    services: tuple[ServiceId, ...]
-    expires_s: float
-    member: str = ""
-    sees_dashboard: bool = False
-    operator_host: str = ""
-
-    def may_use(self, service: ServiceId) -> bool:
-        """Return whether the token grants access to `service`."""
-        return not self.services or service in self.services
-
-
-class HostedService(NamedTuple):
-    """The service that a host name leads to. `name` is the one that `Resolver.locate` accepts."""
-
-    id: ServiceId
-    name: str
-    public: bool
-
-
-class AccessTokenLookup(Protocol):
-    """Looks up access tokens, the passwords with which devices without colla use specific services.
-
-    All methods read this node's copy of the group's state and never use the network.
-    """
-
-    session_key: bytes
-    """32 secret bytes that encrypt this node's LAN sessions. They stay the same when the node restarts."""
-
-    def find_holder(self, password: str) -> TokenHolder | None:
-        """Return the name, permitted services and expiry time of the access token that has this password.
-
-        The result is None if the password is wrong, or if the token has expired or been revoked.
-        """
-        ...
-
-    def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
-        """Return proof that the sender of a request to `service` knows an access token's password.
-
-        The gateway sends this proof to the node that runs the replica, so that the password itself stays
-        here.
-        """
-        ...
-
-    def list_accessible_services(self) -> dict[ServiceId, str]:
-        """Return the host name of each service, by ID, that at least one valid access token may use.
-
-        The gateway opens a port on the LAN for each of them.
-        """
-        ...
-
-    def derive_key(self, password: str) -> bytes:
-        """Return the 32-byte private key of the token that has this password."""
-        ...
-
-    def find_key_holder(self, key: bytes) -> TokenHolder | None:
-        """Return what `find_holder` returns, for a result of `derive_key`."""
-        ...
-
-    def issue_session(self, key: bytes, service: ServiceId, host: str) -> bytes:
-        """Return a session with which the token that has this `key` uses only `service`.
-
-        It works at this gateway, and at the others that now serve the name `host` over HTTPS.
-        """
-        ...
-
-    def open_session(self, session: bytes, service: ServiceId) -> tuple[TokenHolder, TokenCaller] | None:
-        """Return a session's holder and the proof for the replica's node, or None if it is invalid here."""
-        ...
-
-    def find_login_host(self, host: str) -> str:
-        """Return the sign-in page's name for a host name, or "" if it is in none of the group's domains."""
-        ...
-
-    def find_hosted(self, host: str) -> HostedService | None:
-        """Return the public or private service that a host name leads to, or None."""
-        ...
-
-    def list_hosted(self, login_host: str) -> Mapping[str, HostedService]:
-        """Return the HTTP services that share a sign-in page, by host name."""
-        ...
-
-
-class TokenCredential(NamedTuple):
-    """A valid access token that a request has presented for one service.
-
-    Attributes:
-        is_valid: Returns whether the token is still valid.
-    """
-
-    caller: TokenCaller
-    source: CredentialSource
-    is_valid: Callable[[], bool]
 
 
 class _HttpsOrigin(NamedTuple):
@@ -240,85 +111,85 @@ class _HttpsOrigin(NamedTuple):
         return f"https://{name}{self.port}{path}"
 
 
-class SignInGateway(Gateway):
-    """A gateway for other machines that also opens private services to access tokens over HTTPS."""
+class HttpsSignIn:
+    """The `TokenAuthorizer` for requests to a domain that have arrived over HTTPS.
+
+    Attributes:
+        dashboard: Serves the dashboard on the sign-in page, or None.
+        terminates_tls: Whether every request comes from this node's own TLS terminator, and not from another
+            proxy.
+    """
 
     def __init__(
         self,
         resolver: Resolver,
-        tunnels: TunnelOpener,
-        rng: Random,
         tokens: AccessTokenLookup,
-        origins: OriginHistory | None = None,
+        dashboard: RemoteDashboardHandler | None = None,
+        *,
+        terminates_tls: bool = False,
     ) -> None:
-        super().__init__(resolver, tunnels, rng, origins=origins)
-        self.dashboard: RemoteDashboardHandler | None = None
-        self.terminates_tls = False
-        """Whether every request comes from this node's own TLS terminator, and not from another proxy."""
+        self.dashboard = dashboard
+        self.terminates_tls = terminates_tls
+        self._resolver = resolver
         self._tokens = tokens
-        self._active_requests: dict[asyncio.Transport, TokenCredential] = {}
-        self._recheck: asyncio.TimerHandle | None = None
+        self._authenticator = TokenAuthenticator(tokens)
 
-    async def _route_before_host(
-        self, request: web.BaseRequest, target: str, host: str, visitor: Visitor
-    ) -> web.StreamResponse | None:
-        if visitor.scheme != "https" or not isinstance(classify_host([host], public_only=True), DomainHost):
+    async def authorize(self, incoming: IncomingRequest) -> TokenGrant | web.StreamResponse | None:
+        """Return a grant, a page of the sign-in, or None if the request continues without a token."""
+        request = incoming.request
+        if incoming.visitor.scheme != "https":
             return None
-        name, port = split_host(host) or ("", "")
-        origin = _HttpsOrigin(name, port and f":{port}", self._tokens.find_login_host(name))
-        path = target.partition("?")[0]
+        if not isinstance(classify_host([incoming.host], public_only=True), DomainHost):
+            return None
+        name = incoming.host_name
+        port = f":{incoming.host_port}" if incoming.host_port else ""
+        origin = _HttpsOrigin(name, port, self._tokens.find_login_host(name))
+        path = incoming.target.partition("?")[0]
         if name == origin.login_host and is_worker_script(request):
             return make_worker_response()
         if name == origin.login_host and f"{path}/".startswith(DASHBOARD_PATH):
-            return await self._handle_dashboard(request, target, origin)
+            return await self._handle_dashboard(request, incoming.target, origin)
         if name == origin.login_host:
             return await self._handle_login_host(request, path, origin)
         hosted = self._tokens.find_hosted(name)
         if path in _OWN_PATHS:
             return await self._handle_own_path(request, path, origin, hosted)
+        return self._authorize_service(incoming, origin, hosted)
+
+    # -- credentials
+
+    def _authorize_service(
+        self, incoming: IncomingRequest, origin: _HttpsOrigin, hosted: HostedService | None
+    ) -> TokenGrant | web.Response | None:
+        request = incoming.request
         credential = self._find_credential(request, origin, hosted.id) if hosted else None
         located = self._resolver.locate(hosted.name) if hosted and credential else None
-        if (
-            credential
-            and located
-            and not (located.public and _is_forged(request, host, located, credential, visitor))
-        ):
-            check_token_request(request, host, located, credential, visitor)
-            extra = await self._browsers.check(
-                request, (name, port), located.service, visitor.address, public=True
-            )
-            if isinstance(extra, web.Response):
-                return extra
-            extra += [] if located.public else ISOLATION_HEADERS
-            return await self._serve_token(request, target, host, located, credential, visitor, extra)
+        if credential and located:
+            if not is_forged(incoming, located, credential, incoming.visitor):
+                return self._authenticator.make_grant(
+                    request,
+                    located,
+                    credential,
+                    incoming.visitor,
+                    is_isolated=not located.public,
+                    has_reusable_origin=True,
+                )
+            # A public service still gets a cross-site request, but without the identity.
+            if not located.public:
+                raise GatewayRejectionError(CROSS_SITE_REQUEST)
         if hosted is None or not hosted.public:
-            return self._require_sign_in(request, origin, target)
-        if self._authenticate(_parse_basic_password(request)) is not None:
+            return self._require_sign_in(request, origin, incoming.target)
+        if self._authenticator.has_basic_token(request):
             # As an anonymous request, this one would take the password to a service that must not learn it.
             return make_error_response(request, TOKEN_REQUIRED)
         return None
 
-    # -- credentials
-
-    def _authenticate(self, password: str) -> TokenHolder | None:
-        return self._tokens.find_holder(password) if _PASSWORD.fullmatch(password) else None
-
-    def _list_passwords(self, request: web.BaseRequest) -> list[tuple[str, CredentialSource]]:
-        """Return the passwords that a request may hold in its headers, with their sources."""
-        return [(request.headers.get(TOKEN_HEADER, ""), "header"), (_parse_basic_password(request), "basic")]
-
-    def _make_credential(
-        self, password: str, source: CredentialSource, service: ServiceId
-    ) -> TokenCredential:
-        caller = self._tokens.make_caller(password, service)
-        return TokenCredential(caller, source, lambda: self._tokens.find_holder(password) is not None)
-
     def _find_credential(
         self, request: web.BaseRequest, origin: _HttpsOrigin, service: ServiceId
     ) -> TokenCredential | None:
-        for password, source in self._list_passwords(request):
-            if (holder := self._authenticate(password)) is not None and holder.may_use(service):
-                return self._make_credential(password, source, service)
+        for password, source in list_passwords(request):
+            if (holder := self._authenticator.authenticate(password)) is not None and holder.may_use(service):
+                return self._authenticator.make_credential(password, source, service)
         for cookie in _list_cookies(request, SERVICE_COOKIE)[:1]:
             keys = (
                 _derive_key(browser_key, origin.name) for browser_key in _list_browser_keys(request, origin)
@@ -334,56 +205,6 @@ class SignInGateway(Gateway):
         return TokenCredential(
             caller, "cookie", lambda: self._tokens.open_session(session, service) is not None
         )
-
-    async def _serve_token(
-        self,
-        request: web.BaseRequest,
-        target: str,
-        host: str,
-        located: ResolvedService,
-        credential: TokenCredential,
-        visitor: Visitor,
-        extra: Headers,
-    ) -> web.StreamResponse:
-        """Proxy a request that `check_token_request` has accepted."""
-
-        def look_up() -> ResolvedService | None:
-            return self._resolver.locate(located.name) if credential.is_valid() else None
-
-        supervise = functools.partial(self._abort_if_revoked, credential)
-        with supervise(request):
-            upstream_request = await build_upstream_request(
-                request,
-                target,
-                host,
-                located.name,
-                caller=credential.caller,
-                visitor=visitor,
-                authorization=self._authenticate(_parse_basic_password(request)) is None,
-                base_url=located.base_url,
-            )
-            return await self._proxy(request, upstream_request, located, extra, visitor, look_up, supervise)
-
-    @contextlib.contextmanager
-    def _abort_if_revoked(self, credential: TokenCredential, request: web.BaseRequest) -> Iterator[None]:
-        if (transport := request.transport) is None:
-            raise GatewayRejectionError(TOKEN_REQUIRED)
-        self._active_requests[transport] = credential
-        if self._recheck is None:
-            self._recheck = asyncio.get_running_loop().call_later(RECHECK_S, self._abort_revoked)
-        try:
-            yield
-        finally:
-            del self._active_requests[transport]
-
-    def _abort_revoked(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._recheck = loop.call_later(RECHECK_S, self._abort_revoked) if self._active_requests else None
-        by_caller = {credential.caller: credential for credential in self._active_requests.values()}
-        ended = {caller for caller, credential in by_caller.items() if not credential.is_valid()}
-        for transport, credential in self._active_requests.items():
-            if credential.caller in ended:
-                transport.abort()
 
     # -- a service's origin
 
@@ -475,7 +296,7 @@ class SignInGateway(Gateway):
             connection.assign_share(request, MEMBERS)
             connection.record_authenticated()
         credential = TokenCredential(TokenCaller(os.urandom(16)), "cookie", lambda: find_access() == access)
-        with self._abort_if_revoked(credential, request):
+        with self._authenticator.abort_if_revoked(credential, request):
             return await self.dashboard(request, "/" + target.removeprefix(DASHBOARD_PATH), *access)
 
     async def _handle_login_host(
@@ -564,44 +385,11 @@ class SignInGateway(Gateway):
             return pages.make_token_form(200, why, HTTPS_PAGE_HEADERS, query, trusts_link=is_direct)
         fields = await read_form(request)
         password = fields.get("password", "").replace(" ", "")
-        if (holder := self._authenticate(password)) is None:
+        if (holder := self._authenticator.authenticate(password)) is None:
             return pages.make_token_form(403, TOKEN_INVALID, HTTPS_PAGE_HEADERS, query, trusts_link=False)
         if fields.get("confirmed") == "no":
             return pages.make_confirmation(holder.name, holder.member, password, query)
         return self._tokens.derive_key(password), holder
-
-
-def check_token_request(
-    request: web.BaseRequest,
-    host: str,
-    located: ResolvedService,
-    credential: TokenCredential,
-    visitor: Visitor,
-) -> None:
-    """Raise `GatewayRejectionError` if a request with a token is cross-site, or the service is inactive."""
-    if _is_forged(request, host, located, credential, visitor):
-        raise GatewayRejectionError(CROSS_SITE_REQUEST)
-    if not located.active:
-        raise GatewayRejectionError(inactive_service_page(located, show_details=False))
-
-
-def _is_forged(
-    request: web.BaseRequest,
-    host: str,
-    located: ResolvedService,
-    credential: TokenCredential,
-    visitor: Visitor,
-) -> bool:
-    """Return whether another site's page may have made a browser send this request with its credential."""
-    if credential.source == "header":
-        return False  # A browser never adds this header by itself.
-    origin = request.headers.get("Origin")
-    reads = request.method in ("GET", "HEAD") and not wants_websocket(request)
-    if origin is None and not (reads or credential.source == "basic"):
-        return True
-    if visitor.scheme == "https" and origin == f"http://{host}":
-        return True
-    return is_cross_site_request(request.method, request.headers, host, located.allowed_origins)
 
 
 async def read_form(request: web.BaseRequest) -> dict[str, str]:
@@ -677,12 +465,3 @@ def _check_return_path(text: str) -> str:
 def _redirect(location: str, *cookies: str) -> web.Response:
     headers = [*PAGE_HEADERS.items(), ("Server", "colla"), ("Location", location)]
     return web.Response(status=303, headers=headers + [("Set-Cookie", cookie) for cookie in cookies])
-
-
-def _parse_basic_password(request: web.BaseRequest) -> str:
-    """Return the password from HTTP Basic authentication (RFC 7617), or "" if there is none."""
-    scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
-    try:
-        return b64decode(encoded).decode("latin-1").partition(":")[2] if scheme.lower() == "basic" else ""
-    except ValueError:
-        return ""

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from colla.gateway.server import PAGE_HEADERS, render_page
+from colla.gateway.error_pages import PAGE_HEADERS, render_page
 
 TOKEN_PATH = "/.colla/token"
 """The path at which a browser submits a token."""

@@ -27,8 +27,9 @@ from colla.gateway.interface import (
     UpstreamLocation,
     has_delivery_reports,
 )
-from colla.gateway.listener import PublicTraffic
-from colla.gateway.server import DashboardHandler, Gateway, ListenerConfig
+from colla.gateway.listener import ListenerConfig, PublicTraffic
+from colla.gateway.server import Gateway
+from colla.gateway.stages.authorize import DashboardHandler
 from colla.gateway.tunnels import TunnelHeader, UnixEndpoint, connect_replica
 from colla.gateway.upstream import UpstreamTimeouts
 from colla.model.ids import NodeId, ReplicaId, ServiceId

@@ -13,10 +13,12 @@ from aiohttp import web
 
 from colla.gateway.http1 import BodyFraming, ResponseReader
 from colla.gateway.interface import TokenCaller
-from colla.gateway.listener import IDLE_CLIENT_S
+from colla.gateway.listener import IDLE_CLIENT_S, ListenerConfig
+from colla.gateway.pipeline import RequestPipeline
 from colla.gateway.route_cache import ROUTE_TTL_S, VARIABLE_HEADERS, SimpleRequestParser
-from colla.gateway.server import Gateway, ListenerConfig
-from colla.gateway.sign_in import TOKEN_HEADER, SignInGateway
+from colla.gateway.server import Gateway
+from colla.gateway.sign_in import HttpsSignIn
+from colla.gateway.token_auth import TOKEN_HEADER
 from colla.gateway.tunnels import SocketStream
 from colla.http.head import split_head
 
@@ -55,13 +57,13 @@ async def connect():
 def general(monkeypatch) -> list[str]:
     """Return the targets of the requests that have reached the general path."""
     targets = []
-    handle = Gateway._handle
+    handle = RequestPipeline.handle
 
     async def note(self, config, request):
         targets.append(request.raw_path)
         return await handle(self, config, request)
 
-    monkeypatch.setattr(Gateway, "_handle", note)
+    monkeypatch.setattr(RequestPipeline, "handle", note)
     return targets
 
 
@@ -360,7 +362,7 @@ async def test_a_revoked_token_loses_its_route_and_its_handed_off_request(group,
         make_caller=lambda password, service: TokenCaller(b"proof"),
     )
     group.locate_only(await group.add(echo), sticky=True)
-    gateway = SignInGateway(group, group, Random(1), tokens)
+    gateway = Gateway(group, group, Random(1), token_authorizer=HttpsSignIn(group, tokens))
     port = await gateway.listen(ListenerConfig(port=0, public_only=True, proxies=("127.0.0.1",)))
     client = await connect(SimpleNamespace(raw=lambda _: asyncio.open_connection("127.0.0.1", port)))
     headers = f"Host: blog.example\r\nX-Forwarded-Proto: https\r\n{TOKEN_HEADER}: sesame\r\n\r\n".encode()

@@ -14,9 +14,7 @@ from waiting import eventually
 
 from colla.gateway import balancer, upstream_pool
 from colla.gateway.balancer import ReplicaBalancer
-from colla.gateway.http1 import BadResponseError, BodyFraming, ChunkedDecoder, ResponseReader, parse_head
-from colla.gateway.interface import ANONYMOUS_CALLER, UpstreamLocation
-from colla.gateway.server import (
+from colla.gateway.hosts import (
     DomainHost,
     ForeignHost,
     FrontPageHost,
@@ -24,6 +22,8 @@ from colla.gateway.server import (
     ServiceHost,
     classify_host,
 )
+from colla.gateway.http1 import BadResponseError, BodyFraming, ChunkedDecoder, ResponseReader, parse_head
+from colla.gateway.interface import ANONYMOUS_CALLER, UpstreamLocation
 from colla.gateway.upstream_pool import UpstreamConnection, UpstreamConnectionPool
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 

@@ -17,9 +17,9 @@ import pytest
 
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
 from colla.gateway.lan import LAN_ADDRESS, LanGateway
-from colla.gateway.server import ListenerConfig
-from colla.gateway.sign_in import TokenHolder
+from colla.gateway.listener import ListenerConfig
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.gateway.token_auth import TokenHolder
 from colla.gateway.token_sessions import create_session
 from colla.gateway.tunnels import SocketStream
 
@@ -59,7 +59,7 @@ async def lan() -> AsyncIterator[Any]:
         port = free.getsockname()[1]
     gateway = LanGateway(node, node, Random(0), ListenerConfig(LAN_ADDRESS, port, public_only=True), node)
     await gateway.open([ON_LAN])
-    urls = gateway.list_service_urls(HOLDERS["all"], ON_LAN) | {"front": f"http://{ON_LAN}:{port}"}
+    urls = gateway.ports.list_service_urls(HOLDERS["all"], ON_LAN) | {"front": f"http://{ON_LAN}:{port}"}
     cookie = f"colla-token-{port}={create_session(node.session_key, b'sesame')}"
     yield SimpleNamespace(gateway=gateway, opened=opened, cookie=cookie, **urls)
     await gateway.close()
@@ -173,7 +173,7 @@ async def test_a_port_never_passes_to_another_service(lan: Any, monkeypatch: pyt
     await lan.gateway.reconcile([ON_LAN])
     lan.opened[b"wiki"] = "wiki"
     await lan.gateway.reconcile([ON_LAN])
-    urls = lan.gateway.list_service_urls(HOLDERS["all"], ON_LAN)
+    urls = lan.gateway.ports.list_service_urls(HOLDERS["all"], ON_LAN)
     assert urls["wiki"] == lan.wiki != urls["impostor"]
 
 
@@ -181,7 +181,7 @@ async def test_carrier_grade_nat_counts_as_a_vpn_only_at_a_named_address(
     lan: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await lan.gateway.reconcile([ON_LAN], ["127.0.0.3"])
-    in_vpn = lan.gateway.list_service_urls(HOLDERS["all"], "127.0.0.3")["wiki"]
+    in_vpn = lan.gateway.ports.list_service_urls(HOLDERS["all"], "127.0.0.3")["wiki"]
     monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "100.64.0.9")
     assert "outside_lan" in (await send_request(lan.wiki, Authorization=BASIC))[1]
     assert (await send_request(in_vpn, X_Colla_Access_Token="sesame"))[0] == 200

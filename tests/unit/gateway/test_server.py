@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from random import Random
 
 import pytest
 from aiohttp import web
 
 from colla.gateway.interface import ListedService
-from colla.gateway.listener import FIRST_REQUEST_TIMEOUT_S
-from colla.gateway.server import LOGIN_PATH, Gateway, ListenerConfig
+from colla.gateway.listener import FIRST_REQUEST_TIMEOUT_S, ListenerConfig
+from colla.gateway.stages.authorize import LOGIN_PATH
+from colla.gateway.stages.forward import DeliveryFailureLog
 from colla.model.errors import CollaError
 
 
@@ -366,11 +366,11 @@ async def test_private_listener_must_be_on_loopback(access, address):
 
 
 async def test_a_failure_that_repeats_is_logged_once_in_a_while(caplog: pytest.LogCaptureFixture) -> None:
-    gateway = Gateway(None, None, Random(1))  # type: ignore[arg-type]
-    with caplog.at_level("INFO", "colla.gateway.server"):
+    failures = DeliveryFailureLog()
+    with caplog.at_level("INFO", "colla.gateway.stages.forward"):
         for _ in range(100):
-            gateway._log_undelivered("web: no_replica: ")
-        gateway._log_undelivered("web: all_failed: ")
+            failures.record("web: no_replica: ")
+        failures.record("web: all_failed: ")
     assert [record.message for record in caplog.records] == [
         "request to a service failed: web: no_replica",
         "request to a service failed: web: all_failed",

@@ -25,8 +25,10 @@ from colla.core.contract.time import Instant
 from colla.core.domains.registry import SetDomain
 from colla.core.members.access_tokens import CreateAccessToken, RevokeAccessToken, derive_token_key
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
-from colla.gateway.server import ListenerConfig
-from colla.gateway.sign_in import BROWSER_COOKIE, SERVICE_COOKIE, TOKEN_HEADER, SignInGateway, _derive_key
+from colla.gateway.listener import ListenerConfig
+from colla.gateway.server import Gateway
+from colla.gateway.sign_in import BROWSER_COOKIE, SERVICE_COOKIE, HttpsSignIn, _derive_key
+from colla.gateway.token_auth import TOKEN_HEADER
 from colla.gateway.token_sessions import create_session, encode_cookie
 from colla.gateway.tunnels import SocketStream
 from colla.model.domains import DomainSettings, GroupDomain
@@ -51,7 +53,7 @@ class Club:
         self.group = group
         self.services = {}
         self.ports = []
-        self.gateways = []
+        self.sign_ins = []
         for url in (WIKI, DIARY, BLOG, OUTSIDE):
             host = urlsplit(url).netloc
             request = group.make_create_request(host.partition(".")[0], group[0], 1)
@@ -146,7 +148,7 @@ async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
     made = Club(start_sim_group(3, settle_s=2.0))
     monkeypatch.setattr("colla.node.ingress.token_lookup.now", lambda: Instant(0.0, 0.0))
     program = await asyncio.start_server(mirror, "127.0.0.1", 0)
-    gateways = made.gateways
+    gateways = []
 
     def make_node(host: SimHost) -> Any:
         def locate(name: str) -> ResolvedService:
@@ -169,7 +171,8 @@ async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
     for host in made.group.hosts:
         node = make_node(host)
         tokens = NodeAccessTokens(lambda host=host: host.core, multicast=False)
-        gateways.append(SignInGateway(node, node, Random(0), tokens))
+        made.sign_ins.append(HttpsSignIn(node, tokens))
+        gateways.append(Gateway(node, node, Random(0), token_authorizer=made.sign_ins[-1]))
         config = ListenerConfig(port=0, public_only=True, proxies=("127.0.0.1",))
         made.ports.append(await gateways[-1].listen(config))
     yield made
@@ -400,9 +403,9 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
     views = "views /api/x?y"
     operates = "operates /api/x?y"
     serve_from(club.group[0])
-    for gateway in club.gateways:
-        gateway.dashboard = describe
-        gateway.terminates_tls = True
+    for sign_in in club.sign_ins:
+        sign_in.dashboard = describe
+        sign_in.terminates_tls = True
     operator = await visit("operator", personal=True, operator_domain="own.example")
     assert await fetch(operator) == operates
     assert await fetch(operator, Origin="https://wiki.own.example") == 403
@@ -418,9 +421,9 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
     operator.gateway = 1
     assert await fetch(operator) == views, "another member's node"
     operator.gateway = 0
-    club.gateways[0].terminates_tls = False
+    club.sign_ins[0].terminates_tls = False
     assert await fetch(operator) == views, "behind a reverse proxy"
-    club.gateways[0].terminates_tls = True
+    club.sign_ins[0].terminates_tls = True
     for hosts in ((club.group[0], club.group[1]), (club.group[0],)):
         serve_from(*hosts)
         assert await fetch(operator) == views, "another member's node is or was a gateway"

@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 from virtual_time import now_s
 
-from colla.gateway import server
+from colla.gateway.stages import rewrite
 
 PATIENT = aiohttp.ClientTimeout(total=None)
 
@@ -73,7 +73,7 @@ async def test_a_long_request_outlives_its_replica_only_if_safe(
 
 
 async def test_a_slow_download_is_not_cut_off_while_it_progresses(access, group, monkeypatch):
-    monkeypatch.setattr(server, "CLIENT_WRITE_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(rewrite, "CLIENT_WRITE_TIMEOUT_S", 5.0)
 
     async def endless(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()

@@ -12,7 +12,8 @@ from aiohttp import web
 from virtual_time import now_s
 from waiting import eventually
 
-from colla.gateway import server, upstream_attempt
+from colla.gateway import request_body, upstream_attempt
+from colla.gateway.stages import rewrite
 
 MIB = 1024 * 1024
 PIECE = bytes(range(256)) * 256
@@ -88,7 +89,7 @@ async def test_a_slow_client_slows_the_replica_down(access, group):
 
 
 async def test_stalled_reader_is_disconnected(access, group, monkeypatch):
-    monkeypatch.setattr(server, "CLIENT_WRITE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(rewrite, "CLIENT_WRITE_TIMEOUT_S", 0.2)
 
     async def endless(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
@@ -103,7 +104,7 @@ async def test_stalled_reader_is_disconnected(access, group, monkeypatch):
 
 
 async def test_stalled_upload_gets_408(access, group, monkeypatch):
-    monkeypatch.setattr(server, "CLIENT_READ_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(request_body, "CLIENT_READ_TIMEOUT_S", 0.2)
 
     async def wait(request: web.Request) -> web.Response:
         return web.Response(text=str(len(await request.read())))

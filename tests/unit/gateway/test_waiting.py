@@ -14,7 +14,7 @@ from virtual_time import now_s
 
 from colla.gateway import waiting
 from colla.gateway.port_forward import PortForwardManager
-from colla.gateway.server import Gateway
+from colla.gateway.stages.route import RequestRouter
 from colla.gateway.waiting import ReplacementQueue, WaitingClient
 from colla.model.ids import ServiceId
 
@@ -112,7 +112,7 @@ async def test_only_a_read_that_the_fast_path_has_sent_is_repeated(
     old = await group.add(crash_on_second_request)
     group.locate_only(old, **PROGRAM)
     assert (await send(access, method))[0] == 200
-    monkeypatch.delattr(Gateway, "_resolve_service")  # Only the fast path can route a request now.
+    monkeypatch.delattr(RequestRouter, "route")  # Only the fast path can route a request now.
     list_later(group, successor, 12.0)
     assert (await send(access, method))[0] == status
     await asyncio.sleep(15.0)

@@ -20,7 +20,7 @@ from colla.api.deploy_keys import (
 from colla.api.services import ServiceChangeResponse
 from colla.core.services.key_deployments import CreateDeployKey, RevokeDeployKey
 from colla.core.services.requests import ServiceWritten
-from colla.gateway.server import DashboardHandler
+from colla.gateway.stages.authorize import DashboardHandler
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES
 from colla.model.keys import SecretKey

@@ -18,7 +18,8 @@ from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from colla.api.tokens import AccessLink
 from colla.core.contract.effects import LocalEvent
-from colla.gateway.lan import LOCAL_NAME, LanGateway, format_origin
+from colla.gateway.lan import LanGateway
+from colla.gateway.lan_sign_in import LOCAL_NAME, format_origin
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.model.errors import CollaError
 from colla.node.ingress.token_lookup import NodeAccessTokens
@@ -94,11 +95,11 @@ class LanGatewayManager:
             return []
         return [
             AccessLink(
-                "vpn" if ip in gateway.vpn_ips else "lan",
+                "vpn" if ip in gateway.ports.vpn_ips else "lan",
                 f"{format_origin(ip, gateway.config.port)}{TOKEN_PATH}#{password}",
-                gateway.list_service_urls(holder, ip),
+                gateway.ports.list_service_urls(holder, ip),
             )
-            for ip in dict.fromkeys((*gateway.ips[:1], *gateway.vpn_ips))
+            for ip in dict.fromkeys((*gateway.ports.ips[:1], *gateway.ports.vpn_ips))
         ]
 
     def _list_ips(self) -> tuple[list[str], list[str]]:
@@ -110,7 +111,7 @@ class LanGatewayManager:
 
     async def _refresh_periodically(self) -> None:
         while True:
-            ips = tuple(ip for ip in self._gateway.ips if ip not in self._gateway.vpn_ips)
+            ips = tuple(ip for ip in self._gateway.ports.ips if ip not in self._gateway.ports.vpn_ips)
             wanted = self._access_tokens.multicast and ips and self._access_tokens.list_accessible_services()
             await self._announce_mdns(ips if wanted else ())
             await asyncio.sleep(REFRESH_S)

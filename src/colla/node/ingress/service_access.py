@@ -48,13 +48,14 @@ from colla.gateway.interface import (
     UpstreamLocation,
 )
 from colla.gateway.lan import LanGateway
-from colla.gateway.listener import PublicTraffic
+from colla.gateway.listener import ListenerConfig, PublicTraffic
 from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.gateway.local_auth import find_listener_uid
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.gateway.request_counts import RequestCounter
-from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
-from colla.gateway.sign_in import RemoteDashboardHandler, SignInGateway
+from colla.gateway.server import Gateway
+from colla.gateway.sign_in import HttpsSignIn, RemoteDashboardHandler
+from colla.gateway.stages.authorize import LOGIN_PATH, DashboardHandler
 from colla.gateway.tunnel_pool import TunnelPool
 from colla.gateway.tunnels import (
     EndpointLookup,
@@ -600,9 +601,10 @@ class GatewayListeners:
         self._resolver = resolver
         self._tunnels = tunnels
         self._origins = origins or OriginHistory()
-        self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins)
+        self._local = Gateway(
+            resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins, requests=requests
+        )
         self.public = public or self._local.public
-        self._local.requests = requests or self._local.requests
         self.access_tokens = access_tokens
         self.remote_dashboard: RemoteDashboardHandler | None = None
         """Serves the dashboard over HTTPS. A node sets it before it opens a gateway for other hosts."""
@@ -611,7 +613,7 @@ class GatewayListeners:
         self.deploy_handler: DashboardHandler | None = None
         """Serves the holders of deploy keys on the gateways for other hosts."""
         self._contribution: tuple[object, ...] = ()
-        self._proxied: SignInGateway | None = None
+        self._proxied: Gateway | None = None
         self.address = ""
         """The `HOST:PORT` of the loopback gateway, or "" until it is open."""
 
@@ -674,12 +676,17 @@ class GatewayListeners:
         if listener is not None:
             listener = msgspec.structs.replace(listener, proxies=proxies)
             lan_server = LanGateway(
-                self._resolver, self._tunnels, SystemRandom(), listener, self.access_tokens, self._origins
+                self._resolver,
+                self._tunnels,
+                SystemRandom(),
+                listener,
+                self.access_tokens,
+                self._origins,
+                requests=self._local.requests,
+                dashboard=self.remote_dashboard,
+                deploy_handler=self.deploy_handler,
             )
             lan_server.public = self.public
-            lan_server.dashboard = self.remote_dashboard
-            lan_server.requests = self._local.requests
-            lan_server.deploy_handler = self.deploy_handler
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
             await lan_gateway.open()
             self.lan_gateway = lan_gateway
@@ -692,14 +699,17 @@ class GatewayListeners:
         node's own TLS proxy may have access to it.
         """
         await self.close_proxy_socket()
-        self._proxied = SignInGateway(
-            self._resolver, self._tunnels, SystemRandom(), self.access_tokens, self._origins
+        sign_in = HttpsSignIn(self._resolver, self.access_tokens, self.remote_dashboard, terminates_tls=True)
+        self._proxied = Gateway(
+            self._resolver,
+            self._tunnels,
+            SystemRandom(),
+            origins=self._origins,
+            requests=self._local.requests,
+            token_authorizer=sign_in,
+            deploy_handler=self.deploy_handler,
         )
         self._proxied.public = self.public
-        self._proxied.dashboard = self.remote_dashboard
-        self._proxied.terminates_tls = True
-        self._proxied.requests = self._local.requests
-        self._proxied.deploy_handler = self.deploy_handler
         await self._proxied.serve_proxy(listener)
 
     async def close_proxy_socket(self) -> None:

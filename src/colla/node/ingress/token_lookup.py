@@ -26,8 +26,8 @@ from colla.core.members.access_tokens import (
 )
 from colla.core.node import Core
 from colla.gateway.interface import TokenCaller
-from colla.gateway.sign_in import HostedService, TokenHolder
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.gateway.token_auth import HostedService, TokenHolder
 from colla.model.domains import GroupDomain, list_parent_names
 from colla.model.errors import DECODE_ERRORS
 from colla.model.findings import Finding, Fix

@@ -21,8 +21,9 @@ from msgspec import Meta
 
 from colla.core.node import Core
 from colla.core.services.discovery import LocateService
+from colla.gateway.error_pages import PAGE_HEADERS
 from colla.gateway.request_counts import RequestCounter
-from colla.gateway.server import PAGE_HEADERS, DashboardHandler
+from colla.gateway.stages.authorize import DashboardHandler
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import ServiceId
