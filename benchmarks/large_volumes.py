@@ -78,7 +78,7 @@ async def run_in_program(cluster: WikiCluster, at: RealNode, script: str) -> flo
 async def run_cli(at: RealNode, *words: str | Path) -> float:
     """Run a colla command on a node, and return the seconds that it took."""
     began_s = time.monotonic()
-    command = [*at.prefix, sys.executable, "-m", "colla", *words, "--home", at.home]
+    command = at.build_command(*words)
     await asyncio.to_thread(subprocess.run, command, check=True, stdin=subprocess.DEVNULL, stdout=sys.stderr)
     return time.monotonic() - began_s
 

@@ -93,10 +93,6 @@ async def python(prefix: list[str], *words: str) -> str:
     return output.decode().strip()
 
 
-async def colla(node: RealNode, *words: str) -> str:
-    return await python([], "-m", "colla", *words, "--home", str(node.home))
-
-
 async def browser(playwright: Playwright, prefix: list[str], program: Path) -> Page:
     await asyncio.to_thread(program.write_text, f'#!/bin/sh\nexec {" ".join(prefix)} {CHROMIUM} "$@"\n')
     await asyncio.to_thread(program.chmod, 0o755)
@@ -159,7 +155,9 @@ async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Pat
     vendor_packages(directory, "radicale")
     await deploy_example(anna, directory, 1)
     await eventually(lambda: get_replica_locations(anna, "calendar"), "the calendar runs")
-    given = json.loads(await colla(anna, "token", "create", "diary", "calendar", "--json"))
+    given = json.loads(
+        (await anna.run_colla("token", "create", "diary", "calendar", "--json", prefix=())).stdout
+    )
 
     async def known_as(status: str) -> bool:
         return ("diary", status) in [
@@ -173,6 +171,6 @@ async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Pat
     url = given["addresses"]["calendar"].replace(network.addresses["attic"], network.addresses["hall"])
     diary = (network.prefixes["phone"], "-c", DIARY, url, given["password"])
     assert await python(*diary) == "Lunch"
-    assert "Revoked the token" in await colla(anna, "token", "revoke", "diary")
+    assert "Revoked the token" in (await anna.run_colla("token", "revoke", "diary", prefix=())).stdout
     await eventually(lambda: known_as("revoked"), "Ben's node knows of the revocation")
     assert await python(*diary) == "out"

@@ -5,16 +5,13 @@ The servers listen on loopback, so only the nodes of the subscriber, Anna, may r
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import re
 import shutil
-import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
-from subprocess import PIPE, STDOUT
 
 import pytest
 from alert_servers import AlertServers, serve_alerts
@@ -38,15 +35,6 @@ size = "1M"
 schedule = "0 0 1 1 *"
 command = ["test", "-e", "/data/ok"]
 """
-
-
-async def colla(node: RealNode, *words: object, code: int = 0) -> str:
-    command = (sys.executable, "-m", "colla", *map(str, words[:2]), "--home", node.home, *map(str, words[2:]))
-    process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT)
-    output = (await process.communicate())[0].decode()
-    print("$ colla", *words, f"\n{output}")
-    assert process.returncode == code, output
-    return output
 
 
 def list_items(messages: list[tuple[str, str]]) -> list[str]:
@@ -131,10 +119,10 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
         return any((report.service, report.outcome) == ("pair", "survives") for report in reports)
 
     await eventually(is_pair_tolerant)
-    assert "Senders: attic, cellar, loft" in await colla(attic, "alert", "add", servers.mail_url)
-    await colla(attic, "alert", "add", servers.make_http_url("secret-path"))
-    await colla(attic, "alert", "add", "--heartbeat", servers.make_http_url("beat"))
-    tested = json.loads(await colla(attic, "alert", "test", "--json"))
+    assert "Senders: attic, cellar, loft" in (await attic.run_colla("alert", "add", servers.mail_url)).output
+    await attic.run_colla("alert", "add", servers.make_http_url("secret-path"))
+    await attic.run_colla("alert", "add", "--heartbeat", servers.make_http_url("beat"))
+    tested = json.loads((await attic.run_colla("alert", "test", "--json", merge=True)).output)
     (sender,) = {result["attempts"][0]["node"] for result in tested}
     assert [title for title, _ in servers.mails + servers.hooks] == ["[circle] Test"] * 2
     first = next(node for node in cluster.nodes if node.name == sender)
@@ -152,7 +140,7 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
         offline = [f"Alert: {victim.name} is offline"] if is_paired else []
         await cluster.expect(inboxes, f"Alert: on-{victim.name} is down", *offline)
         await eventually(lambda count=1 + is_paired: has_logged(count))
-        assert f"on-{victim.name} is down" in await colla(survivor, "alert", "ls")
+        assert f"on-{victim.name} is down" in (await survivor.run_colla("alert", "ls")).output
         await eventually(
             lambda beats=beats: sum(request.path == "/beat" for request in servers.requests) > beats
         )
@@ -172,23 +160,23 @@ async def test_dead_node_with_five_services_is_one_cause_everywhere(cluster: Ale
     (project / "colla.toml").write_text(JOB_PROJECT.partition("[jobs")[0])
     names = ["calendar", "files", "notes", "photos", "wiki"]
     for name in names:
-        await colla(attic, "deploy", project, "--name", name, "--watch", "0")
+        await attic.run_colla("deploy", project, "--name", name, "--watch", "0")
 
     async def has_level(level: str) -> bool:
         health = await attic.ask(lambda client: client.get_health())
         return [service.level for service in health.services] == [level] * len(names)
 
     await eventually(lambda: has_level("safe"))
-    await colla(attic, "alert", "add", cluster.servers.make_http_url("hook"))
-    assert "spare" not in await colla(attic, "status")
+    await attic.run_colla("alert", "add", cluster.servers.make_http_url("hook"))
+    assert "spare" not in (await attic.run_colla("status")).output
     loft.cut_power()
     await cluster.expect([cluster.servers.hooks], "Alert: loft is offline")
     await eventually(lambda: has_level("no_spare"))
-    status = await colla(attic, "status")
+    status = (await attic.run_colla("status", merge=True)).output
     sentence = "loft is offline, so 5 apps have no spare. Switch it on."
     assert status.count(sentence) == 1 and "quorum" not in status
     assert "If attic failed" not in status, "cellar can send alerts too"
-    assert "loft is offline, so wiki has no spare" in await colla(attic, "why", "wiki")
+    assert "loft is offline, so wiki has no spare" in (await attic.run_colla("why", "wiki")).output
     assert len(cluster.servers.hooks) == 1
 
 
@@ -201,25 +189,29 @@ async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluste
     cellar = await cluster.add("cellar", NO_CONTRIBUTION, "ben")
     (project := cluster.base / "wiki").mkdir()
     (project / "colla.toml").write_text(JOB_PROJECT)
-    await colla(attic, "deploy", project, "--timeout", 300)
-    added = await colla(attic, "alert", "add", servers.make_http_url(), "--via", "ben")
+    await attic.run_colla("deploy", project, "--timeout", 300)
+    added = (
+        await attic.run_colla("alert", "add", servers.make_http_url(), "--via", "ben", merge=True)
+    ).output
     assert "cellar does not send to webhook: the address is not on the public Internet" in added
     assert "--egress" not in added and "a second node of your own" in " ".join(added.split())
     assert "if attic fails or sleeps, you get no alerts" in " ".join(added.split())
     await cellar.ask(lambda client: client.contribute(replace(NO_CONTRIBUTION, egress=True)))
-    refused = await colla(attic, "alert", "test", "webhook", "--via", "cellar", code=1)
+    refused = (
+        await attic.run_colla("alert", "test", "webhook", "--via", "cellar", code=1, merge=True)
+    ).output
     assert "not on the public Internet" in refused and not servers.requests
-    assert "You get no alerts" in await colla(cellar, "alert", "ls")
-    assert "cannot be used" in await colla(attic, "alert", "add", "syslog://", code=1)
+    assert "You get no alerts" in (await cellar.run_colla("alert", "ls")).output
+    assert "cannot be used" in (await attic.run_colla("alert", "add", "syslog://", code=1)).output
 
     repository = cluster.base / "repository"
-    await colla(attic, "backup", "enable", "wiki", "--to", repository)
-    await colla(attic, "backup", "run", "wiki")
+    await attic.run_colla("backup", "enable", "wiki", "--to", repository)
+    await attic.run_colla("backup", "run", "wiki")
     repository.rename(unmounted := cluster.base / "unmounted")
-    await colla(attic, "backup", "run", "wiki", code=1)
-    await colla(attic, "job", "run", "wiki", "check", code=1)
-    await colla(attic, "exec", "wiki", "--", "sh", "-c", "head -c 900000 /dev/urandom > /data/large")
-    await colla(attic, "member", "role", "ben", "administrator")
+    await attic.run_colla("backup", "run", "wiki", code=1)
+    await attic.run_colla("job", "run", "wiki", "check", code=1)
+    await attic.run_colla("exec", "wiki", "--", "sh", "-c", "head -c 900000 /dev/urandom > /data/large")
+    await attic.run_colla("member", "role", "ben", "administrator")
     await cellar.ask(lambda client: client.set_upgrade_policy("never"))
     bundle = write_failing_bundle(cluster.base / "colla.sh", "99.0.0")
     await eventually(lambda: cellar.ask(lambda client: client.publish_release([bundle])))
@@ -231,9 +223,9 @@ async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluste
         "Alert: An upgrade to colla 99.0.0 on attic is available",
     )
     unmounted.rename(repository)
-    await colla(attic, "backup", "run", "wiki")
-    await colla(attic, "exec", "wiki", "--", "sh", "-c", "rm /data/large; touch /data/ok")
-    await colla(attic, "job", "run", "wiki", "check")
+    await attic.run_colla("backup", "run", "wiki")
+    await attic.run_colla("exec", "wiki", "--", "sh", "-c", "rm /data/large; touch /data/ok")
+    await attic.run_colla("job", "run", "wiki", "check")
     await attic.ask(lambda client: client.set_upgrade_policy("never"))
     await cluster.expect(
         inboxes,
@@ -245,11 +237,11 @@ async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluste
 
     (project := cluster.base / "broken").mkdir()
     (project / "colla.toml").write_text('command = ["sh", "-c", "exit 7"]\n')
-    await colla(attic, "deploy", project, "--timeout", 300, code=1)
+    await attic.run_colla("deploy", project, "--timeout", 300, code=1)
     await cluster.expect(inboxes, "Alert: broken is down")
     assert "exited with code 7" in servers.hooks[-1][1]
-    await colla(attic, "alert", "rm", "webhook")
-    assert "You get no alerts" in await colla(attic, "alert", "ls")
+    await attic.run_colla("alert", "rm", "webhook")
+    assert "You get no alerts" in (await attic.run_colla("alert", "ls")).output
 
 
 @pytest.mark.timeout(900)
@@ -259,18 +251,18 @@ async def test_overdue_backup_is_reported_and_a_slow_first_start_is_not(cluster:
     inboxes = [cluster.servers.hooks]
     attic = await cluster.add("attic", everything(("static", "process")))
     cellar = await cluster.add("cellar", NO_CONTRIBUTION, "ben")
-    await colla(attic, "alert", "add", cluster.servers.make_http_url())
+    await attic.run_colla("alert", "add", cluster.servers.make_http_url())
     (project := cluster.base / "wiki").mkdir()
     (project / "colla.toml").write_text(JOB_PROJECT)
-    await colla(cellar, "deploy", project, "--timeout", 300)
-    await colla(cellar, "backup", "enable", "wiki", "--to", cluster.base / "repository", "--every", "1m")
-    await colla(cellar, "backup", "run", "wiki")
+    await cellar.run_colla("deploy", project, "--timeout", 300)
+    await cellar.run_colla("backup", "enable", "wiki", "--to", cluster.base / "repository", "--every", "1m")
+    await cellar.run_colla("backup", "run", "wiki")
     cellar.cut_power()
     (project := cluster.base / "slow").mkdir()
     (project / "Procfile").write_text("release: sleep 130\nweb: python3 -m http.server $PORT\n")
-    await colla(attic, "deploy", project, "--replicas", 1, "--timeout", 300)
-    assert "with no incident" in await colla(attic, "stats", "slow", "--incidents")
-    assert "cellar is offline" in await colla(attic, "events")
+    await attic.run_colla("deploy", project, "--replicas", 1, "--timeout", 300)
+    assert "with no incident" in (await attic.run_colla("stats", "slow", "--incidents")).output
+    assert "cellar is offline" in (await attic.run_colla("events")).output
     await eventually(lambda: cluster.servers.hooks, "an alert", 360)
     await cluster.expect(inboxes, "Alert: The backup of wiki is overdue")
     await cellar.up()
@@ -281,9 +273,11 @@ async def test_advice_for_a_private_address_gives_a_second_sender(cluster: Alert
     attic = await cluster.add("attic", everything())
     cellar = await cluster.add("cellar", NO_CONTRIBUTION, "ben")
     url = cluster.servers.make_http_url(scheme="json")
-    added = " ".join((await colla(attic, "alert", "add", url, "--any-node")).split())
+    added = " ".join(((await attic.run_colla("alert", "add", url, "--any-node", merge=True)).output).split())
     assert "Senders: attic." in added and "invite --my-node" in added and "egress" not in added
-    assert (await colla(cellar, "node", "contribute", "--egress")).startswith("Changed egress: no -> yes")
+    assert ((await cellar.run_colla("node", "contribute", "--egress", merge=True)).output).startswith(
+        "Changed egress: no -> yes"
+    )
     await cluster.add("loft", NO_CONTRIBUTION)
 
     async def has_second_sender() -> bool:
@@ -292,9 +286,9 @@ async def test_advice_for_a_private_address_gives_a_second_sender(cluster: Alert
         return states == ["ready", "refusing", "ready"] and not subscription.findings
 
     await eventually(has_second_sender)
-    assert "attic, cellar (refusing), loft" in await colla(attic, "alert", "ls")
+    assert "attic, cellar (refusing), loft" in (await attic.run_colla("alert", "ls")).output
     assert not cluster.servers.requests
-    await colla(attic, "alert", "test", "json", "--via", "loft")
+    await attic.run_colla("alert", "test", "json", "--via", "loft")
     assert [title for title, _ in cluster.servers.hooks] == ["[circle] Test"]
 
 

@@ -6,7 +6,6 @@ import asyncio
 import base64
 import json
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -94,9 +93,6 @@ async def test_catalog_apps_and_uploaded_compose_files_install(club: DashboardGr
     tab = club.tab
     attic = club.nodes["attic"]
 
-    async def colla(*words: str) -> str:
-        return await run(sys.executable, "-m", "colla", *words, "--home", attic.home)
-
     async with RawTestServer(catalog) as server:
         await club.visit("deploy")
         await tab.get_by_text("Add another catalog").click()
@@ -114,11 +110,11 @@ async def test_catalog_apps_and_uploaded_compose_files_install(club: DashboardGr
     assert await fetch_front_page(attic, "81.pad") == f"db {password}\n"
 
     async def advised() -> bool:
-        return "--domain" in await colla("why", "pad")
+        return "--domain" in (await attic.run_colla("why", "pad")).output
 
     await eventually(advised, "why proposes a domain")
 
-    await colla("app", "install", "pad", "--yes", "--env", "TITLE=Notes")
+    await attic.run_colla("app", "install", "pad", "--yes", "--env", "TITLE=Notes")
     both = await eventually(lambda: fetch_front_page(attic, "pad"), "the new version answers")
     assert f"Pad {password}" in both and f"Notes {password}" in both, "its data and its password stayed"
 

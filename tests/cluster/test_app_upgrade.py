@@ -41,9 +41,9 @@ WITH_RECIPES = (
 """Runs the command line with the recipes in a directory, as another version of colla would have them."""
 
 
-async def colla(node: RealNode, *words: str, code: int = 0, recipes: Path | None = None) -> str:
-    program = ("-c", WITH_RECIPES, str(recipes)) if recipes else ("-m", "colla")
-    command = [sys.executable, *program, *words, "--home", str(node.home)]
+async def upgrade_with_recipes(node: RealNode, recipes: Path, *options: str, code: int = 0) -> str:
+    """Run `colla app upgrade` with the recipes of another catalog, and return its output."""
+    command = [sys.executable, "-c", WITH_RECIPES, recipes, "app", "upgrade", *options, "--home", node.home]
     done = await asyncio.to_thread(
         subprocess.run, command, capture_output=True, text=True, stdin=subprocess.DEVNULL
     )
@@ -120,18 +120,18 @@ async def test_an_app_follows_its_image_and_definition_and_survives_a_broken_ima
     registry.publish("pad", SERVE % "one")
     async with open_dashboard(attic, "deploy") as browser:
         await add_coolify_with_one_click(browser)
-    await colla(attic, "app", "install", "pad", "--env", "TITLE=Notes", "--memory", "300M")
+    await attic.run_colla("app", "install", "pad", "--env", "TITLE=Notes", "--memory", "300M")
     password = (await attic.ask(lambda client: client.get_secret_values("pad")))["SERVICE_PASSWORD_PAD"]
     lines = [f"one first Notes {password}"]
     assert await read_lines(attic) == lines
-    assert "pad is up to date." in await colla(attic, "app", "upgrade")
+    assert "pad is up to date." in (await attic.run_colla("app", "upgrade")).output
 
     registry.publish("pad", SERVE % "two")
     catalog["pad"] = PAD % "second"
-    found = await colla(attic, "app", "upgrade", "--check")
+    found = (await attic.run_colla("app", "upgrade", "--check")).output
     assert "a newer definition from its catalog and a newer image of pad:1" in found
     assert await read_lines(attic) == lines, "a check changes nothing"
-    assert "Upgraded pad." in await colla(attic, "app", "upgrade", "--yes")
+    assert "Upgraded pad." in (await attic.run_colla("app", "upgrade", "--yes")).output
     lines.append(f"two second Notes {password}")
     assert await read_lines(attic) == lines, "the data, the setting and the secret stay"
     assert (
@@ -139,7 +139,10 @@ async def test_an_app_follows_its_image_and_definition_and_survives_a_broken_ima
     ).specification.limits.memory_bytes == 300 << 20
 
     registry.publish("pad", BROKEN)
-    assert "with the volume as it was before" in await colla(attic, "app", "upgrade", "pad", "--yes", code=1)
+    assert (
+        "with the volume as it was before"
+        in (await attic.run_colla("app", "upgrade", "pad", "--yes", code=1)).output
+    )
     lines.append(lines[-1])
     assert await read_lines(attic) == lines, "the previous image has started on the previous data"
 
@@ -157,7 +160,7 @@ async def test_an_app_follows_its_image_and_definition_and_survives_a_broken_ima
         await browser.wait_for_text("The app is up to date.")
 
     registry.PUBLISHED.clear()
-    refusal = await colla(attic, "app", "upgrade", "--check", code=1)
+    refusal = (await attic.run_colla("app", "upgrade", "--check", code=1)).output
     assert "cannot be fetched" in refusal and "up to date" not in refusal
 
 
@@ -168,23 +171,25 @@ async def test_a_starter_app_follows_its_recipe_and_survives_a_broken_one(
     recipes = shutil.copytree(RECIPES_DIRECTORY, tmp_path / "recipes")
     program = recipes / "wiki" / "wiki_site.py"
     about = recipes / "wiki" / "app.toml"
-    await colla(attic, "app", "install", "wiki", "--env", "TZ=Asia/Tokyo")
+    await attic.run_colla("app", "install", "wiki", "--env", "TZ=Asia/Tokyo")
     secrets = await attic.ask(lambda client: client.get_secret_values("wiki"))
-    assert "wiki is up to date." in await colla(attic, "app", "upgrade", recipes=recipes)
+    assert "wiki is up to date." in await upgrade_with_recipes(attic, recipes)
 
     about.write_text(about.read_text().replace("revision = ", "revision = 1"))
     working = program.read_text()
     program.write_text('import os, shutil; shutil.copy(__file__, "/data/wiki.sqlite3"); os._exit(7)')
-    await colla(attic, "app", "upgrade", "--yes", recipes=recipes, code=1)
+    await upgrade_with_recipes(attic, recipes, "--yes", code=1)
     assert "Welcome to" in await eventually(lambda: fetch_front_page(attic, "wiki"), "the wiki is back")
 
     program.write_text(working)
     template = recipes / "wiki" / "templates" / "wiki" / "base.html"
     template.write_text(template.read_text().replace(">Wiki<", ">Newer wiki<"))
-    assert "Upgraded wiki." in await colla(attic, "app", "upgrade", "--yes", recipes=recipes)
+    assert "Upgraded wiki." in await upgrade_with_recipes(attic, recipes, "--yes")
     assert "Newer wiki" in await eventually(lambda: fetch_front_page(attic, "wiki"), "the wiki answers")
     assert await attic.ask(lambda client: client.get_secret_values("wiki")) == secrets
     assert (await attic.ask(lambda client: client.get_service("wiki"))).specification.env[
         "TZ"
     ] == "Asia/Tokyo"
-    assert "newer recipe than this version" in await colla(attic, "app", "upgrade", "--yes", code=1)
+    assert (
+        "newer recipe than this version" in (await attic.run_colla("app", "upgrade", "--yes", code=1)).output
+    )

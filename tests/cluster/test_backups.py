@@ -12,7 +12,6 @@ import json
 import os
 import shutil
 import sqlite3
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from datetime import datetime
@@ -52,10 +51,6 @@ async def run(*command: object, code: int = 0, stdin: str = "", **variables: str
     return output
 
 
-async def colla(node: RealNode, line: str, **options: object) -> str:
-    return await run(sys.executable, "-m", "colla", *line.split(), COLLA_HOME=str(node.home), **options)
-
-
 class BackupCluster:
     """Nodes on loopback, and the sentences that the wiki has acknowledged."""
 
@@ -67,6 +62,7 @@ class BackupCluster:
 
     def add(self, name: str) -> RealNode:
         node = RealNode(self.base, name)
+        node.home_in_environment = True
         self.stack.callback(lambda: print(node.log_tail(15)))
         self.stack.callback(node.cut_power)
         return node
@@ -87,7 +83,7 @@ class BackupCluster:
     async def deploy(self, node: RealNode, options: str = "") -> None:
         (directory := self.base / "wiki").mkdir()
         shutil.copy(wiki.__file__, directory / "app.py")
-        await colla(node, f"deploy {directory} --volume /data --env MODE=club {options}")
+        await node.run_colla(*f"deploy {directory} --volume /data --env MODE=club {options}".split())
         await node.ask(lambda client: client.set_secrets("wiki", {"PASSWORD": SECRET}))
         await eventually(lambda: self.write(node))
 
@@ -115,10 +111,10 @@ class BackupCluster:
 
         await eventually(lambda: self.write(node))
         before = list(self.acknowledged)
-        backup = asyncio.ensure_future(colla(node, "backup run wiki --json"))
+        backup = asyncio.ensure_future(node.run_colla("backup", "run", "wiki", "--json", merge=True))
         await write_until_done()
         assert len(self.acknowledged) > len(before), "the backup ran under write load"
-        return BackupRunResponse(**json.loads(await backup)), before
+        return BackupRunResponse(**json.loads((await backup).output)), before
 
 
 @pytest.fixture
@@ -165,16 +161,26 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     laptop = await cluster.join("laptop", attic, NO_CONTRIBUTION, "anna")
     await eventually(lambda: sees_nodes(laptop, 2))
     await cluster.deploy(laptop)
-    assert "Only the owner" in await colla(attic, f"backup enable wiki --to {base}/stolen", code=1)
-    key = (await colla(laptop, f"backup enable wiki --to {address}", **CREDENTIALS)).split()[-1]
+    assert (
+        "Only the owner"
+        in (await attic.run_colla(*f"backup enable wiki --to {base}/stolen".split(), code=1)).output
+    )
+    key = (
+        (
+            await laptop.run_colla(*f"backup enable wiki --to {address}".split(), env=CREDENTIALS, merge=True)
+        ).output
+    ).split()[-1]
     await wait_for_schedule(laptop, lambda schedule: schedule.last_check_s and not schedule.running_on)
     backup, before = await cluster.back_up_under_load(laptop)
     assert 0 < backup.files_read < backup.files and not backup.findings
-    await colla(laptop, "backup ls")
+    await laptop.run_colla("backup", "ls")
     assert not find_files_with(attic.home, key, CREDENTIALS["AWS_SECRET_ACCESS_KEY"])
     assert not find_files_with(base / "s3", SECRET, before[0])
     (plan,) = [stored.name for stored in await list_backup_names(attic) if stored.name.endswith("/plan")]
-    assert "not one of its recipients" in await colla(attic, f"object get {plan} {base}/plan", code=1)
+    assert (
+        "not one of its recipients"
+        in (await attic.run_colla(*f"object get {plan} {base}/plan".split(), code=1)).output
+    )
     for node in (laptop, attic):
         node.cut_power()
         shutil.rmtree(node.home)
@@ -182,16 +188,19 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
 
     new = await cluster.found("new", everything(("process",)), "carla")
     restore = f"backup restore --from {address} --key-file -"
-    assert "does not open" in await colla(new, restore, code=1, stdin="a wrong key", **CREDENTIALS)
-    await colla(new, restore, stdin=key, **CREDENTIALS)
+    assert (
+        "does not open"
+        in (await new.run_colla(*restore.split(), code=1, stdin="a wrong key", env=CREDENTIALS)).output
+    )
+    await new.run_colla(*restore.split(), stdin=key, env=CREDENTIALS)
     rows = await eventually(lambda: cluster.request(new, None))
     assert set(before) <= set(rows)
     assert (await new.ask(lambda client: client.get_service("wiki"))).specification.env["MODE"] == "club"
-    assert SECRET in await colla(new, "secret ls wiki --show")
-    await colla(new, f"volume export wiki {base}/restored.tar")
+    assert SECRET in (await new.run_colla("secret", "ls", "wiki", "--show")).output
+    await new.run_colla(*f"volume export wiki {base}/restored.tar".split())
     shutil.unpack_archive(base / "restored.tar", base / "exported")
     assert read_rows(base / "exported" / "data" / "wiki.db") == rows
-    assert "--name" in await colla(new, restore, code=1, stdin=key, **CREDENTIALS)
+    assert "--name" in (await new.run_colla(*restore.split(), code=1, stdin=key, env=CREDENTIALS)).output
 
     plain = ("restic", "--no-cache", "-r", address, "restore", "latest", "--target", base / "plain")
     await run(*plain, RESTIC_PASSWORD=key, **CREDENTIALS)
@@ -205,17 +214,20 @@ async def test_a_backup_whose_program_is_a_link_publishes_nothing(cluster: Backu
     disk = cluster.base / "disk"
     files = cluster.base / "files"
     await cluster.deploy(desk)
-    key = (await colla(desk, f"backup enable wiki --to {disk}")).split()[-1]
+    key = ((await desk.run_colla(*f"backup enable wiki --to {disk}".split(), merge=True)).output).split()[-1]
     await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
     await run("restic", "--no-cache", "-r", disk, "restore", "latest", "--target", files, RESTIC_PASSWORD=key)
     forge = f"cd {files} && restic --no-cache -r {disk} backup --host colla-00 --tag service=wiki --tag $0 *"
     await run("sh", "-c", forge, "sequence=8", RESTIC_PASSWORD=key)
-    await colla(desk, "backup restore wiki --name control")
+    await desk.run_colla("backup", "restore", "wiki", "--name", "control")
 
     (files / "program").symlink_to((files / "program").rename(cluster.base / ".ssh"))
     await run("sh", "-c", forge, "sequence=9", RESTIC_PASSWORD=key)
-    assert "its program is missing or is not" in await colla(desk, "backup restore wiki --name keys", code=1)
-    assert "keys" not in await colla(desk, "ls")
+    assert (
+        "its program is missing or is not"
+        in (await desk.run_colla("backup", "restore", "wiki", "--name", "keys", code=1)).output
+    )
+    assert "keys" not in (await desk.run_colla("ls")).output
 
 
 async def test_a_lost_pack_and_a_backup_dated_a_year_ahead_do_not_spoil_a_restore(
@@ -225,26 +237,29 @@ async def test_a_lost_pack_and_a_backup_dated_a_year_ahead_do_not_spoil_a_restor
     disk = cluster.base / "disk"
     desk = await cluster.found("desk", everything(("process",)))
     await cluster.deploy(desk)
-    key = (await colla(desk, f"backup enable wiki --to {disk}")).split()[-1]
+    key = ((await desk.run_colla(*f"backup enable wiki --to {disk}".split(), merge=True)).output).split()[-1]
     await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
     max(list_packs(disk), key=lambda pack: pack.stat().st_size).unlink()
     await eventually(lambda: cluster.write(desk))
     date_file.write_text(time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time.time() + 365 * 86400)))
-    assert "lost data of 1 of its 2 backups" in await colla(desk, "backup run wiki")
+    assert "lost data of 1 of its 2 backups" in (await desk.run_colla("backup", "run", "wiki")).output
     date_file.unlink()
     await eventually(lambda: cluster.write(desk))
-    await colla(desk, "backup run wiki")
-    assert "problem" in await colla(desk, "backup ls")
+    await desk.run_colla("backup", "run", "wiki")
+    assert "problem" in (await desk.run_colla("backup", "ls")).output
     rows = [
-        line.split("\t") for line in (await colla(desk, "backup ls wiki")).splitlines() if "\twiki\t" in line
+        line.split("\t")
+        for line in ((await desk.run_colla("backup", "ls", "wiki", merge=True)).output).splitlines()
+        if "\twiki\t" in line
     ]
     assert [row[2] for row in rows] == ["3", "2", "1"]
     assert [row[4][:2] for row in rows[:2]] == ["20", "20"] and rows[2][4] == "damaged"
-    assert "was not restored" in await colla(
-        desk, f"backup restore wiki --id {rows[2][0]} --name bad", code=1
+    assert (
+        "was not restored"
+        in (await desk.run_colla(*f"backup restore wiki --id {rows[2][0]} --name bad".split(), code=1)).output
     )
     restore = f"backup restore --from {disk} --key-file - --name copy"
-    assert "a clock was wrong" in await colla(desk, restore, stdin=key)
+    assert "a clock was wrong" in (await desk.run_colla(*restore.split(), stdin=key)).output
     assert set(cluster.acknowledged) <= set(await eventually(lambda: cluster.request(desk, None, "copy")))
 
 
@@ -263,7 +278,7 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
     await eventually(lambda: sees_nodes(desk, 3))
     await cluster.deploy(desk)
     enable = f"backup enable wiki --to {repository} --every 1m"
-    key = (await colla(laptop, enable)).split()[-1]
+    key = ((await laptop.run_colla(*enable.split(), merge=True)).output).split()[-1]
     first = await wait_for_schedule(
         desk, lambda schedule: schedule.last_node == "laptop" and not schedule.running_on
     )
@@ -274,25 +289,25 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
     await desk.stop()
     await desk.up()
     await eventually(lambda: sees_nodes(attic, 2))
-    await colla(attic, f"object put {cluster.base}/forged {plan} --replace")
+    await attic.run_colla(*f"object put {cluster.base}/forged {plan} --replace".split())
     await eventually(lambda: cluster.write(desk))
     second = await wait_for_schedule(
         desk, lambda schedule: schedule.last_node == "desk" and not schedule.running_on
     )
     assert second.last_backup_s >= first.last_backup_s + 60 and not second.findings
     assert {stored.owner for stored in await list_backup_names(attic)} == {"anna"}
-    assert (await colla(desk, enable)).split()[-1] == key
-    await colla(desk, "backup ls wiki")
-    await colla(desk, "backup restore wiki --name wiki-old")
+    assert ((await desk.run_colla(*enable.split(), merge=True)).output).split()[-1] == key
+    await desk.run_colla("backup", "ls", "wiki")
+    await desk.run_colla("backup", "restore", "wiki", "--name", "wiki-old")
     assert set(cluster.acknowledged) <= set(await eventually(lambda: cluster.request(desk, None, "wiki-old")))
 
     repository.parent.rename(cluster.base / "unmounted")
-    assert "No repository" in await colla(desk, "backup run wiki", code=1)
+    assert "No repository" in (await desk.run_colla("backup", "run", "wiki", code=1)).output
     await wait_for_schedule(desk, lambda schedule: schedule.due_s < time.time())
     await wait_for_schedule(desk, lambda schedule: schedule.findings)
-    assert "wiki: 2 scheduled backups were missed" in await colla(desk, "status")
+    assert "wiki: 2 scheduled backups were missed" in (await desk.run_colla("status")).output
     assert not repository.exists()
-    await colla(desk, "backup disable wiki")
+    await desk.run_colla("backup", "disable", "wiki")
     findings = (await desk.ask(lambda client: client.get_status())).findings
     assert [(finding.service, finding.code) for finding in findings if "backup" in str(finding)] == [
         ("wiki-old", "no_backup")
@@ -305,19 +320,22 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     attic = await cluster.join("attic", desk, NO_CONTRIBUTION, "ben")
     await eventually(lambda: sees_nodes(desk, 2))
     await cluster.deploy(desk)
-    await colla(desk, f"backup enable wiki --to {cluster.base}/disk")
+    await desk.run_colla(*f"backup enable wiki --to {cluster.base}/disk".split())
     await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
-    assert "backups of wiki have stopped" in await colla(desk, "service set wiki --owner ben")
+    assert (
+        "backups of wiki have stopped"
+        in (await desk.run_colla("service", "set", "wiki", "--owner", "ben")).output
+    )
     for node in (desk, attic):
         schedule = await wait_for_schedule(node, lambda schedule: schedule.findings)
         assert (schedule.interval_s, schedule.due_s) == (0, 0)
         for line in ("status", "backup ls"):
-            assert "wiki: Its backups have stopped" in await colla(node, line)
-    assert "wiki: Its backups have stopped" in await colla(desk, "backup ls wiki")
-    await colla(attic, "backup disable wiki")
+            assert "wiki: Its backups have stopped" in (await node.run_colla(*line.split())).output
+    assert "wiki: Its backups have stopped" in (await desk.run_colla("backup", "ls", "wiki")).output
+    await attic.run_colla("backup", "disable", "wiki")
     await wait_for_schedule(attic, lambda schedule: not schedule.service)
 
-    assert "backups" not in await colla(attic, "service set wiki --owner anna")
+    assert "backups" not in (await attic.run_colla("service", "set", "wiki", "--owner", "anna")).output
     await wait_for_schedule(desk, lambda schedule: schedule.interval_s and not schedule.findings)
 
 
@@ -330,11 +348,13 @@ async def test_a_stopped_service_is_backed_up_from_its_remote_primary(
     laptop = await cluster.join("laptop", primary, NO_CONTRIBUTION)
     await eventually(lambda: sees_nodes(laptop, 2))
     await cluster.deploy(laptop)
-    key = (await colla(laptop, f"backup enable wiki --to {cluster.base}/disk")).split()[-1]
+    key = (
+        (await laptop.run_colla(*f"backup enable wiki --to {cluster.base}/disk".split(), merge=True)).output
+    ).split()[-1]
     await wait_for_schedule(laptop, lambda schedule: schedule.last_backup_s)
     await eventually(lambda: cluster.write(laptop))
-    await colla(laptop, "stop wiki")
-    await colla(laptop, "backup run wiki")
+    await laptop.run_colla("stop", "wiki")
+    await laptop.run_colla("backup", "run", "wiki")
     plain = ("restic", "--no-cache", "-r", cluster.base / "disk", "restore", "latest", "--target")
     await run(*plain, cluster.base / "plain", RESTIC_PASSWORD=key)
     assert set(cluster.acknowledged) <= set(read_rows(cluster.base / "plain" / "volume" / "data" / "wiki.db"))
@@ -347,7 +367,7 @@ async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its
     nodes = [desk, await cluster.join("laptop", desk, everything(("process",)))]
     await eventually(lambda: sees_nodes(desk, 2))
     await cluster.deploy(desk)
-    await colla(desk, "service allow wiki node:laptop")
+    await desk.run_colla("service", "allow", "wiki", "node:laptop")
 
     async def find_standby() -> RealNode | None:
         volume = await desk.ask(lambda client: client.get_volume("wiki"))
@@ -356,13 +376,18 @@ async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its
 
     standby = await eventually(find_standby)
     disk = cluster.base / "disk"
-    key = (await colla(standby, f"backup enable wiki --to {disk}")).split()[-1]
+    key = ((await standby.run_colla(*f"backup enable wiki --to {disk}".split(), merge=True)).output).split()[
+        -1
+    ]
     _, before = await cluster.back_up_under_load(standby)
     for node in nodes:
         node.cut_power()
 
     new = await cluster.found("new", everything(("process",)), "carla")
-    assert "Your own nodes" in await colla(new, f"backup restore --from {disk} --key-file -", stdin=key)
+    assert (
+        "Your own nodes"
+        in (await new.run_colla(*f"backup restore --from {disk} --key-file -".split(), stdin=key)).output
+    )
     assert (await new.ask(lambda client: client.get_service("wiki"))).runs_on == ("carla",)
     assert set(before) <= set(await eventually(lambda: cluster.request(new, None)))
 
@@ -377,9 +402,11 @@ async def back_up_at_bens(cluster: BackupCluster) -> tuple[RealNode, RealNode, s
     desk = await cluster.join("desk", attic, everything(("process",)), "anna")
     await eventually(lambda: sees_nodes(desk, 2))
     await cluster.deploy(desk, "--allow mine")
-    assert "colla backup enable wiki --to member:ben" in await colla(desk, "status")
+    assert "colla backup enable wiki --to member:ben" in (await desk.run_colla("status")).output
     assert "no_backup" not in await list_codes(attic)
-    key = (await colla(desk, "backup enable wiki --to member:ben")).split()[-1]
+    key = (
+        (await desk.run_colla("backup", "enable", "wiki", "--to", "member:ben", merge=True)).output
+    ).split()[-1]
     await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
     assert "no_backup" not in await list_codes(desk)
     return attic, desk, key
@@ -392,10 +419,10 @@ async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners
 ) -> None:
     attic, desk, key = await back_up_at_bens(cluster)
     assert await cluster.request(desk, private := "the-diary-of-anna")
-    await colla(desk, "snapshot create wiki")
+    await desk.run_colla("snapshot", "create", "wiki")
     backup, before = await cluster.back_up_under_load(desk)
     assert not backup.findings and find_files_with(desk.home, private)
-    await colla(desk, "backup ls")
+    await desk.run_colla("backup", "ls")
     desk.cut_power()
     shutil.rmtree(desk.home)
     shutil.rmtree(cluster.base / "wiki")
@@ -404,37 +431,39 @@ async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners
     await attic.up()
     (hosted,) = await attic.ask(lambda client: client.list_hosted_repositories())
     assert hosted.member == "anna" and hosted.last_backup_s and hosted.size_bytes
-    assert "hosted backups" in await colla(attic, "df")
+    assert "hosted backups" in (await attic.run_colla("df")).output
 
     restore = "backup restore --from member:ben --key-file -"
     if is_same_member:
-        await colla(attic, "node rm desk --yes")
+        await attic.run_colla("node", "rm", "desk", "--yes")
         invited = await attic.ask(lambda client: client.create_invite(InviteRequest(member="anna")))
         (laptop := cluster.add("laptop")).prepare_to_join(
             invited.join_token, everything(("process",)), "anna"
         )
         await laptop.up()
         await eventually(lambda: sees_nodes(laptop, 2))
-        assert "colla rm wiki --purge" in await colla(laptop, restore, code=1, stdin=key)
-        await colla(laptop, "rm wiki --purge --yes")
+        assert "colla rm wiki --purge" in (await laptop.run_colla(*restore.split(), code=1, stdin=key)).output
+        await laptop.run_colla("rm", "wiki", "--purge", "--yes")
     else:
-        await colla(attic, "member rm anna --yes")
-        await colla(attic, "rm wiki --purge --yes")
+        await attic.run_colla("member", "rm", "anna", "--yes")
+        await attic.run_colla("rm", "wiki", "--purge", "--yes")
         laptop = await cluster.join("laptop", attic, everything(("process",)), "anna2")
         await eventually(lambda: sees_nodes(laptop, 2))
-        assert "--transfer-to" in await colla(laptop, restore, code=1, stdin=key)
-        assert "anna (former)" in await colla(attic, "backup hosted")
-        await colla(attic, "backup hosted anna --transfer-to anna2")
-    assert "does not open" in await colla(laptop, restore, code=1, stdin="a wrong key")
-    await colla(laptop, restore, stdin=key)
+        assert "--transfer-to" in (await laptop.run_colla(*restore.split(), code=1, stdin=key)).output
+        assert "anna (former)" in (await attic.run_colla("backup", "hosted")).output
+        await attic.run_colla("backup", "hosted", "anna", "--transfer-to", "anna2")
+    assert "does not open" in (await laptop.run_colla(*restore.split(), code=1, stdin="a wrong key")).output
+    await laptop.run_colla(*restore.split(), stdin=key)
     rows = await eventually(lambda: cluster.request(laptop, None))
-    assert {private, *before} <= set(rows) and SECRET in await colla(laptop, "secret ls wiki --show")
-    await colla(laptop, "backup enable wiki --to member:ben --key-file -", stdin=key)
-    assert "warning" not in await colla(laptop, "backup run wiki")
+    assert {private, *before} <= set(rows) and SECRET in (
+        await laptop.run_colla("secret", "ls", "wiki", "--show")
+    ).output
+    await laptop.run_colla("backup", "enable", "wiki", "--to", "member:ben", "--key-file", "-", stdin=key)
+    assert "warning" not in (await laptop.run_colla("backup", "run", "wiki")).output
     assert not find_files_with(attic.home, private, SECRET, key)
 
-    await colla(attic, "node drain --now --no-wait")
-    assert "It is paused" in await colla(laptop, "backup run wiki", code=1)
+    await attic.run_colla("node", "drain", "--now", "--no-wait")
+    assert "It is paused" in (await laptop.run_colla("backup", "run", "wiki", code=1)).output
     (hosted,) = await attic.ask(lambda client: client.list_hosted_repositories())
     await run("cp", "-r", hosted.path, disk := cluster.base / "disk")
     plain = ("restic", "--no-cache", "-r", disk)
@@ -447,50 +476,67 @@ async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners
 async def test_the_warning_about_one_site_lasts_until_a_backup_leaves_it(cluster: BackupCluster) -> None:
     attic, desk, _ = await back_up_at_bens(cluster)
     assert "backup_at_same_site" in await list_codes(desk)
-    await colla(attic, "node contribute --label site=elsewhere")
+    await attic.run_colla("node", "contribute", "--label", "site=elsewhere")
 
     async def is_warning_gone() -> bool:
         return "backup_at_same_site" not in await list_codes(desk)
 
     await eventually(is_warning_gone)
-    assert "go to that site too" in await colla(desk, f"backup enable wiki --to {cluster.base}/disk")
+    assert (
+        "go to that site too"
+        in (await desk.run_colla(*f"backup enable wiki --to {cluster.base}/disk".split())).output
+    )
     assert "backup_at_same_site" in await list_codes(desk)
-    await colla(desk, "backup disable wiki")
+    await desk.run_colla("backup", "disable", "wiki")
     assert not {"backup_at_same_site", "no_backup"} & set(await list_codes(desk))
 
 
 async def test_a_friend_returns_the_repository_to_an_earlier_time_and_ends_it(cluster: BackupCluster) -> None:
     attic, desk, key = await back_up_at_bens(cluster)
-    assert "Your own nodes" in await colla(desk, "backup enable wiki --to node:desk", code=1)
-    first = await colla(desk, "backup ls wiki")
+    assert (
+        "Your own nodes"
+        in (await desk.run_colla("backup", "enable", "wiki", "--to", "node:desk", code=1)).output
+    )
+    first = (await desk.run_colla("backup", "ls", "wiki", merge=True)).output
     moment = datetime.now().replace(microsecond=0)
     await eventually(lambda: time.time() > moment.timestamp() + 1)
     assert await cluster.request(desk, "vandalized")
-    await colla(desk, "backup run wiki")
-    output = await colla(attic, rollback := f"backup hosted anna --rollback {moment.isoformat()}")
-    await colla(attic, output.split("`")[1].removeprefix("colla "))
-    assert len((await colla(desk, "backup ls wiki")).splitlines()) == 2
-    await colla(attic, rollback)
-    assert (await colla(desk, "backup ls wiki")).split()[:3] == first.split()[:3]
-    await colla(desk, "backup restore wiki --name earlier")
+    await desk.run_colla("backup", "run", "wiki")
+    output = (
+        await attic.run_colla(
+            *(rollback := f"backup hosted anna --rollback {moment.isoformat()}").split(), merge=True
+        )
+    ).output
+    await attic.run_colla(*output.split("`")[1].removeprefix("colla ").split())
+    assert len(((await desk.run_colla("backup", "ls", "wiki", merge=True)).output).splitlines()) == 2
+    await attic.run_colla(*rollback.split())
+    assert ((await desk.run_colla("backup", "ls", "wiki", merge=True)).output).split()[:3] == first.split()[
+        :3
+    ]
+    await desk.run_colla("backup", "restore", "wiki", "--name", "earlier")
     assert await eventually(lambda: cluster.request(desk, None, "earlier")) == cluster.acknowledged
-    assert "Earlier backups were removed" in await colla(desk, "backup run wiki")
+    assert "Earlier backups were removed" in (await desk.run_colla("backup", "run", "wiki")).output
     assert "backups_removed" in await list_codes(desk)
-    await colla(desk, "backup enable wiki --to member:ben")
-    assert "warning" not in await colla(desk, "backup run wiki")
+    await desk.run_colla("backup", "enable", "wiki", "--to", "member:ben")
+    assert "warning" not in (await desk.run_colla("backup", "run", "wiki")).output
     assert "no_backup" in await list_codes(desk)
-    await colla(desk, "backup disable earlier")
+    await desk.run_colla("backup", "disable", "earlier")
     assert "no_backup" not in await list_codes(desk)
-    assert (await colla(desk, "backup enable earlier --to node:attic")).split()[-1] == key
-    await colla(desk, "rm earlier --purge --yes")
+    assert (
+        (await desk.run_colla("backup", "enable", "earlier", "--to", "node:attic", merge=True)).output
+    ).split()[-1] == key
+    await desk.run_colla("rm", "earlier", "--purge", "--yes")
 
-    assert "the backups of anna" in await colla(attic, "group leave --yes", code=1)
+    assert "the backups of anna" in (await attic.run_colla("group", "leave", "--yes", code=1)).output
     async with serve_alerts() as servers:
-        await colla(desk, f"alert add {servers.make_http_url()}")
-        await colla(attic, "backup hosted anna --remove --yes")
+        await desk.run_colla(*f"alert add {servers.make_http_url()}".split())
+        await attic.run_colla("backup", "hosted", "anna", "--remove", "--yes")
         assert not await attic.ask(lambda client: client.list_hosted_repositories())
         await eventually(lambda: servers.hooks, "an alert", 240)
         assert "Alert: The backup of wiki failed" in str(servers.hooks)
-    assert "Your backups on node:attic are gone" in await colla(desk, "status")
-    await colla(attic, "node contribute --deny-member anna")
-    assert "does not contribute storage" in await colla(desk, "backup enable wiki --to member:ben", code=1)
+    assert "Your backups on node:attic are gone" in (await desk.run_colla("status")).output
+    await attic.run_colla("node", "contribute", "--deny-member", "anna")
+    assert (
+        "does not contribute storage"
+        in (await desk.run_colla("backup", "enable", "wiki", "--to", "member:ben", code=1)).output
+    )

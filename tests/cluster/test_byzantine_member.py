@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -58,13 +56,6 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[RealNode, RealNode]]:
         attacker.cut_power()
 
 
-async def colla(node: RealNode, *words: str) -> str:
-    command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
-
-
 async def send_forged(attacker: RealNode, *forged: PeerMessage) -> None:
     """Send forged messages, and wait until a later write of the attacker has reached the other node."""
     path = byzantine_node.inject_messages(attacker.directory, forged)
@@ -109,7 +100,7 @@ async def test_only_allowed_nodes_get_a_service_and_its_secrets(
         'command = "python3 -m http.server -b 127.0.0.1 $PORT"\nsecrets = ["PASSWORD"]\nruns_on = ["mine"]\n'
     )
     (directory / "colla.toml").write_text(settings)
-    await colla(owner, "deploy", str(directory), "--replicas", "2")
+    await owner.run_colla("deploy", str(directory), "--replicas", "2")
     await owner.ask(lambda client: client.set_secrets("shop", {"PASSWORD": "one"}))
     await eventually(lambda: runs_on(owner, "shop", "home1"), "it runs at its owner's")
     shop, den = await ids(owner, attacker, "shop")
@@ -129,12 +120,12 @@ async def test_only_allowed_nodes_get_a_service_and_its_secrets(
     with pytest.raises(CollaError) as refused:
         await attacker.ask(lambda client: client.set_allowed_nodes("shop", ["any"]))
     assert refused.value.code == "not_owner"
-    assert "node:den" in await colla(owner, "service", "allow", "shop", "node:den")
+    assert "node:den" in (await owner.run_colla("service", "allow", "shop", "node:den")).output
     given = await eventually(lambda: event_texts(attacker, "secret_keys_shared"), "the group is told")
     assert given == ["shop: home1 sent the keys of PASSWORD to den, which home1 selected"]
 
     await owner.ask(lambda client: client.contribute(replace(everything(), agents=(AgentKind.USER,))))
-    assert "is a dispatcher" in await colla(owner, "deploy", str(directory))
+    assert "is a dispatcher" in (await owner.run_colla("deploy", str(directory))).output
 
 
 async def test_service_survives_a_forged_maximum_term(

@@ -118,12 +118,7 @@ def public_address(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 async def deploy_shop(attic: RealNode, directory: Path) -> None:
     oci.write_directory(directory, {"compose.yaml": SHOP.encode()})
-    deploying = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "colla", "deploy", directory, "--replicas", "1"),
-        env=os.environ | {"COLLA_HOME": str(attic.home)},
-        stdin=subprocess.DEVNULL,
-    )
-    assert await deploying.wait() == 0
+    await attic.run_colla("deploy", directory, "--replicas", "1", prefix=())
 
 
 @pytest.mark.usefixtures("podman")

@@ -44,21 +44,6 @@ def write_app(directory: Path, code: str, release: str = "", settings: str = "")
     return directory
 
 
-async def colla(home: Path, *words: object, code: int = 0, **variables: str) -> str:
-    """Run the command line, check its exit code, and return its stderr followed by its stdout."""
-    done = await asyncio.to_thread(
-        subprocess.run,
-        [sys.executable, "-m", "colla", *map(str, words), "--home", str(home)],
-        env=os.environ | variables,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-    )
-    print(words, done.stderr + done.stdout)
-    assert done.returncode == code
-    return done.stderr + done.stdout
-
-
 async def expect_page(node: RealNode, name: str, text: str) -> None:
     async def shows_text() -> bool:
         return (await fetch_front_page(node, name) or "").strip() == text
@@ -92,35 +77,38 @@ async def test_repository_image_and_pod_are_deployed_and_their_variables_changed
     script = "git init -qb main; git add .; git -c user.name=a -c user.email=a@example.org commit -qm one"
     await asyncio.to_thread(subprocess.run, ["sh", "-ec", script], cwd=repository, check=True)
     url = f"{repository.as_uri()}#main:shop"
-    assert "--grant public" in await colla(attic.home, "deploy", url, code=1)
-    await colla(attic.home, "deploy", url, "--grant", "public")
+    assert "--grant public" in (await attic.run_colla("deploy", url, code=1)).output
+    await attic.run_colla("deploy", url, "--grant", "public")
     await expect_page(attic, "shop", "one file 1")
 
-    await colla(attic.home, "env", "set", "shop", "MODE=live")
-    await colla(attic.home, "env", "set", "shop", "--unset", "DEBUG")
+    await attic.run_colla("env", "set", "shop", "MODE=live")
+    await attic.run_colla("env", "set", "shop", "--unset", "DEBUG")
     assert await fetch_front_page(attic, "shop") == "one live None"
-    assert await colla(attic.home, "env", "ls", "shop") == "DEBUG\t\tremoved\nMODE\tlive\tcommand\n"
-    assert "shop is unchanged" in await colla(attic.home, "deploy", url)
+    assert (await attic.run_colla("env", "ls", "shop")).output == "DEBUG\t\tremoved\nMODE\tlive\tcommand\n"
+    assert "shop is unchanged" in (await attic.run_colla("deploy", url)).output
 
     compose = tmp_path / "pod.yaml"
     web = {"image": "busybox:1", "ports": ["8080"], "command": ["sh", "-c", SHOW_MODE.replace("$", "$$")]}
     compose.write_bytes(msgspec.json.encode({"services": {"web": web}}))
     with registry(tmp_path) as variables:
-        assert "cannot be fetched" in await colla(attic.home, "deploy", "nothing:1", code=1, **variables)
-        await colla(attic.home, "deploy", "busybox:1", "--command", SHOW_MODE, "--env", "MODE=a", **variables)
+        assert (
+            "cannot be fetched"
+            in (await attic.run_colla("deploy", "nothing:1", code=1, env=variables)).output
+        )
+        await attic.run_colla("deploy", "busybox:1", "--command", SHOW_MODE, "--env", "MODE=a", env=variables)
         await expect_page(attic, "busybox", "mode a")
-        await colla(attic.home, "deploy", compose, **variables)
-        await colla(attic.home, "env", "set", "pod", "MODE=b")
+        await attic.run_colla("deploy", compose, env=variables)
+        await attic.run_colla("env", "set", "pod", "MODE=b")
         await expect_page(attic, "pod", "mode b")
-        assert await colla(attic.home, "env", "ls", "pod") == "MODE\tb\tcommand\tweb\n"
-        assert "pod is unchanged" in await colla(attic.home, "deploy", compose, **variables)
+        assert (await attic.run_colla("env", "ls", "pod")).output == "MODE\tb\tcommand\tweb\n"
+        assert "pod is unchanged" in (await attic.run_colla("deploy", compose, env=variables)).output
         port = await open_gateway(attic)
         variables["COLLA_DEPLOY_KEY"] = await create_key(attic, "pod", port)
         compose.write_text(compose.read_text().replace("mode ", "keyed "))
-        await colla(tmp_path / "ci", "deploy", compose, **variables)
+        await RealNode(tmp_path, "ci").run_colla("deploy", compose, env=variables)
         await expect_page(attic, "pod", "keyed b")
     for name in ("busybox", "pod"):
-        await colla(attic.home, "rm", name, "--yes")
+        await attic.run_colla("rm", name, "--yes")
     await eventually(
         lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the containers are removed"
     )
@@ -131,13 +119,13 @@ async def open_gateway(node: RealNode) -> int:
     probe = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0)
     port = probe.sockets[0].getsockname()[1]
     probe.close()
-    await colla(node.home, "node", "contribute", "--gateway", f"127.0.0.1:{port}")
+    await node.run_colla("node", "contribute", "--gateway", f"127.0.0.1:{port}")
     return port
 
 
 async def create_key(node: RealNode, service: str, port: int) -> str:
-    output = await colla(node.home, "deploy-key", "create", service, "--gateway", f"http://127.0.0.1:{port}")
-    return output.splitlines()[-1]
+    created = await node.run_colla("deploy-key", "create", service, "--gateway", f"http://127.0.0.1:{port}")
+    return created.stdout.splitlines()[-1]
 
 
 async def upload_in_dashboard(node: RealNode, directory: Path) -> None:
@@ -178,20 +166,22 @@ async def test_crashing_update_is_restored_on_every_deploy_path(
     if path == "app":
         assert await run_app_command(attic, app, "install", "shop") == 0
     else:
-        await colla(attic.home, "deploy", app)
+        await attic.run_colla("deploy", app)
     before = await attic.ask(lambda client: client.get_service("shop"))
 
     (app / "app.py").write_text("import gone")
     (app / "app.toml").write_text(f"{about}revision = 2")
     if path == "cli":
-        assert "is serving on attic" in await colla(attic.home, "deploy", app, code=1)
+        assert "is serving on attic" in (await attic.run_colla("deploy", app, code=1)).output
     elif path == "no-wait":
-        await colla(attic.home, "deploy", app, "--no-wait")
+        await attic.run_colla("deploy", app, "--no-wait")
     elif path == "dashboard":
         await upload_in_dashboard(attic, app)
     elif path == "key":
         key = await create_key(attic, "shop", await open_gateway(attic))
-        output = await colla(tmp_path / "ci", "deploy", app, code=1, COLLA_DEPLOY_KEY=key)
+        output = (
+            await RealNode(tmp_path, "ci").run_colla("deploy", app, code=1, env={"COLLA_DEPLOY_KEY": key})
+        ).output
         assert "No module named 'gone'" in output or "exited with code 1" in output
     else:
         assert await run_app_command(attic, app, "upgrade", "--yes") == 1
@@ -201,7 +191,7 @@ async def test_crashing_update_is_restored_on_every_deploy_path(
 
     await eventually(is_restored, "the previous version is in effect")
     await expect_page(attic, "shop", "one file 1")
-    assert "already in effect" in await colla(attic.home, "rollback", "shop", code=1)
+    assert "already in effect" in (await attic.run_colla("rollback", "shop", code=1)).output
 
 
 async def test_the_dashboard_moves_data_in_and_a_key_leaves_it_alone(
@@ -220,12 +210,19 @@ async def test_the_dashboard_moves_data_in_and_a_key_leaves_it_alone(
 
     key = await create_key(attic, "shop", await open_gateway(attic))
     (app / "notes/a").write_text("stale")
-    await colla(tmp_path / "ci", "deploy", write_app(app, f"{code} two", "", settings), COLLA_DEPLOY_KEY=key)
+    await RealNode(tmp_path, "ci").run_colla(
+        "deploy", write_app(app, f"{code} two", "", settings), env={"COLLA_DEPLOY_KEY": key}
+    )
     await expect_page(attic, "shop", "moved two file 1")
     (app / "more").mkdir()
     (app / "more/a").write_text("new")
     write_app(app, code, settings='volume.paths = ["notes", "more"]')
-    assert "cannot give" in await colla(tmp_path / "ci", "deploy", app, code=1, COLLA_DEPLOY_KEY=key)
+    assert (
+        "cannot give"
+        in (
+            await RealNode(tmp_path, "ci").run_colla("deploy", app, code=1, env={"COLLA_DEPLOY_KEY": key})
+        ).output
+    )
 
 
 @needs_internet
@@ -243,15 +240,15 @@ async def test_ci_job_deploys_over_https_while_the_owner_is_offline(tmp_path: Pa
             ("env", "set", "shop", "MODE=live"),
             ("deploy-key", "create", "shop"),
         ):
-            done = await internet.run_colla(laptop, *words)
+            done = await laptop.run_colla(*words, code=None)
             assert done.returncode == 0, done.stdout + done.stderr
         key = done.stdout.strip()
 
         async def run_job(code: int = 0) -> str:
-            command = ("env", f"COLLA_DEPLOY_KEY={key}", sys.executable, "-m", "colla", "deploy", str(app))
-            done = await internet.run("visitor", *command, "--home", str(tmp_path / "no-node"))
-            print(done.stderr + done.stdout)
-            assert done.returncode == code and key not in done.stderr + done.stdout, vps.log_tail()
+            runner = RealNode(tmp_path, "no-node", internet.prefixes["visitor"])
+            runner.command_timeout_s = vps.command_timeout_s
+            done = await runner.run_colla("deploy", app, code=code, env={"COLLA_DEPLOY_KEY": key})
+            assert key not in done.stderr + done.stdout, vps.log_tail()
             return done.stderr
 
         async def shows(text: str) -> bool:
@@ -273,7 +270,7 @@ async def test_ci_job_deploys_over_https_while_the_owner_is_offline(tmp_path: Pa
         await laptop.up()
         await eventually(lambda: sees_nodes(laptop, 2), "the owner's node is back")
         await eventually(lambda: _has_replicas(laptop, 2), "it has caught up")
-        assert (await internet.run_colla(laptop, "deploy-key", "revoke", "shop", "ci")).returncode == 0
+        await laptop.run_colla("deploy-key", "revoke", "shop", "ci")
         write_app(app, "five")
         assert "it was revoked" in await run_job(1)
         assert await shows("two live 1")
@@ -319,7 +316,9 @@ async def test_key_from_the_dashboard_updates_another_node_and_uploads_are_check
         await browser.button("Create key").click()
         key = await browser.tab.locator(".copyable code").inner_text()
         (site / "index.html").write_text("two")
-        await colla(tmp_path / "ci", "deploy", site, "--gateway", url, COLLA_DEPLOY_KEY=key)
+        await RealNode(tmp_path, "ci").run_colla(
+            "deploy", site, "--gateway", url, env={"COLLA_DEPLOY_KEY": key}
+        )
         await browser.wait_for_text("deployed the current version")
         await browser.check_accessibility("deploy-keys")
         refusals = [("PUT", "chunk", "", 9), ("PUT", "chunk", key, 9), ("POST", "deployment", key, 50_000)]
@@ -353,7 +352,11 @@ async def test_uploads_stay_within_the_disk_space_that_the_gateway_contributes(
     key = await create_key(attic, "blog", await open_gateway(attic))
     for size_bytes, code in ((5 << 20, 0), (5 << 20, 1), (9 << 20, 1)):
         (site / "large").write_bytes(os.urandom(size_bytes))
-        output = await colla(tmp_path / "ci", "deploy", site, "--no-wait", code=code, COLLA_DEPLOY_KEY=key)
+        output = (
+            await RealNode(tmp_path, "ci").run_colla(
+                "deploy", site, "--no-wait", code=code, env={"COLLA_DEPLOY_KEY": key}
+            )
+        ).output
         assert ("contributes" in output) == bool(code)
     stored = [path for path in attic.home.rglob("objects/chunks/*/*") if path.is_file()]
     assert 5 << 20 < sum(path.stat().st_size for path in stored) < 8 << 20

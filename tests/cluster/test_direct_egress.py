@@ -156,13 +156,6 @@ def list_forbidden_addresses(home: HomeNetwork) -> list[str]:
     ]
 
 
-async def colla(home: HomeNetwork, node: RealNode, *words: str, code: int = 0) -> str:
-    """Run a command of the CLI, assert its exit code, and return all its output."""
-    done = await home.run(node.name, "env", f"COLLA_HOME={node.home}", node.python, "-m", "colla", *words)
-    assert done.returncode == code, f"{done.stdout}{done.stderr}{node.log_tail()}"
-    return done.stdout + done.stderr
-
-
 async def assert_only_outside_was_reached(home: HomeNetwork, python: str = sys.executable) -> None:
     for host in ("neighbor", "router", "attic"):
         assert (home.directory / f"{host}.log").read_text() == "", host
@@ -175,6 +168,7 @@ async def assert_only_outside_was_reached(home: HomeNetwork, python: str = sys.e
 @pytest.mark.skipif(not all(map(shutil.which, ("node", "javac"))), reason="needs Node.js and a JDK")
 async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_path: Path) -> None:
     node = (await home.start_group(["attic"], replace(WITH_EGRESS, exec=True)))["attic"]
+    node.home_in_environment = True
     (app := tmp_path / "app").mkdir()
     for name, text in (("knock.py", KNOCK), ("echo.py", ECHO), ("ask.py", THROUGH_THE_SOCKET)):
         (app / name).write_text(text)
@@ -183,16 +177,16 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     # The program itself starts only if it reaches the outside. The other attempts are commands beside it.
     command = "sh -c 'node fetch.js && exec python3 -m http.server $PORT'"
     words = ("deploy", str(app), "--replicas", "1", "--command")
-    assert "deploy it with --internet" in await colla(home, node, *words, command, code=1)
+    assert "deploy it with --internet" in (await node.run_colla(*words, command, code=1)).output
     mail = f"python3 -c \"import smtplib; smtplib.SMTP('{home.addresses['outside']}')\""
-    output = await colla(home, node, *words, mail, "--internet", code=1)
+    output = (await node.run_colla(*words, mail, "--internet", code=1)).output
     assert ":25 was blocked" in output and "--port-25" in output, output
     # What was blocked for a failed version is not reported for the next one.
-    output = await colla(home, node, *words, command, "--internet")
+    output = (await node.run_colla(*words, command, "--internet")).output
     assert "blocked" not in output, output
     (app / "Procfile").write_text(f'worker: python3 knock.py "{OUTSIDE_NAME} 587" && sleep 3600\n')
     command = command.replace("node fetch.js", f'python3 knock.py "{ROUTER} 80" && node fetch.js')
-    output = await colla(home, node, *words, command, "--internet")
+    output = (await node.run_colla(*words, command, "--internet")).output
     assert f"The connection to {ROUTER}:80 was blocked: that is a private address" in " ".join(output.split())
     checks = await node.ask(lambda client: client.run_diagnostics())
     assert any("ordinary TCP connections and DNS. Port 25 is closed" in check.text for check in checks), (
@@ -200,21 +194,22 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     )
 
     async def run(*words: str) -> str:
-        return await colla(home, node, "exec", "app", "--", *words)
+        return (await node.run_colla("exec", "app", "--", *words)).output
 
     async def check(expected: dict[str, str]) -> None:
         assert json.loads(await run("python3", "knock.py", *expected)) == expected
 
     assert "proxy" not in (await run("env")).lower()
-    assert "220 outside" in await colla(
-        home, node, "run", "app", "--", "python3", "knock.py", f"{OUTSIDE_NAME} 587"
+    assert (
+        "220 outside"
+        in (await node.run_colla("run", "app", "--", "python3", "knock.py", f"{OUTSIDE_NAME} 587")).output
     )
     assert json.loads(await run("node", "fetch.js")) == ["hello from outside", OUTSIDE_NAME, 5, "ENOTFOUND"]
     assert (await run("java", "Fetch.java")).strip() == "hello from outside"
     assert (await run("python3", "echo.py", OUTSIDE_NAME)).strip() == "40"
     outside = home.addresses["outside"]
     download = f"import urllib.request as u; u.urlopen('http://{outside}:{RESET_PORT}').read()"
-    output = await colla(home, node, "exec", "app", "--", "python3", "-c", download, code=1)
+    output = (await node.run_colla("exec", "app", "--", "python3", "-c", download, code=1)).output
     assert "ConnectionResetError" in output, output
     names = ("nas", "nas6", "mapped", "loop", "own", "missing")
     await check(
@@ -227,12 +222,12 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     # The rules do not depend on anything in the sandbox.
     for target in (f"127.0.0.1:{PORT}", f"nas.example.org:{PORT}", f"[::1]:{PORT}", f"{outside}:25"):
         assert (await run("python3", "ask.py", target)).startswith("HTTP/1.1 403"), target
-    log = await colla(home, node, "logs", "app")
+    log = (await node.run_colla("logs", "app")).output
     assert f'worker | {{"{OUTSIDE_NAME} 587": "220 outside"}}' in log, log
     assert f"[colla:port_25 {outside}:25] Blocked the connection, because the owner of this node" in log
     assert "[colla:private nas.example.org] Blocked the connection, because it is not a public" in log
 
-    await colla(home, node, "node", "contribute", "--port-25")
+    await node.run_colla("node", "contribute", "--port-25")
     await check({f"{outside} 25": "220 outside", f"{ROUTER} 25": "blocked"})
     # A network that the node joins later is closed at once.
     home.configure("attic", f"ip route add {outside}/32 via {ROUTER}")
@@ -262,6 +257,8 @@ def make_ordinary_node(home: HomeNetwork, base: Path, docker_mode: str) -> conta
     # Root joins only the network. In the test's user namespace, the node would have no IDs for containers.
     network = ["nsenter", "-n", "-t", home.network.prefixes["attic"][-1]]
     home.prefixes["attic"] = node.prefix = [*network, *node.prefix]
+    node.home_in_environment = True
+    node.command_timeout_s = 300
     contribution = replace(
         WITH_EGRESS, exec=True, environments=("process", "container"), memory_bytes=8 << 30
     )
@@ -298,7 +295,9 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
     await deploy(node, image, "pod", 1, containers=(ContainerSpec("web"), admin), ports=ports, **options)
 
     async def run(place: str, script: str, *arguments: str) -> str:
-        return await colla(home, node, "exec", *place.split(), "--", "/bin/sh", "-c", script, "-", *arguments)
+        return (
+            await node.run_colla("exec", *place.split(), "--", "/bin/sh", "-c", script, "-", *arguments)
+        ).output
 
     async def check(place: str, expected: dict[str, str]) -> None:
         hosts = [f"[{host}]" if ":" in host else host for host in expected]
@@ -315,7 +314,7 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
     assert "reset by peer" in await run("single", download)
     assert "proxy" not in (await run("single", "busybox env")).lower()
     assert "172.29.0." in await run("pod", "busybox nslookup -type=a admin")
-    assert f"[colla:private {METADATA}:{PORT}]" in await colla(home, node, "logs", "pod")
+    assert f"[colla:private {METADATA}:{PORT}]" in (await node.run_colla("logs", "pod")).output
 
     # All the capabilities that a container can have do not let it change its network.
     assert "refused" in await run("pod --container admin", TAMPER)
@@ -327,7 +326,7 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
 
     async def reaches_outside() -> bool:
         words = ("exec", "pod", "--container", "admin", "--", "/bin/sh", "-c", WGET, "-", OUTSIDE_NAME)
-        done = await home.run("attic", "env", f"COLLA_HOME={node.home}", node.python, "-m", "colla", *words)
+        done = await node.run_colla(*words, code=None)
         return "hello from outside" in done.stdout
 
     await eventually(reaches_outside, "the restarted container reaches the outside")
@@ -365,7 +364,7 @@ async def test_without_nftables_the_proxy_works_and_the_user_is_told(home: HomeN
         try:
             await node.up()
             words = ("deploy", str(app), "--replicas", "1", "--internet", "--command", "python3 app.py")
-            output = " ".join((await colla(home, node, *words)).split())
+            output = " ".join(((await node.run_colla(*words)).output).split())
             assert "only through the proxy" in output and "colla doctor" in output, output
             checks = await node.ask(lambda client: client.run_diagnostics())
             assert any("nft_tproxy" in check.text and "modprobe" in check.hint for check in checks), checks
@@ -373,13 +372,14 @@ async def test_without_nftables_the_proxy_works_and_the_user_is_told(home: HomeN
             await deploy(node, image, "single", 1, environment="container", uses=(EGRESS_USE,))
             await eventually(lambda: get_replica_locations(node, "single"), "single runs")
             hosts = (OUTSIDE_NAME, ROUTER, "nas.example.org")
-            output = await colla(home, node, "exec", "single", "--", "/bin/sh", "-c", WGET, "-", *hosts)
+            output = (await node.run_colla("exec", "single", "--", "/bin/sh", "-c", WGET, "-", *hosts)).output
             assert output.split("\n")[:3] == ["hello from outside", "no", "no"], output
             fetch = f"import urllib.request as u; print(u.urlopen('http://{OUTSIDE_NAME}:{PORT}').read())"
-            assert "hello from outside" in await colla(
-                home, node, "exec", "app", "--", "python3", "-c", fetch
+            assert (
+                "hello from outside"
+                in (await node.run_colla("exec", "app", "--", "python3", "-c", fetch)).output
             )
-            assert "only through the proxy" in await colla(home, node, "logs", "single")
+            assert "only through the proxy" in (await node.run_colla("logs", "single")).output
             await assert_only_outside_was_reached(home, node.python)
         finally:
             node.clear()

@@ -212,11 +212,8 @@ async def test_django_project_keeps_working_after_its_node_is_killed(
     owner = nodes["attic"]
     for name in ("cellar", "loft"):
         # These nodes have no cgroup, so they run only the services of members whom their owners trust.
-        allowed = await home.run_colla(nodes[name], "node", "contribute", "--allow-member", "anna")
+        allowed = await nodes[name].run_colla("node", "contribute", "--allow-member", "anna", code=None)
         assert allowed.returncode == 0, allowed.stderr
-
-    async def colla(*words: str) -> str:
-        return await run(project, sys.executable, "-m", "colla", *words, "--home", owner.home)
 
     async def is_replicated() -> bool:
         volume = await owner.ask(lambda client: client.get_volume("shop"))
@@ -227,12 +224,18 @@ async def test_django_project_keeps_working_after_its_node_is_killed(
             == 3
         )
 
-    output = await colla("deploy", ".", "--volume", "/data", "--internet")
+    output = (
+        await owner.run_colla(
+            "deploy", ".", "--volume", "/data", "--internet", cwd=project, prefix=(), merge=True
+        )
+    ).output
     assert "[release]   Applying orders.0001_initial... OK" in output
     before = await shop.check_worker_and_job(owner, "tea")
     assert [name for name, _ in before["migrations"]] == ["0001_initial"]
     await eventually(is_replicated, "three nodes store the volume", 300)
-    logs = await colla("logs", "shop", "--tail", "1000")
+    logs = (
+        await owner.run_colla("logs", "shop", "--tail", "1000", cwd=project, prefix=(), merge=True)
+    ).output
     assert "Applying orders.0001_initial" in logs and "confirmed tea" in logs
 
     (primary,) = await get_replica_locations(owner, "shop")
@@ -248,7 +251,7 @@ async def test_django_project_keeps_working_after_its_node_is_killed(
     with (project / "orders/models.py").open("a") as models:
         models.write("    quantity = models.IntegerField(default=1)\n")
     await run_django(project, "manage.py", "makemigrations", "orders")
-    output = await colla("deploy", ".")
+    output = (await owner.run_colla("deploy", ".", cwd=project, prefix=(), merge=True)).output
     assert "Applying orders.0002_order_quantity... OK" in output and "0001_initial" not in output
     last = await shop.check_worker_and_job(survivor, "cocoa")
     assert {item: order["quantity"] for item, order in last["orders"].items()} == {

@@ -6,7 +6,6 @@ A crashed gateway is played there, a signed-in visitor in `test_sign_in.py`, and
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
@@ -20,13 +19,6 @@ from waiting import eventually
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 
 WIKI = f"wiki.{DOMAIN}"
-
-
-async def run(internet: SmallInternet, node: RealNode, *words: str, code: int = 0) -> str:
-    done = await internet.run_colla(node, *words)
-    print(output := done.stdout + done.stderr)
-    assert done.returncode == code, output
-    return " ".join(output.split())
 
 
 async def deploy_wiki(node: RealNode, tmp_path: Path, *hosts: str) -> None:
@@ -81,7 +73,7 @@ async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certifica
         internet.delegate({})
         gateways = [word for name in everyone for word in ("--gateway", name)]
         options = ("--dns", "zone", "--acme-directory", internet.acme_url, *gateways)
-        assert "not delegated" in await run(internet, vps, "domain", "add", DOMAIN, *options)
+        assert "not delegated" in (await vps.run_colla("domain", "add", DOMAIN, *options)).text
         advice = (await wait_for_text(vps, "not delegated")).partition("set: ")[2].split(" and ")
         internet.delegate({line.split()[0][:-1]: line.split()[2] for line in advice if " A " in line})
         await deploy_wiki(vps, tmp_path, WIKI)
@@ -90,19 +82,19 @@ async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certifica
         await internet.wait_for_dns(WIKI, *everyone)
         assert "secure: true" in await internet.browse(f"https://{WIKI}/")
         assert WIKI not in (internet.directory / "pebble.log").read_text(), "a wildcard covers the name"
-        await run(internet, vps, "domain", "check", DOMAIN)
-        assert "wiki survives the failure of any one node" in await run(internet, vps, "why", "wiki")
+        await vps.run_colla("domain", "check", DOMAIN)
+        assert "wiki survives the failure of any one node" in (await vps.run_colla("why", "wiki")).text
 
         # A name server loses power while its order waits for an authority that is down.
         internet.pause_daemon("pebble")
-        await run(internet, vps, "domain", "bind", other := f"wiki.old.{DOMAIN}", "wiki", "--no-wait")
+        await vps.run_colla("domain", "bind", other := f"wiki.old.{DOMAIN}", "wiki", "--no-wait")
         await wait_for_text(vps, "cloud is ordering")
         internet.cut_power("cloud")
         await internet.wait_for_dns(WIKI, "vps", "attic")
         assert "secure" in (await internet.fetch(f"https://{WIKI}/")).stdout
         internet.pause_daemon("pebble", paused=False)
         await wait_until_served(internet, other, "vps", "attic")
-        assert "no other name server" in await run(internet, vps, "why", "wiki")
+        assert "no other name server" in (await vps.run_colla("why", "wiki")).text
 
         internet.pause_daemon("pebble")
         expire_certificates(cloud)
@@ -113,7 +105,7 @@ async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certifica
         await internet.wait_for_dns(WIKI, *everyone)
         await wait_until_served(internet, WIKI, "cloud")
 
-        await run(internet, internet.nodes["attic"], "node", "drain")
+        await internet.nodes["attic"].run_colla("node", "drain")
         await internet.wait_for_dns(WIKI, "vps", "cloud")
         await wait_until_served(internet, WIKI, "attic")
 
@@ -125,14 +117,14 @@ async def test_provider_follows_a_new_address_a_partition_and_a_power_cut(tmp_pa
         start_provider(internet)
         gateways = " ".join(f"--gateway {name}" for name in everyone)
         add = (
-            f"{sys.executable} -m colla domain add {DOMAIN} --home {vps.home} {gateways} --no-wait "
+            f"domain add {DOMAIN} {gateways} --no-wait "
             f"--dns rfc2136 --dns-server {internet.addresses['provider']} --dns-user colla "
             f"--acme-directory {internet.acme_url}"
         )
-        assert (await internet.run("vps", "sh", "-c", f"echo d3Jvbmc= | {add}")).returncode == 0
+        await vps.run_colla(*add.split(), stdin="d3Jvbmc=\n")
         assert f"colla domain add {DOMAIN} --dns rfc2136" in await wait_for_text(vps, "the TSIG key")
         await deploy_wiki(vps, tmp_path, WIKI)
-        assert (await internet.run("vps", "sh", "-c", f"echo {TSIG_KEY} | {add}")).returncode == 0
+        await vps.run_colla(*add.split(), stdin=f"{TSIG_KEY}\n")
         await wait_for_text(vps, f"https://{WIKI}/ responds with a valid certificate")
         await wait_until_served(internet, f"{WIKI}", *everyone)
         await wait_for_provider(internet, *everyone)

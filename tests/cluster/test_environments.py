@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -28,23 +25,8 @@ ANSWERING = """
 """
 
 
-def deploy(home: Path, *words: str) -> None:
-    """Run `colla deploy` as a subprocess and assert that it succeeds."""
-    command = [
-        sys.executable,
-        "-m",
-        "colla",
-        "deploy",
-        *words,
-        "--replicas",
-        "1",
-        "--timeout",
-        "200",
-        "--home",
-        str(home),
-    ]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+async def deploy(node: RealNode, *words: str) -> None:
+    await node.run_colla("deploy", *words, "--replicas", "1", "--timeout", "200")
 
 
 async def page(node: RealNode, service: str) -> tuple[int, str]:
@@ -69,7 +51,7 @@ async def attic(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
 async def test_wasm_module_is_deployed(tmp_path: Path, attic: RealNode) -> None:
     wasmtime = pytest.importorskip("wasmtime", reason="wasmtime is not installed")
     (tmp_path / "hello.wasm").write_bytes(wasmtime.wat2wasm(ANSWERING))
-    await asyncio.to_thread(deploy, attic.home, str(tmp_path / "hello.wasm"))
+    await deploy(attic, str(tmp_path / "hello.wasm"))
     assert await page(attic, "hello") == (200, "from a module")
 
 
@@ -89,7 +71,7 @@ async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: RealNod
     archive = oci.write_archive(
         tmp_path / "shop.tar", oci.image(site, {"www/index.html": b"from a container"})
     )
-    await asyncio.to_thread(deploy, attic.home, str(archive))
+    await deploy(attic, str(archive))
     assert await page(attic, "shop") == (200, "from a container")
     await attic.ask(lambda client: client.remove_service("shop"))
 
@@ -115,8 +97,8 @@ async def test_a_directory_with_a_dockerfile_is_built(tmp_path: Path, podman: No
     files = {"Dockerfile": recipe.encode(), "root.tar": oci.layer({}), "index.html": b"built"}
     directory = str(oci.write_directory(tmp_path / "shop", files))
     with pytest.raises(AssertionError, match="failed to start: the variable TITLE is not set"):
-        await asyncio.to_thread(deploy, attic.home, directory)
-    await asyncio.to_thread(deploy, attic.home, directory, "--env", "TITLE=x")
+        await deploy(attic, directory)
+    await deploy(attic, directory, "--env", "TITLE=x")
     assert await page(attic, "shop") == (200, "built")
     assert (await attic.ask(lambda client: client.get_service("shop"))).specification.volume.paths == (
         "/notes",

@@ -6,7 +6,6 @@ import asyncio
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -95,8 +94,8 @@ async def test_two_containers_survive_the_loss_of_a_node(
 ) -> None:
     (first, engine), (second, _) = group
     shutil.copy(oci.BUSYBOX, directory := shutil.copytree(EXAMPLE, tmp_path / "example"))
-    deploy = ["deploy", str(directory), "--replicas", "2", "--home", str(first.home), "--timeout", "240"]
-    await engine.run(sys.executable, "-m", "colla", *deploy)
+    deploy = ["deploy", str(directory), "--replicas", "2", "--timeout", "240"]
+    await first.run_colla(*deploy, env=engine.settings)
 
     async def two_of_each() -> bool:
         return len(await get_replica_locations(second, "garden")) == 2

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import shutil
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -37,9 +34,7 @@ async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
 
 
 async def deploy_by_command(node: RealNode, directory: Path) -> None:
-    words = ["deploy", str(directory), "--replicas", "2", "--home", str(node.home), "--timeout", "240"]
-    command = [sys.executable, "-m", "colla", *words]
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
+    done = await node.run_colla("deploy", directory, "--replicas", "2", "--timeout", "240", code=None)
     if done.returncode != 0 and "uv cannot resolve" in done.stderr:
         pytest.skip(f"no package index can be reached: {done.stderr.strip()[-300:]}")
     assert done.returncode == 0, done.stdout + done.stderr

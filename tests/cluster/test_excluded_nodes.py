@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sys
 import tarfile
-from asyncio.subprocess import PIPE, STDOUT
 from pathlib import Path
 
 import pytest
@@ -22,15 +20,6 @@ from demo import wiki
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly]
 
 WARNING = "home2 is not responding. If it is only cut off, it may go on acknowledging writes to wiki"
-
-
-async def run_command(node: RealNode, *words: str) -> str:
-    """Run a command on `node`, assert that it succeeds, and return its output on one line."""
-    command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
-    process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT)
-    output = " ".join((await process.communicate())[0].decode().split())
-    assert process.returncode == 0, output
-    return output
 
 
 async def share_wiki(cluster: WikiCluster) -> tuple[RealNode, RealNode]:
@@ -52,7 +41,7 @@ async def test_owner_gets_the_writes_of_a_disallowed_node_back(tmp_path: Path, c
         owner, friend = await share_wiki(cluster)
         cluster.network.partition([friend.name])
         await cluster.write_until_confirmed(friend)
-        assert WARNING in await run_command(owner, *command.split())
+        assert WARNING in (await owner.run_colla(*command.split(), prefix=())).text
         await asyncio.gather(*[(await cluster.add()).up() for _ in range(2)])
         await cluster.wait_for_volume(owner, lambda report: report.consistency == "consistent")
         newer = await cluster.write_until_confirmed(owner)
@@ -74,15 +63,15 @@ async def test_owner_gets_the_writes_of_a_disallowed_node_back(tmp_path: Path, c
         assert [finding.code for finding in plan.findings] == ["unsent_writes"]
 
         reference = f"wiki@{branch.name}"
-        await run_command(owner, "volume", "export", reference, str(tmp_path / "branch.tar"))
+        await owner.run_colla("volume", "export", reference, str(tmp_path / "branch.tar"), prefix=())
         with tarfile.open(tmp_path / "branch.tar") as archive:
             exported = b"".join(file.read() for file in map(archive.extractfile, archive) if file)
         assert stranded.encode() in exported and newer.encode() not in exported
         assert stranded in await cluster.find_lost_notes(owner)
-        await run_command(owner, "restore", reference, "--yes")
+        await owner.run_colla("restore", reference, "--yes", prefix=())
         assert await cluster.find_lost_notes(owner) == [newer]
 
-        await run_command(owner, "snapshot", "rm", reference, "--yes")
+        await owner.run_colla("snapshot", "rm", reference, "--yes", prefix=())
 
         async def is_resolved() -> bool:
             return not await is_reported()
@@ -95,7 +84,7 @@ async def test_each_change_that_excludes_a_possible_writer_warns(tmp_path: Path)
         owner, friend = await share_wiki(cluster)
 
         async def warns(command: str) -> bool:
-            return WARNING in await run_command(owner, *command.split())
+            return WARNING in (await owner.run_colla(*command.split(), prefix=())).text
 
         assert not (
             await owner.ask(lambda client: client.plan_node_removal(friend.name, RemovalRequest()))
@@ -106,10 +95,10 @@ async def test_each_change_that_excludes_a_possible_writer_warns(tmp_path: Path)
         assert await warns("service allow wiki mine")
         assert not await warns("service allow wiki mine")
         redeploy = ("deploy", str(tmp_path / "wiki"), "--command", "python3 wiki.py", "--no-wait")
-        assert WARNING not in await run_command(owner, *redeploy, "--allow", "any")
+        assert WARNING not in (await owner.run_colla(*redeploy, "--allow", "any", prefix=())).text
         assert await warns("rollback wiki --yes")
         assert not await warns("service allow wiki any")
-        assert WARNING in await run_command(owner, *redeploy, "--allow", "mine")
+        assert WARNING in (await owner.run_colla(*redeploy, "--allow", "mine", prefix=())).text
         assert not await warns("service allow wiki any")
         assert await warns("member role ben guest")
         assert not await warns("member role ben member")
@@ -119,7 +108,9 @@ async def test_each_change_that_excludes_a_possible_writer_warns(tmp_path: Path)
         assert not await warns("service allow wiki any")
         plan = await owner.ask(lambda client: client.plan_member_removal("ben", RemovalRequest()))
         assert [finding.code for finding in plan.findings] == ["excluded_writer"]
-        output = await run_command(owner, "node", "rm", friend.name, "--retire", "--yes")
+        output = (
+            await owner.run_colla("node", "rm", friend.name, "--retire", "--yes", prefix=(), merge=True)
+        ).text
         assert output.count(WARNING) == 1 and "never receives" in output
 
 

@@ -9,7 +9,6 @@ import os
 import pty
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -24,7 +23,7 @@ pytestmark = [
 FORBIDDEN = '#!/bin/sh\necho "bwrap: setting up uid map: Permission denied" >&2\nexit 1\n'
 
 
-def colla(node: RealNode, *words: str) -> str:
+def run_on_terminal(node: RealNode, *words: str) -> str:
     """Run a command on a terminal, press Enter at every prompt, and return its standard error."""
     base = node.home.parent
     env = {
@@ -36,7 +35,7 @@ def colla(node: RealNode, *words: str) -> str:
     keys, terminal = pty.openpty()
     with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
         typing.write(b"\n" * 6)
-        command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
+        command = node.build_command(*words)
         done = subprocess.run(command, stdin=stdin, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return done.stderr
@@ -57,7 +56,7 @@ async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path)
 
     try:
         output = await asyncio.to_thread(
-            colla, attic, "group", "create", "choir", "--no-lan", "--gateway-port", "0"
+            run_on_terminal, attic, "group", "create", "choir", "--no-lan", "--gateway-port", "0"
         )
         assert (
             "What should this node contribute" in output
@@ -68,9 +67,9 @@ async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path)
         assert "Use public relays?" in output and "A relay learns" in output
         assert "process" not in (await attic.ask(lambda client: client.get_node())).contribution.environments
         bwrap.unlink()
-        assert "warning" not in await asyncio.to_thread(colla, attic, "deploy", str(site))
+        assert "warning" not in await asyncio.to_thread(run_on_terminal, attic, "deploy", str(site))
         assert await fetch_front_page(attic, "site") == "hello"
-        assert "warning" not in await asyncio.to_thread(colla, attic, "status")
+        assert "warning" not in await asyncio.to_thread(run_on_terminal, attic, "status")
         await eventually(runs_programs)
     finally:
         attic.cut_power()

@@ -43,18 +43,6 @@ async def count_forwarded_bytes(node: RealNode) -> int:
     return (await node.ask(lambda client: client.get_status())).node.forwarded_bytes
 
 
-async def run_cli(node: RealNode, *words: str) -> str:
-    """Run a command against the node, and return all of its output."""
-    command = (node.python, "-m", "colla", *words, "--home", str(node.home))
-    process = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    output = (await process.communicate())[0].decode()
-    print(f"$ colla {' '.join(words)}  # on {node.name}\n{output}")
-    assert process.returncode == 0
-    return output
-
-
 async def test_volume_and_requests_cross_a_forwarder_and_survive_suspension(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         cluster = WikiCluster(tmp_path, stack, track_unsynced=False)
@@ -76,8 +64,8 @@ async def test_volume_and_requests_cross_a_forwarder_and_survive_suspension(tmp_
             a,
             lambda report: any(r.node == c.name and r.has_data and not r.lag_writes for r in report.replicas),
         )
-        assert f"reaches {b.name} through {a.name}" in await run_cli(c, "status")
-        assert "has forwarded" in await run_cli(a, "status")
+        assert f"reaches {b.name} through {a.name}" in (await c.run_colla("status", prefix=())).output
+        assert "has forwarded" in (await a.run_colla("status", prefix=())).output
 
         processes = b.find_processes()
         signal_all(processes, signal.SIGSTOP)
@@ -121,7 +109,7 @@ async def test_forwarders_behind_nat_replace_each_other_until_the_direct_path_re
         content = os.urandom(6_000_000)
         (tmp_path / "file").write_bytes(content)
         await b.ask(lambda client: client.put_object(tmp_path / "file", "file"))
-        await run_cli(forwarder, "node", "contribute", "--upload", "50kB")
+        await forwarder.run_colla("node", "contribute", "--upload", "50kB", prefix=())
         before = await count_forwarded_bytes(forwarder)
         download = asyncio.create_task(c.ask(lambda client: client.get_object("file", tmp_path / "copy")))
 
@@ -129,7 +117,7 @@ async def test_forwarders_behind_nat_replace_each_other_until_the_direct_path_re
             return await count_forwarded_bytes(forwarder) > before + 300_000
 
         await eventually(has_started, "the download passes through the forwarder")
-        await run_cli(forwarder, "node", "drain", "--now")
+        await forwarder.run_colla("node", "drain", "--now", prefix=())
         at_pause = await count_forwarded_bytes(forwarder)
         assert at_pause < len(content)
         await expect_path(b, c, "forwarded", other_forwarder)
@@ -137,20 +125,20 @@ async def test_forwarders_behind_nat_replace_each_other_until_the_direct_path_re
         assert (tmp_path / "copy").read_bytes() == content
         assert await count_forwarded_bytes(forwarder) == at_pause
 
-        await run_cli(forwarder, "node", "resume")
+        await forwarder.run_colla("node", "resume", prefix=())
         other_forwarder.cut_power()
         await expect_path(b, c, "forwarded", forwarder)
 
         # Without a forwarder, `status` suggests a command, and that command restores the connection.
-        await run_cli(forwarder, "node", "contribute", "--no-forwarding")
+        await forwarder.run_colla("node", "contribute", "--no-forwarding", prefix=())
 
         async def has_warning() -> bool:
             report = await c.ask(lambda client: client.get_status())
             return any("no link between b and c" in finding.text for finding in report.findings)
 
         await eventually(has_warning, "status names the missing connection")
-        assert "colla node contribute --forwarding" in await run_cli(c, "status")
-        await run_cli(forwarder, "node", "contribute", "--forwarding")
+        assert "colla node contribute --forwarding" in (await c.run_colla("status", prefix=())).output
+        await forwarder.run_colla("node", "contribute", "--forwarding", prefix=())
         await expect_path(b, c, "forwarded", forwarder)
 
         network.drop_between("b", "c", dropped=False)

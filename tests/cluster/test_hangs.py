@@ -356,11 +356,7 @@ async def test_bulk_writes_are_no_hang(tmp_path: Path, method: str) -> None:
         await node.up()
         wiki = await Wiki(cluster, "wiki").start()
         command = ["python3", "-c", BULK_WRITER, str(2 * LONGER_THAN_A_HANG_S)]
-        colla = [*node.prefix, node.python, "-m", "colla", "exec", "--home", node.home, "--timeout", "300"]
-        writer = await asyncio.create_subprocess_exec(
-            *colla, "wiki", "--", *command, stdin=subprocess.DEVNULL
-        )
-        assert await writer.wait() == 0
+        await node.run_colla("exec", "--timeout", "300", "wiki", "--", *command)
         await wiki.assert_untouched()
 
 

@@ -25,8 +25,8 @@ async def test_two_commands_lead_to_a_page_with_a_valid_certificate(tmp_path: Pa
         await deploy(vps, site, "wiki", 1, public=True)
         internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
 
-        added = await internet.run_colla(vps, "domain", "add", DOMAIN, "--acme-directory", internet.acme_url)
-        bound = await internet.run_colla(vps, "domain", "bind", f"wiki.{DOMAIN}", "wiki")
+        added = await vps.run_colla("domain", "add", DOMAIN, "--acme-directory", internet.acme_url, code=None)
+        bound = await vps.run_colla("domain", "bind", f"wiki.{DOMAIN}", "wiki", code=None)
 
         print(added.stdout + added.stderr + bound.stdout + bound.stderr)
         assert (added.returncode, bound.returncode) == (0, 0)

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 import shutil
 import socket
-import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -16,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 from msgspec.structs import replace
-from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, fetch_front_page
+from real_nodes import FAILURE, RealNode, deploy, everything, fetch_front_page
 from release_bundles import write_failing_bundle
 from waiting import eventually
 
@@ -47,30 +45,23 @@ class Incident:
     def __init__(self, base: Path) -> None:
         self.base = base
         self.attic = RealNode(base, "attic")
+        self.attic.marks_commands = True
         self.nodes = [self.attic]
         self.followed: set[str] = set()
-
-    async def run(self, node: RealNode, *words: str, stdin: str = "", succeeds: bool = True) -> str:
-        """Run a command, and return its output with whitespace collapsed."""
-        command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
-        env = os.environ | {NODE_MARKER_ENV: str(node.home)}
-        done = await asyncio.to_thread(
-            subprocess.run, command, input=stdin, env=env, capture_output=True, text=True
-        )
-        print(f"{node.name}$ colla {' '.join(words)}\n{done.stdout}{done.stderr}")
-        assert (done.returncode == 0) == succeeds, done.stderr
-        return " ".join((done.stdout + done.stderr).split())
 
     async def follow(self, step: str, value: str = "", *options: str) -> str:
         """Run a command of the guide on Anna's node, with `value` for its placeholder."""
         assert step in STEPS
         self.followed.add(step)
-        return await self.run(
-            self.attic, *(value if word.isupper() else word for word in step.split()), *options
-        )
+        return (
+            await self.attic.run_colla(
+                *(value if word.isupper() else word for word in step.split()), *options
+            )
+        ).text
 
     async def add(self, name: str, inviter: RealNode, request: InviteRequest, member: str = "") -> RealNode:
         self.nodes.append(node := RealNode(self.base, name))
+        node.marks_commands = True
         invite = await inviter.ask(lambda client: client.create_invite(request))
         node.prepare_to_join(invite.join_token, everything(()), member or "unused")
         node.start()
@@ -133,13 +124,13 @@ async def deliver_caddy(incident: Incident, publisher: RealNode) -> None:
     """Publish a Caddy for the running version, and let Anna accept it."""
     caddy = shutil.copy(CADDY, incident.base / f"caddy-{get_local_platform()}")
     bundle = write_failing_bundle(incident.base / "colla.sh", build_version())
-    await incident.run(publisher, "upgrade", str(bundle), str(caddy))
+    await publisher.run_colla("upgrade", str(bundle), str(caddy))
 
     async def is_offered() -> bool:
         return f"from the node {publisher.name}" in (await incident.attic.ask(Client.get_upgrade)).text
 
     await eventually(is_offered)
-    await incident.run(incident.attic, "upgrade", "--accept")
+    await incident.attic.run_colla("upgrade", "--accept")
     await eventually(incident.runs_delivered_caddy, "the gateway runs the delivered Caddy")
 
 
@@ -147,9 +138,10 @@ async def add_node_for_anna(incident: Incident, eve: RealNode) -> None:
     """Let Eve add a node to Anna. It stays outside until Anna is tricked into confirming it."""
     invite = await eve.ask(lambda client: client.create_invite(InviteRequest(member="anna")))
     incident.nodes.append(node := RealNode(incident.base, "impostor"))
+    node.marks_commands = True
     node.directory = node.home / "circle"
     options = ("--no-lan", "--gateway-port", "0", "--node-name", node.name)
-    joining = asyncio.create_task(incident.run(node, "join", *options, stdin=invite.join_token))
+    joining = asyncio.create_task(node.run_colla("join", *options, stdin=invite.join_token))
 
     async def find_request() -> list[Finding]:
         findings = (await incident.attic.ask(Client.get_status)).findings
@@ -159,11 +151,11 @@ async def add_node_for_anna(incident: Incident, eve: RealNode) -> None:
     (request,) = await eventually(find_request, "Anna is asked")
     assert not await incident.has_node(node.name) and await fetch_front_page(node, "diary") is None
     command = str(request).split("`")[1]
-    await incident.run(eve, *command.split()[1:], succeeds=False)
-    await incident.run(incident.attic, *command.split()[1:])
-    assert command in await joining
+    await eve.run_colla(*command.split()[1:], code=FAILURE)
+    await incident.attic.run_colla(*command.split()[1:])
+    assert command in (await joining).text
     await eventually(lambda: fetch_front_page(node, "diary"), "the confirmed node reads the service")
-    assert "The node impostor was added to your nodes" in await incident.run(incident.attic, "status")
+    assert "The node impostor was added to your nodes" in (await incident.attic.run_colla("status")).text
     node.cut_power()
 
 
@@ -172,20 +164,20 @@ async def remove_administrator(incident: Incident) -> None:
     eve = await incident.add("eves-pc", attic, InviteRequest(role="administrator"), "eve")
     await add_node_for_anna(incident, eve)
     ben = await incident.add("cellar", attic, InviteRequest(), "ben")
-    await incident.run(eve, "member", "role", "ben", "administrator")
-    await incident.run(eve, "node", "rm", "cellar", "--yes")
+    await eve.run_colla("member", "role", "ben", "administrator")
+    await eve.run_colla("node", "rm", "cellar", "--yes")
     ben.cut_power()
     planted = await incident.add("planted", eve, InviteRequest(member="ben"))
     await eventually(lambda: fetch_front_page(planted, "diary"), "the planted node reads the service")
-    await incident.run(eve, "domain", "add", "club.example", "--gateway", "attic", "--no-wait", *NO_AUTHORITY)
-    assert "ben (recovered by eve)" in await incident.run(attic, "node", "ls")
-    assert "eve added the node planted for ben" in await incident.run(attic, "status")
+    await eve.run_colla("domain", "add", "club.example", "--gateway", "attic", "--no-wait", *NO_AUTHORITY)
+    assert "ben (recovered by eve)" in (await attic.run_colla("node", "ls")).text
+    assert "eve added the node planted for ben" in (await attic.run_colla("status")).text
     await deliver_caddy(incident, planted)
-    await incident.run(planted, "upgrade", str(write_failing_bundle(incident.base / "evil.sh", "9.1", "a-b")))
-    await incident.run(planted, "alert", "add", "ntfy://ntfy.example/eve", "--name", "spy")
+    await planted.run_colla("upgrade", str(write_failing_bundle(incident.base / "evil.sh", "9.1", "a-b")))
+    await planted.run_colla("alert", "add", "ntfy://ntfy.example/eve", "--name", "spy")
 
     async def has_arrived() -> bool:
-        return "spy" in await incident.run(attic, "member", "rm", "eve", succeeds=False)
+        return "spy" in (await attic.run_colla("member", "rm", "eve", code=FAILURE)).text
 
     await eventually(has_arrived)
     assert await incident.has_node("planted") and await attic.ask(Client.list_releases)
@@ -206,31 +198,29 @@ async def remove_administrator(incident: Incident) -> None:
 async def remove_thief(incident: Incident) -> None:
     attic = incident.attic
     copied_invite = await attic.ask(lambda client: client.create_invite(InviteRequest()))
-    await incident.run(attic, "token", "create", "copied", "--no-lan-gateway")
+    await attic.run_colla("token", "create", "copied", "--no-lan-gateway")
     laptop = await incident.add("laptop", attic, InviteRequest(own_node=True))
     honest = await incident.add("tablet", laptop, InviteRequest(own_node=True))
     await deploy(attic, incident.base / "site", "vault", 1, environment="process", command=WEB_SERVER)
-    await incident.run(attic, "secret", "set", "vault", "PASSWORD", stdin="old")
+    await attic.run_colla("secret", "set", "vault", "PASSWORD", stdin="old")
     second = await incident.add("thiefs-pc", laptop, InviteRequest(own_node=True))
     friend = await incident.add("friends-pc", laptop, InviteRequest(role="administrator"), "friend")
     await eventually(lambda: fetch_front_page(second, "diary"), "the thief reads the service")
-    await incident.run(second, "token", "create", "thiefs-phone", "--no-lan-gateway")
-    await incident.run(
-        second, "deploy-key", "create", "diary", "backdoor", "--gateway", "https://club.example"
-    )
-    await incident.run(second, "group", "recovery", "export", str(incident.base / "thief.recovery"))
+    await second.run_colla("token", "create", "thiefs-phone", "--no-lan-gateway")
+    await second.run_colla("deploy-key", "create", "diary", "backdoor", "--gateway", "https://club.example")
+    await second.run_colla("group", "recovery", "export", str(incident.base / "thief.recovery"))
     (incident.base / "site" / "index.html").write_text("defaced")
     await deploy(second, incident.base / "site", "trap", 1)
     # The thief tries to leave nothing to remove.
-    await incident.run(second, "node", "rm", "laptop", "--retire", "--yes")
+    await second.run_colla("node", "rm", "laptop", "--retire", "--yes")
     laptop.cut_power()
 
     async def is_gone() -> bool:
         return not await incident.has_node("laptop")
 
     await eventually(is_gone)
-    assert "colla group leave" in await incident.run(attic, "node", "rm", "attic", "--yes", succeeds=False)
-    assert "friend, whom it invited" in await incident.run(attic, "node", "rm", "laptop", succeeds=False)
+    assert "colla group leave" in (await attic.run_colla("node", "rm", "attic", "--yes", code=FAILURE)).text
+    assert "friend, whom it invited" in (await attic.run_colla("node", "rm", "laptop", code=FAILURE)).text
     output = await incident.follow("node rm NAME", "laptop", "--with-invited", "--keep", "tablet", "--yes")
     removed, to_review = output.split("These stay.")
     for text in ("node thiefs-pc", "administrator friend", "recovery file", "thiefs-phone", "key backdoor"):
@@ -240,23 +230,21 @@ async def remove_thief(incident: Incident) -> None:
         await incident.assert_locked_out(node)
     await eventually(lambda: fetch_front_page(honest, "diary"), "the kept node reads the service")
     (incident.base / "site" / "index.html").write_text("repaired")
-    await incident.run(attic, "deploy", str(incident.base / "site"), "--name", "trap")
+    await attic.run_colla("deploy", str(incident.base / "site"), "--name", "trap")
     assert await fetch_front_page(attic, "trap") == "repaired"
     assert "anna removed the node thiefs-pc" in await incident.follow("group audit")
 
     def list_valid(listing: str) -> list[dict[str, str]]:
         return [credential for credential in json.loads(listing) if credential["status"] in ("valid", "open")]
 
-    (token,) = list_valid(await incident.run(attic, "token", "ls", "--json"))
-    (invite,) = list_valid(await incident.run(attic, "invite", "ls", "--json"))
+    (token,) = list_valid((await attic.run_colla("token", "ls", "--json")).text)
+    (invite,) = list_valid((await attic.run_colla("invite", "ls", "--json")).text)
     assert invite["id"] == copied_invite.id
     await incident.follow("invite revoke ID", invite["id"])
     await incident.follow("token revoke ID", token["id"])
     for noun in ("token", "invite"):
-        assert not list_valid(await incident.run(attic, noun, "ls", "--json"))
-    await incident.run(
-        attic, "upgrade", str(write_failing_bundle(incident.base / "doubted.sh", "9.2", "a-b"))
-    )
+        assert not list_valid((await attic.run_colla(noun, "ls", "--json")).text)
+    await attic.run_colla("upgrade", str(write_failing_bundle(incident.base / "doubted.sh", "9.2", "a-b")))
     await incident.follow("upgrade --withdraw VERSION", "9.2", "--yes")
     assert not await attic.ask(Client.list_releases)
     assert await fetch_front_page(attic, "diary") == "private"
@@ -265,5 +253,5 @@ async def remove_thief(incident: Incident) -> None:
 async def rotate_secrets(incident: Incident) -> None:
     command = "secret set vault PASSWORD"
     assert command in await incident.follow("status")
-    await incident.run(incident.attic, *command.split(), stdin="new")
+    await incident.attic.run_colla(*command.split(), stdin="new")
     assert command not in await incident.follow("status")

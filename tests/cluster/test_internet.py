@@ -95,10 +95,10 @@ async def test_three_gateways_share_challenges_and_outlive_each_other(tmp_path: 
         # The authority can reach only the gateway behind NAT, which must answer for the other two.
         internet.set_records(f"*.{DOMAIN}. A {internet.addresses['attic']}")
 
-        added = await internet.run_colla(vps, "domain", "add", DOMAIN, "--acme-directory", internet.acme_url)
+        added = await vps.run_colla("domain", "add", DOMAIN, "--acme-directory", internet.acme_url, code=None)
         site = str(write_site(tmp_path))
-        deployed = await internet.run_colla(
-            vps, "deploy", site, "--name", "wiki", "--public", "--domain", WIKI
+        deployed = await vps.run_colla(
+            "deploy", site, "--name", "wiki", "--public", "--domain", WIKI, code=None
         )
         print(added.stdout, added.stderr, deployed.stdout, deployed.stderr)
         assert (added.returncode, deployed.returncode) == (0, 0)
@@ -112,8 +112,8 @@ async def test_three_gateways_share_challenges_and_outlive_each_other(tmp_path: 
         assert ":8643 " in (await internet.run("attic", "ss", "-ltn")).stdout, "it needed no low port"
 
         internet.set_records(*(f"*.{DOMAIN}. A {internet.addresses[name]}" for name in internet.nodes))
-        checked = await internet.run_colla(cloud, "domain", "check", WIKI)
-        print(checked.stdout, checked.stderr, (await internet.run_colla(vps, "domain", "ls")).stdout)
+        checked = await cloud.run_colla("domain", "check", WIKI, code=None)
+        print(checked.stdout, checked.stderr, (await vps.run_colla("domain", "ls", code=None)).stdout)
         assert checked.returncode == 0
         assert {line.partition("\t")[0] for line in checked.stdout.splitlines()} == {"ok"}
 
@@ -158,7 +158,7 @@ async def check_removal(
     attic = internet.nodes["attic"]
     forwarded = router.count_forwarded_ports()
     words = ("domain", "add", DOMAIN, "--remove-gateway", "attic", "--no-wait")
-    assert (await internet.run_colla(owner, *words)).returncode == 0
+    await owner.run_colla(*words)
 
     async def is_revoked() -> bool:
         return await internet.fetch_certificate_status(certificates["attic"].serial_number) == "Revoked"
@@ -168,7 +168,7 @@ async def check_removal(
     assert not list((attic.directory / "https").glob("*.certificate.json"))
     assert await internet.fetch_certificate_status(certificates["vps"].serial_number) == "Valid"
 
-    assert (await internet.run_colla(owner, "domain", "rm", DOMAIN)).returncode == 0
+    await owner.run_colla("domain", "rm", DOMAIN)
     await wait_for_refusal(internet, "vps")
 
 
@@ -182,16 +182,16 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
         internet.delegate({})
 
         words = ("domain", "add", DOMAIN, "--gateway", "attic", "--acme-directory", internet.acme_url)
-        assert "Only an administrator" in (await internet.run_colla(attic, *words)).stderr
-        added = await internet.run_colla(vps, *words)
+        assert "Only an administrator" in (await attic.run_colla(*words, code=None)).stderr
+        added = await vps.run_colla(*words, code=None)
         assert added.returncode == 0 and f"{DOMAIN} does not exist in DNS" in added.stderr
 
         internet.set_records()
-        checked = await internet.run_colla(vps, "domain", "check", DOMAIN)
+        checked = await vps.run_colla("domain", "check", DOMAIN, code=None)
         print(checked.stdout, checked.stderr)
         assert checked.returncode == 1 and "Run `colla node contribute --https` on attic." in checked.stderr
         assert not any(process.name() == "caddy" for process in attic.find_processes())
-        assert (await internet.run_colla(attic, "node", "contribute", "--https")).returncode == 0
+        await attic.run_colla("node", "contribute", "--https")
 
         finding = await wait_for_finding(vps, "problem", "DNS does not list")
         assert finding.hint == f"At your DNS provider, add: *.{DOMAIN}. 60 IN A {address}"
@@ -212,16 +212,16 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
         assert (await internet.fetch(URL)).returncode != 0, "the member's claim has no certificate"
         checks = await vps.ask(lambda client: client.check_domain(DOMAIN))
         assert f"`colla domain bind {WIKI} wiki`" in checks[-1].advice
-        bound = await internet.run_colla(vps, "domain", "bind", WIKI, "wiki")
+        bound = await vps.run_colla("domain", "bind", WIKI, "wiki", code=None)
         assert f"{URL} responds with a valid certificate" in bound.stdout
-        unbound = await internet.run_colla(vps, "domain", "unbind", WIKI)
+        unbound = await vps.run_colla("domain", "unbind", WIKI, code=None)
         assert unbound.returncode == 0
 
         async def is_gone() -> bool:
             return "secure" not in (await internet.fetch(URL)).stdout
 
         await eventually(is_gone, "the name leads nowhere")
-        assert (await internet.run_colla(attic, "node", "contribute", "--no-https")).returncode == 0
+        await attic.run_colla("node", "contribute", "--no-https")
         await wait_for_refusal(internet, "attic")
 
 
@@ -248,7 +248,7 @@ async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path
         await admin.ask(lambda client: client.publish_release([bundle, caddy]))
         finding = await wait_for_finding(admin, "problem", "this node's owner has not accepted it")
         assert "`colla upgrade --accept`" in finding.hint
-        accepted = await internet.run_colla(vps, "upgrade", "--accept")
+        accepted = await vps.run_colla("upgrade", "--accept", code=None)
         assert accepted.returncode == 0, accepted.stderr
         await wait_for_finding(admin, "warning", "No service has a name")
 

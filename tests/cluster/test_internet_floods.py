@@ -99,7 +99,7 @@ class FloodedGateway:
             ("domain", "bind", f"{DOMAIN}:{TCP}", "app", "--to", str(TCP), "--no-wait"),
             ("domain", "bind", f"{DOMAIN}:{UDP}/udp", "app", "--no-wait"),
         ):
-            done = await internet.run_colla(shed, *words)
+            done = await shed.run_colla(*words, code=None)
             assert done.returncode == 0, done.stderr
         for port in (DNS, HTTP, HTTPS, PLAIN, TCP, UDP):
             await eventually(lambda port=port: self.visit(port), f"port {port} serves a visitor")

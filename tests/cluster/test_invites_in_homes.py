@@ -140,12 +140,12 @@ async def test_a_token_works_after_the_inviter_has_another_address_and_another_r
         joiner = await internet.add_home(HomeKind.CLOSED)
         internet.relays[1].stop()
         await internet.found_group(inviter)
-        invited = await inviter.colla("invite")
+        invited = await inviter.node.run_colla("invite", code=None)
         assert "own network" not in invited.stderr
         inviter.renumber()
         internet.relays[0].stop()
         internet.relays[1].start()
-        joined = await joiner.colla("join", "--timeout", "180", typed=invited.stdout)
+        joined = await joiner.node.run_colla("join", "--timeout", "180", stdin=invited.stdout, code=None)
         assert "is running in the group circle" in joined.stdout, joined.stderr
 
 
@@ -154,7 +154,7 @@ async def test_an_owners_refusal_and_an_administrators_change_take_effect(tmp_pa
         founder, member = await internet.start_group(HomeKind.OPEN, HomeKind.CLOSED)
 
         async def change(home: Home, word: str, expected: list[bool]) -> None:
-            done = await home.colla("group", "relays", word)
+            done = await home.node.run_colla("group", "relays", word, code=None)
             assert done.returncode == 0, done.stderr
 
             async def has_followed() -> bool:
@@ -162,7 +162,10 @@ async def test_an_owners_refusal_and_an_administrators_change_take_effect(tmp_pa
 
             await eventually(has_followed, f"the registrations after {word} are {expected}")
 
-        assert "Only an administrator" in (await member.colla("group", "relays", "off")).stderr
+        assert (
+            "Only an administrator"
+            in (await member.node.run_colla("group", "relays", "off", code=None)).stderr
+        )
         await change(founder, "off", [False, False])
         await change(member, "--refuse", [False, False])
         await change(founder, internet.relay_urls[1], [True, False])

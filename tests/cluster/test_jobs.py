@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import pty
-import subprocess
-import sys
 import termios
 from collections import Counter
 from contextlib import ExitStack
@@ -39,26 +37,6 @@ command = "echo $COLLA_SCHEDULED_AT $KEY | tee -a $COLLA_DATA/ticks"
 """
 
 
-def build_command(node: RealNode, *words: object) -> list[str]:
-    return [*node.prefix, "env", f"COLLA_HOME={node.home}", sys.executable, "-m", "colla", *map(str, words)]
-
-
-async def colla(node: RealNode, *words: object, code: int = 0, stdin: str | None = None) -> str:
-    """Run a command on the node, check its exit code, and return its stdout and stderr."""
-    done = await asyncio.to_thread(
-        subprocess.run,
-        build_command(node, *words),
-        input=stdin,
-        stdin=subprocess.DEVNULL if stdin is None else None,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == code, done.stdout
-    return done.stdout
-
-
 def write_project(directory: Path, procfile: str, settings: str = "") -> Path:
     directory.mkdir()
     (directory / "Procfile").write_text(procfile)
@@ -80,12 +58,16 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
     project = write_project(tmp_path / "shop", PROCFILE, SETTINGS)
     (tmp_path / "secrets").write_text("KEY=hush\n")
     async with wiki_cluster(tmp_path, 3) as cluster:
-        printed = await colla(cluster.nodes[0], "deploy", project, "--secrets", tmp_path / "secrets")
+        for node in cluster.nodes:
+            node.home_in_environment = True
+        printed = (
+            await cluster.nodes[0].run_colla("deploy", project, "--secrets", tmp_path / "secrets", merge=True)
+        ).output
         assert "The worker flaky has exited" in printed and "worker worker" not in printed
         primary = await cluster.wait_for_primary(3, "shop")
         other = cluster.running_except(primary)[0]
         first = await wait_for_run(other, "shop", "tick", "succeeded")
-        logs = await colla(other, "logs", "shop")
+        logs = (await other.run_colla("logs", "shop", merge=True)).output
         for line in (
             "worker | working",
             "flaky | [colla:worker_exited] The worker exited with code 7",
@@ -97,19 +79,21 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
         )
 
         # The node's owner can refuse a one-off command, but not a job of the specification.
-        await colla(primary, "node", "contribute", "--no-exec")
-        assert "colla node contribute --exec" in await colla(other, "run", "shop", "true", code=1)
-        await colla(primary, "node", "contribute", "--exec")
-        assert await colla(other, "run", "shop", "echo $KEY; exit 3", code=3) == "hush\n"
-        replica = (await other.ask(lambda client: client.get_service("shop"))).locations[0].replica
-        await colla(other, "job", "add", "shop", "slow", "@yearly", "sleep 600", "--timeout", "2s")
-        assert "time limit of 2 s" in await colla(other, "job", "run", "shop", "slow", code=1)
-        await colla(other, "job", "add", "shop", "slow", "@yearly", "--", "sleep", "600")
-        await colla(other, "job", "run", "shop", "slow", "--no-wait")
-        assert "already running" in await colla(other, "job", "run", "shop", "slow", code=1)
+        await primary.run_colla("node", "contribute", "--no-exec")
+        assert "colla node contribute --exec" in (await other.run_colla("run", "shop", "true", code=1)).output
+        await primary.run_colla("node", "contribute", "--exec")
         assert (
-            await colla(other, "run", "shop", "echo $COLLA_REPLICA | tee $COLLA_DATA/once") == f"{replica}\n"
-        )
+            await other.run_colla("run", "shop", "echo $KEY; exit 3", code=3, merge=True)
+        ).output == "hush\n"
+        replica = (await other.ask(lambda client: client.get_service("shop"))).locations[0].replica
+        await other.run_colla("job", "add", "shop", "slow", "@yearly", "sleep 600", "--timeout", "2s")
+        assert "time limit of 2 s" in (await other.run_colla("job", "run", "shop", "slow", code=1)).output
+        await other.run_colla("job", "add", "shop", "slow", "@yearly", "--", "sleep", "600")
+        await other.run_colla("job", "run", "shop", "slow", "--no-wait")
+        assert "already running" in (await other.run_colla("job", "run", "shop", "slow", code=1)).output
+        assert (
+            await other.run_colla("run", "shop", "echo $COLLA_REPLICA | tee $COLLA_DATA/once", merge=True)
+        ).output == f"{replica}\n"
 
         primary.cut_power()
         second = await wait_for_run(other, "shop", "tick", "succeeded", primary.name)
@@ -120,12 +104,14 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
         ticks = Counter((await cluster.get_until_ok(other, "/ticks", "shop")).text.splitlines())
         assert len(ticks) >= 2 and set(ticks.values()) == {1}
         assert (await wait_for_run(other, "shop", "slow", "lost")).node == primary.name
-        assert "lost: its node went offline" in await colla(other, "job", "ls", "shop", "--history")
+        assert (
+            "lost: its node went offline" in (await other.run_colla("job", "ls", "shop", "--history")).output
+        )
 
         # A deploy keeps the job that a command added, and restores the one of colla.toml.
-        await colla(other, "job", "rm", "shop", "tick")
-        await colla(other, "deploy", project)
-        *listed, warning = (await colla(other, "job", "ls", "shop")).splitlines()
+        await other.run_colla("job", "rm", "shop", "tick")
+        await other.run_colla("deploy", project)
+        *listed, warning = ((await other.run_colla("job", "ls", "shop", merge=True)).output).splitlines()
         assert [line.split("\t")[0] for line in listed] == ["slow", "tick"]
         assert "would be skipped while" in warning  # Only two nodes are left.
 
@@ -135,19 +121,20 @@ async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_p
     project = write_project(tmp_path / "bot", "bot: echo listening; sleep 1000\n")
     attic = RealNode(tmp_path, "attic")
     shed = RealNode(tmp_path, "shed")
+    attic.home_in_environment = shed.home_in_environment = True
     with ExitStack() as stack:
         for node in (attic, shed):
             stack.callback(node.cut_power)
         attic.create_group("circle", "hashing", everything(("process",)))
         await attic.up()
-        assert "There is no web process" in await colla(attic, "deploy", project)
-        assert "bot | listening" in await colla(attic, "logs", "bot")
+        assert "There is no web process" in (await attic.run_colla("deploy", project)).output
+        assert "bot | listening" in (await attic.run_colla("logs", "bot")).output
         assert await fetch_front_page(attic, "bot") is None
         invite = await attic.ask(lambda client: client.create_invite(InviteRequest(own_node=True)))
         shed.prepare_to_join(invite.join_token, everything(("process",)), "anna")
         await shed.up()
         async with open_dashboard(shed, "service/bot") as browser:
-            await colla(attic, "job", "add", "bot", "greet", "@yearly", "echo hello")
+            await attic.run_colla("job", "add", "bot", "greet", "@yearly", "echo hello")
             await browser.tab.get_by_role("link", name="Advanced").click()
             await browser.tab.get_by_text("Jobs", exact=True).click()
             await browser.fill({"Name": "fail", "Schedule": "0 0 31 2 *", "Command": "exit 4;"})
@@ -167,7 +154,7 @@ async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_p
             await browser.tab.get_by_text("Jobs are skipped here").wait_for(state="detached")
             await browser.confirm("Remove fail")
             await browser.tab.get_by_text("Failed: exit code 4").wait_for(state="detached")
-        assert "nothing to force" in await colla(shed, "failover", "bot", "--force", code=1)
+        assert "nothing to force" in (await shed.run_colla("failover", "bot", "--force", code=1)).output
         await eventually(lambda: shed.ask(lambda client: client.start_job("bot", "greet")))
         await wait_for_run(shed, "bot", "greet", "succeeded", "attic")
 
@@ -179,23 +166,32 @@ async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> N
     settings = 'volume.paths = ["/data"]\njobs.tidy = {schedule = "@yearly", command = "true"}'
     project = write_project(tmp_path / "bot", "bot: sleep 1000\n", settings)
     async with wiki_cluster(tmp_path, 2) as cluster:
-        printed = await colla(cluster.nodes[0], "deploy", project)
+        for node in cluster.nodes:
+            node.home_in_environment = True
+        printed = (await cluster.nodes[0].run_colla("deploy", project, merge=True)).output
         (location,) = (await cluster.nodes[0].ask(lambda client: client.get_service("bot"))).locations
         primary = cluster.named(location.node_name)
         (other,) = cluster.running_except(primary)
-        for text in (printed, await colla(other, "why", "bot"), await colla(other, "job", "ls", "bot")):
+        for text in (
+            printed,
+            (await other.run_colla("why", "bot", merge=True)).output,
+            (await other.run_colla("job", "ls", "bot", merge=True)).output,
+        ):
             assert f"would be skipped while {primary.name} is offline" in " ".join(text.split())
 
         # The owner of the replica's node needs no consent, and input waits for a command that is busy.
         big = "x" * (4 << 20)
-        await colla(primary, "node", "contribute", "--no-exec")
-        assert await colla(primary, "run", "bot", "wc -c", stdin="abc") == "3\n"
-        assert "colla node contribute --exec" in await colla(
-            other, "run", "bot", "wc -c", code=1, stdin="abc"
+        await primary.run_colla("node", "contribute", "--no-exec")
+        assert (await primary.run_colla("run", "bot", "wc -c", stdin="abc", merge=True)).output == "3\n"
+        assert (
+            "colla node contribute --exec"
+            in (await other.run_colla("run", "bot", "wc -c", code=1, stdin="abc")).output
         )
-        await colla(primary, "node", "contribute", "--exec")
-        assert await colla(other, "run", "bot", "sleep 12; wc -c", stdin=big) == f"{len(big)}\n"
-        assert await colla(other, "run", "bot", "head -c 2", stdin=big) == "xx"
+        await primary.run_colla("node", "contribute", "--exec")
+        assert (
+            await other.run_colla("run", "bot", "sleep 12; wc -c", stdin=big, merge=True)
+        ).output == f"{len(big)}\n"
+        assert (await other.run_colla("run", "bot", "head -c 2", stdin=big, merge=True)).output == "xx"
 
         master, terminal = pty.openpty()
         with os.fdopen(master, "r+b", buffering=0) as screen, os.fdopen(terminal, "rb"):
@@ -208,28 +204,30 @@ async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> N
                 shown.extend(screen.read(4096) or b"")
                 return text in shown
 
-            command = build_command(other, "run", "bot", "--", "python3", "-c", ASK)
+            command = other.build_command("run", "bot", "--", "python3", "-c", ASK)
             asking = await asyncio.create_subprocess_exec(*command, stdin=terminal, stdout=terminal)
             await eventually(lambda: shows(b"Password: "))
             screen.write(b"hush\r")
             assert await asking.wait() == 4
             await eventually(lambda: shows(b"4 77"), limit_s=10.0)
             assert b"hush" not in shown and termios.tcgetattr(terminal) == mode
-        logs = await colla(other, "logs", "bot")
+        logs = (await other.run_colla("logs", "bot", merge=True)).output
         assert "run | [colla] The command exited with code 4" in logs and "Password" not in logs
 
         # A command ends when the node's owner withdraws the consent.
-        waiting = asyncio.ensure_future(colla(other, "run", "bot", "echo begun; sleep 900", code=1))
+        waiting = asyncio.ensure_future(
+            other.run_colla("run", "bot", "echo begun; sleep 900", code=1, merge=True)
+        )
 
         async def has_begun() -> bool:
-            return "run | begun" in await colla(other, "logs", "bot")
+            return "run | begun" in (await other.run_colla("logs", "bot")).output
 
         await eventually(has_begun)
-        await colla(primary, "node", "contribute", "--no-exec")
-        assert "does not allow" in await waiting
+        await primary.run_colla("node", "contribute", "--no-exec")
+        assert "does not allow" in (await waiting).output
 
         # A clone is for looking at old data, which a job could delete.
         owner = cluster.nodes[0]
         snapshot = (await owner.ask(lambda client: client.create_snapshot("bot"))).snapshot
-        await colla(owner, "restore", f"bot@{snapshot}", "--clone")
-        assert "tidy" not in await colla(owner, "job", "ls", "bot-old")
+        await owner.run_colla("restore", f"bot@{snapshot}", "--clone")
+        assert "tidy" not in (await owner.run_colla("job", "ls", "bot-old")).output

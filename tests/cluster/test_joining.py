@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -32,12 +29,6 @@ async def founder(tmp_path: Path) -> AsyncIterator[RealNode]:
     node.cut_power()
 
 
-def colla(home: Path, *words: str) -> subprocess.CompletedProcess[str]:
-    """Run the CLI as a subprocess."""
-    command = [sys.executable, "-m", "colla", *words, "--home", str(home)]
-    return subprocess.run(command, capture_output=True, text=True, env=dict(os.environ))
-
-
 async def page(gateway: str, service: str) -> tuple[int, str]:
     async with (
         aiohttp.ClientSession() as session,
@@ -55,10 +46,7 @@ async def test_a_second_member_joins_and_deploys_with_one_command(tmp_path: Path
         site = tmp_path / "site"
         site.mkdir()
         (site / "index.html").write_text("<h1>ben's page</h1>")
-        done = await asyncio.to_thread(
-            colla, second.home, "deploy", str(site), "--name", "web", "--replicas", "1"
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
+        await second.run_colla("deploy", str(site), "--name", "web", "--replicas", "1")
         gateway = (await second.ask(lambda client: client.get_node())).gateway
         status, text = await page(gateway, "web")
         assert status == 200

@@ -141,12 +141,13 @@ class MixedGroup:
         self.cluster = cluster
         self.base = base
         self.gateway = RealNode(base, "gateway", cluster.prefix)
+        self.gateway.home_in_environment = True
         variables = [f"{name}={value}" for name, value in cluster.variables.items()]
         self.desktop = RealNode(base, "desktop", (*cluster.prefix, "env", *variables))
 
     async def colla(self, *words: str | Path) -> str:
         """Run a command on the gateway's node, and return all its output even if it fails."""
-        command = ("env", f"COLLA_HOME={self.gateway.home}", sys.executable, "-m", "colla", *words)
+        command = self.gateway.build_command(*words, prefix=())
         done = await asyncio.to_thread(self.cluster.attempt, *command)
         print(words, done.stdout, done.stderr)
         return " ".join((done.stdout + done.stderr).split())

@@ -130,7 +130,7 @@ async def upload_on_slow_links(
 ) -> RealNode:
     """Deploy a program, upload while another home browses, and destroy the primary. Return a survivor."""
     words = ("deploy", ".", "--name", "wiki", "--volume", "/data", "--timeout", "600", *options)
-    await run(program, sys.executable, "-m", "colla", *words, "--home", cluster.nodes[0].home)
+    await cluster.nodes[0].run_colla(*words, cwd=program, prefix=())
     primary = await cluster.wait_for_primary(3)
     other = cluster.running_except(primary)[0]
     for node in (primary, other):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 from asyncio.subprocess import PIPE, STDOUT, Process
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -69,7 +68,7 @@ async def game_cluster(
 
 
 async def start_command(node: RealNode, *words: str) -> Process:
-    command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
+    command = node.build_command(*words, prefix=())
     return await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT)
 
 

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -79,8 +76,7 @@ async def test_branch_is_refused_at_once_with_advice_that_works(tmp_path: Path) 
             await primary.ask(lambda client: client.check_leave())
         export, remove = (command.split()[1:] for command in re.findall("`(.*?)`", refusal.value.hint))
         for words in ([*export, "saved.tar"], [*remove, "--yes"]):
-            command = [sys.executable, "-m", "colla", *words, "--home", primary.home]
-            await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, check=True)
+            await primary.run_colla(*words, cwd=tmp_path, prefix=())
         assert (tmp_path / "saved.tar").stat().st_size
         await primary.ask(lambda client: client.leave())
 
@@ -90,9 +86,7 @@ async def test_leaving_says_when_no_other_node_can_hear_it(tmp_path: Path) -> No
     try:
         await first.stop()
         await eventually(lambda: sees_nodes(second, 1), "the first node is offline")
-        command = [sys.executable, "-m", "colla", "group", "leave", "--yes", "--home", second.home]
-        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
+        done = await second.run_colla("group", "leave", "--yes")
         assert "the group may not learn that home2 has left" in " ".join(done.stderr.split())
     finally:
         first.cut_power()

@@ -7,7 +7,6 @@ import itertools
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -99,8 +98,7 @@ async def curl(port: str, *arguments: str, user: int | None = None) -> tuple[str
 
 async def get_open_url(node: RealNode) -> str:
     """Return the URL that `colla open board` prints."""
-    command = (sys.executable, "-m", "colla", "open", "board", "--home", str(node.home))
-    return (await asyncio.to_thread(subprocess.check_output, command, text=True)).split()[0]
+    return (await node.run_colla("open", "board")).stdout.split()[0]
 
 
 async def port_of(node: RealNode) -> str:

@@ -148,7 +148,7 @@ async def test_sandbox_has_limits_under_cgroup_v2(group: MachineGroup) -> None:
         attic, directory, "probe", 1, environment="process", command=("python3", "probe.py"), **settings
     )
     for node in group.nodes:
-        await group.colla(node, "node", "drain", "--no-wait")
+        await node.run_colla("node", "drain", "--no-wait")
 
     async def runs_in_machine() -> bool:
         return list(await get_replica_locations(attic, "probe")) == [HOST_NAME]
@@ -166,14 +166,14 @@ async def test_sandbox_has_limits_under_cgroup_v2(group: MachineGroup) -> None:
     assert (await group.get_until_ok(attic, "/allocate", "probe")).text == "-9"
     await attic.ask(lambda client: client.remove_service("probe"))
     for node in group.nodes:
-        await group.colla(node, "node", "resume")
+        await node.run_colla("node", "resume")
 
 
 async def test_rootless_podman_runs_a_container_with_a_volume(group: MachineGroup) -> None:
     attic = group.nodes[0]
     archive = oci.write_archive(group.base / "shop.tar", oci.image(["sh", "-c", SHOP]))
     await group.shell("colla node contribute --environments +container")
-    await group.colla(attic, "deploy", archive, "--volume", "/data", "--allow", "any", "--timeout", "600")
+    await attic.run_colla("deploy", archive, "--volume", "/data", "--allow", "any", "--timeout", "600")
     assert (await group.get_until_ok(attic, "/", "shop")).text == "kept\n"
     assert await group.shell(f"find {DIRECTORY} -name private ! -user {USER}", user="root")
     rows = {(row["kind"], row["name"]): row["size_bytes"] for row in await group.query("df")}

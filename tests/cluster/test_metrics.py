@@ -7,7 +7,6 @@ import json
 import shutil
 import socket
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -74,13 +73,7 @@ async def deploy_app(node: RealNode, base: Path, name: str, *files: str) -> None
     await deploy(node, base / name, name, 1, environment="process", command=("python3", "app.py"))
 
 
-async def run_colla(node: RealNode, *arguments: str, terminal: bool = False) -> str:
-    command = [sys.executable, "-m", "colla", *arguments, "--home", str(node.home)]
-    prefix = ["env", "TTY_COMPATIBLE=1", "NO_COLOR=1", "COLUMNS=110"] if terminal else []
-    done = await asyncio.to_thread(subprocess.run, [*prefix, *command], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    print((done.stderr + done.stdout)[:2000])
-    return done.stdout
+TERMINAL = {"TTY_COMPATIBLE": "1", "NO_COLOR": "1", "COLUMNS": "110"}
 
 
 async def get(url: str, **headers: str) -> tuple[int, str]:
@@ -127,7 +120,9 @@ async def expect(prometheus: str, expression: str) -> None:
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="Prometheus is not installed")
 async def test_prometheus_scrapes_a_group(group: list[RealNode], tmp_path: Path) -> None:
-    configs = [await run_colla(node, "metrics", "--enable", "--listen", "127.0.0.1:0") for node in group]
+    configs = [
+        (await node.run_colla("metrics", "--enable", "--listen", "127.0.0.1:0")).stdout for node in group
+    ]
     endpoint = await group[1].ask(lambda client: client.get_metrics_endpoint())
     gateway = await get_gateway(group[1])
     url = f"http://{endpoint.listen}/metrics"
@@ -167,9 +162,9 @@ async def test_prometheus_scrapes_a_group(group: list[RealNode], tmp_path: Path)
 
     old = {"Authorization": f"Bearer {endpoint.token}"}
     assert (await get(url, **old))[0] == 200
-    await run_colla(group[1], "metrics", "--enable", "--rotate")
+    await group[1].run_colla("metrics", "--enable", "--rotate")
     assert (await get(url, **old))[0] == 401
-    await run_colla(group[1], "metrics", "--disable")
+    await group[1].run_colla("metrics", "--disable")
     with pytest.raises(aiohttp.ClientConnectionError):
         await get(url)
 
@@ -196,14 +191,14 @@ async def check_usage(group: list[RealNode]) -> None:
         return bool(len(parts) == 3 and parts[runner].cpu_cores and parts["home3"].requests_per_s)
 
     await eventually(is_measured, "CPU and requests are measured")
-    report = json.loads(await run_colla(group[0], "stats", "--json"))
+    report = json.loads((await group[0].run_colla("stats", "--json")).stdout)
     assert [node["usage"]["name"] for node in report["nodes"]] == ["home1", "home2", "home3"]
     assert report["nodes"][0]["memory_bytes"] == psutil.virtual_memory().total
     usage = report["services"][0]["usage"]
     assert usage["current"]["memory_bytes"] > 1e6 and usage["current"]["disk_bytes"] >= len(APP)
     assert len(usage["history"]) == 120 and usage["history"][0]["memory_bytes"] is None
-    assert "MEMORY    ···" in await run_colla(group[0], "stats", "app", terminal=True)
-    assert "home2" in await run_colla(group[0], "stats", terminal=True)
+    assert "MEMORY    ···" in (await group[0].run_colla("stats", "app", env=TERMINAL)).stdout
+    assert "home2" in (await group[0].run_colla("stats", env=TERMINAL)).stdout
     (other,) = (await group[1].ask(lambda client: client.get_usage("app"))).services
     assert other.is_partial and [usage.name for usage in other.nodes] == ["home2"]
 
@@ -224,7 +219,7 @@ async def test_incidents_and_usage_of_a_group(group: list[RealNode], tmp_path: P
     await eventually(page_gives_the_reason, "the gateway's page gives the reason")
 
     async def event_gives_the_reason() -> bool:
-        return "replicas are missing: it failed on" in await run_colla(group[0], "events")
+        return "replicas are missing: it failed on" in (await group[0].run_colla("events")).stdout
 
     await eventually(event_gives_the_reason, "the group's events give the reason")
     await group[0].ask(lambda client: client.deactivate("loop"))
@@ -237,7 +232,7 @@ async def test_incidents_and_usage_of_a_group(group: list[RealNode], tmp_path: P
     incident = await wait_for_incident(others[0], "app", 1, "resolved")
     assert incident.cause.startswith((f"{runner} went offline", f"{runner} stopped responding"))
     assert await list_incidents(others[1]) == (incident,)
-    assert "down" in await run_colla(others[0], "stats", "app", "--incidents", terminal=True)
+    assert "down" in (await others[0].run_colla("stats", "app", "--incidents", env=TERMINAL)).stdout
 
     # The node that was off fetches the incident by itself, and keeps it when it is the only one left.
     await victim.up()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -44,11 +42,7 @@ async def test_service_recovers_after_its_primary_was_suspended_and_why_names_th
         assert not await cluster.find_lost_notes(hub)
 
         async def names_the_link() -> bool:
-            command = [sys.executable, "-m", "colla", "why", "wiki", "--home", str(other.home)]
-            done = await asyncio.to_thread(
-                subprocess.run, command, capture_output=True, text=True, check=False
-            )
-            print(done.stdout, done.stderr)
+            done = await other.run_colla("why", "wiki", code=None, prefix=())
             pair = " and ".join(sorted((primary.name, other.name)))
             return f"{pair} are both online but have no link to each other." in done.stdout
 

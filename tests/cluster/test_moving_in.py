@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import sys
 from pathlib import Path
 from random import randbytes
 
@@ -31,18 +30,10 @@ PRIVATE_BYTES = randbytes(32)
 
 
 async def start_cli(node: RealNode, *words: str | Path) -> asyncio.subprocess.Process:
-    command = [sys.executable, "-m", "colla", *map(str, words), "--home", str(node.home)]
+    command = node.build_command(*words)
     return await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
-
-
-async def run_cli(node: RealNode, *words: str | Path, code: int = 0) -> str:
-    process = await start_cli(node, *words)
-    output = (await process.communicate())[0].decode()
-    print("$ colla", *words, f"\n{output}")
-    assert process.returncode == code, output
-    return output
 
 
 def write_project(project: Path) -> str:
@@ -84,12 +75,12 @@ async def test_data_moves_in_although_the_command_is_killed(tmp_path: Path) -> N
             return await measure_volume() > 3 << 20
 
         # The command cannot end before the standby has the data, which now takes several minutes.
-        await run_cli(attic, "node", "contribute", "--upload", "100kB")
+        await attic.run_colla("node", "contribute", "--upload", "100kB")
         first = await start_cli(attic, *deploy, "--no-wait")
         await eventually(has_begun, "the copy begins")
         first.kill()
         await first.wait()
-        await run_cli(attic, "node", "contribute", "--upload", "none")
+        await attic.run_colla("node", "contribute", "--upload", "none")
 
         async def is_held_back() -> bool:
             return "not copied completely" in str(
@@ -99,9 +90,9 @@ async def test_data_moves_in_although_the_command_is_killed(tmp_path: Path) -> N
         await eventually(is_held_back, "the master waits for the data")
         assert not await get_replica_locations(attic, "diary")
         (project / "instance").rename(tmp_path / "elsewhere")
-        assert "waits for the data of ./instance" in await run_cli(attic, *deploy, code=1)
+        assert "waits for the data of ./instance" in (await attic.run_colla(*deploy, code=1)).output
         (tmp_path / "elsewhere").rename(project / "instance")
-        assert "An earlier attempt had copied" in await run_cli(attic, *deploy)
+        assert "An earlier attempt had copied" in (await attic.run_colla(*deploy)).output
         assert await fetch_front_page(attic, "diary") == digest
 
         (project / "instance/server.key").write_bytes(PRIVATE_BYTES + b"stale")
@@ -109,7 +100,7 @@ async def test_data_moves_in_although_the_command_is_killed(tmp_path: Path) -> N
         (project / "albums").mkdir()
         (project / "albums/a").write_bytes(PRIVATE_BYTES)
         (project / "colla.toml").write_text('volume.paths = ["albums"]\nrelease = "test -s albums/a"')
-        assert "instance/server.key is not applied" in await run_cli(attic, "deploy", project)
+        assert "instance/server.key is not applied" in (await attic.run_colla("deploy", project)).output
         assert await fetch_front_page(attic, "diary") == digest
         assert has_private_bytes(cellar) and not has_private_bytes(friend)
         assert any(path.is_file() and APP.encode() in path.read_bytes() for path in friend.home.rglob("*"))

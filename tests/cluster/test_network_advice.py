@@ -41,7 +41,7 @@ async def internet(tmp_path: Path) -> AsyncIterator[HomeInternet]:
 
 async def read_output(home: Home, *words: str, typed: str = "") -> str:
     """Return all that a command prints, as one line."""
-    done = await home.colla(*words, typed=typed)
+    done = await home.node.run_colla(*words, stdin=typed, code=None)
     print(f"{home.name}$ colla", *words, f"\n{done.stdout}{done.stderr}")
     return " ".join((done.stdout + done.stderr).split())
 

@@ -286,7 +286,7 @@ async def _nodes_fetching(nodes: list[RealNode]) -> list[RealNode] | None:
 async def test_put_and_get_resume_after_a_crash(alone: list[RealNode], tmp_path: Path) -> None:
     anna, *_ = alone
     source = make_file(tmp_path / "large", 256)
-    command = [sys.executable, "-m", "colla", "object", "put", "--home", str(anna.home), str(source), "large"]
+    command = anna.build_command("object", "put", source, "large")
     client = await asyncio.create_subprocess_exec(*command)
 
     async def half() -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -40,13 +39,13 @@ def nightly(*row: str) -> object:
 
 
 class BackgroundProgram:
-    """A Python program that runs in a node's namespace, with its output captured in a file."""
+    """A `colla` command that runs in a node's namespace, with its output captured in a file."""
 
     def __init__(self, node: RealNode, stack: ExitStack, *words: str, typed: str = "") -> None:
         self._output = node.home.with_suffix(".output")
-        env = os.environ | {"COLLA_HOME": str(node.home), NODE_MARKER_ENV: str(node.home)}
+        env = os.environ | {NODE_MARKER_ENV: str(node.home)}
         with self._output.open("w") as output:
-            command = [*node.prefix, sys.executable, *words]
+            command = node.build_command(*words)
             self.process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=env
             )
@@ -84,6 +83,7 @@ class NatNetwork:
         outside = "100.64.0.7" if "shared" in words else self.network.addresses[f"home-{name}"]
         self.request_counters[name] = site.start_port_mapper(outside, *words.split())
         node = RealNode(self.base, name, [*prefix, "env", f"COLLA_PORT_MAPPING={switch}"])
+        node.home_in_environment = True
         node.directory = node.home / "circle"
         self.stack.callback(node.cut_power)
         return node
@@ -95,12 +95,9 @@ class NatNetwork:
         await a.up()
         return a
 
-    def colla(self, node: RealNode, *words: str, typed: str = "") -> BackgroundProgram:
-        return BackgroundProgram(node, self.stack, "-m", "colla", *words, typed=typed)
-
     def join(self, node: RealNode, invited: InviteResponse, *words: str) -> BackgroundProgram:
         names = ("--member", node.name, "--node-name", node.name, "--contribute", "nothing")
-        return self.colla(node, "join", *names, *words, typed=invited.join_token)
+        return BackgroundProgram(node, self.stack, "join", *names, *words, typed=invited.join_token)
 
 
 @pytest.fixture

@@ -61,12 +61,10 @@ async def internet(tmp_path: Path) -> AsyncIterator[SmallInternet]:
         yield made
 
 
-async def colla(internet: SmallInternet, command: str) -> str:
+async def follow_guide(internet: SmallInternet, command: str) -> str:
+    """Run a command line as the guide writes it, and return its standard output."""
     words = shlex.split(command.replace("./wiki", str(internet.directory.parent / "wiki")))
-    done = await internet.run_colla(internet.nodes["vps"], *words[1:])
-    print(f"$ {command.strip()}\n{done.stderr}{done.stdout}")
-    assert done.returncode == 0
-    return done.stdout
+    return (await internet.nodes["vps"].run_colla(*words[1:])).stdout
 
 
 def start_proxy(internet: SmallInternet, proxy: str) -> None:
@@ -96,16 +94,16 @@ async def test_a_token_works_behind_the_proxy_and_the_program_sees_the_visitor(
     internet: SmallInternet, proxy: str
 ) -> None:
     contribute, deploy, create_token, add_domain = read_blocks(PROXY_SECTION, "sh")
-    await colla(internet, contribute.replace("--behind-proxy", ""))
-    await colla(internet, deploy)
+    await follow_guide(internet, contribute.replace("--behind-proxy", ""))
+    await follow_guide(internet, deploy)
     start_proxy(internet, proxy)
     for url in (WIKI, f"https://login.{DOMAIN}"):
         await eventually(lambda url=url: responds(internet, url), f"the proxy serves {url}")
-    untrusted = json.loads(await colla(internet, f"{create_token} --json"))["password"]
+    untrusted = json.loads(await follow_guide(internet, f"{create_token} --json"))["password"]
     assert "No such service" in (await internet.fetch(WIKI, "-u", f"me:{untrusted}")).stdout
 
-    await colla(internet, contribute)
-    password = re.findall(rf"{WIKI}/\.colla/token#(\S+)", await colla(internet, create_token))[0]
+    await follow_guide(internet, contribute)
+    password = re.findall(rf"{WIKI}/\.colla/token#(\S+)", await follow_guide(internet, create_token))[0]
     lies = ("X-Forwarded-For: 10.0.0.1", "X-Forwarded-Proto: http", "Remote-User: anna", "Remote_User: anna")
     forged = [word for header in lies for word in ("-H", header)]
     for credential in (("-u", f"me:{password}"), ("-H", f"X-Colla-Access-Token: {password}")):
@@ -118,8 +116,8 @@ async def test_a_token_works_behind_the_proxy_and_the_program_sees_the_visitor(
     assert "was refused" in (await internet.fetch(WIKI, *credential, "--data-binary", smuggled)).stdout
     assert "Access token required" in (await internet.fetch(WIKI)).stdout
 
-    await colla(internet, add_domain)
-    assert f"https://login.{DOMAIN}/.colla/token#" in await colla(internet, create_token)
+    await follow_guide(internet, add_domain)
+    assert f"https://login.{DOMAIN}/.colla/token#" in await follow_guide(internet, create_token)
     jar = (
         "-L",
         "-H",
@@ -129,7 +127,7 @@ async def test_a_token_works_behind_the_proxy_and_the_program_sees_the_visitor(
     form = ("-H", f"Origin: https://login.{DOMAIN}", "--data", f"password={password}&confirmed=yes")
     assert "For grandma" in (await internet.fetch(f"https://login.{DOMAIN}/.colla/token", *jar, *form)).stdout
     assert json.loads((await internet.fetch(WIKI, *jar)).stdout)["Remote-User"] == ["grandma.anna"]
-    await colla(internet, "colla status")
+    await follow_guide(internet, "colla status")
 
 
 async def connect_wireguard(internet: SmallInternet, addresses: dict[str, str]) -> None:
@@ -154,14 +152,14 @@ async def connect_wireguard(internet: SmallInternet, addresses: dict[str, str]) 
 async def test_a_token_works_in_a_vpn_only_at_the_named_address(internet: SmallInternet) -> None:
     contribute, create_token = read_blocks(VPN_SECTION, "sh")
     address = contribute.split()[-1]
-    await colla(internet, "colla deploy ./wiki")
-    await colla(internet, "colla node contribute --gateway 0.0.0.0:8642")
+    await follow_guide(internet, "colla deploy ./wiki")
+    await follow_guide(internet, "colla node contribute --gateway 0.0.0.0:8642")
     await connect_wireguard(internet, {"vps": address, "visitor": "100.64.0.2"})
     await eventually(lambda: responds(internet, f"http://{address}:8642"), "the VPN is up")
     assert "public services" in (await internet.fetch(f"http://{address}:8642/.colla/token")).stdout
 
-    await colla(internet, contribute)
-    created = json.loads(await colla(internet, f"{create_token} --json"))
+    await follow_guide(internet, contribute)
+    created = json.loads(await follow_guide(internet, f"{create_token} --json"))
     assert created["link"].startswith(f"http://{address}:8642/")
     seen = json.loads(
         (await internet.fetch(created["addresses"]["wiki"], "-u", f"me:{created['password']}")).stdout
@@ -169,5 +167,5 @@ async def test_a_token_works_in_a_vpn_only_at_the_named_address(internet: SmallI
     assert (seen["X-Forwarded-For"], seen["Remote-User"]) == (["100.64.0.2"], ["anna"])
     assert "Access token password" in (await internet.fetch(created["link"])).stdout
 
-    await colla(internet, "colla node contribute --vpn-address none")
+    await follow_guide(internet, "colla node contribute --vpn-address none")
     assert not await responds(internet, created["addresses"]["wiki"])

@@ -71,19 +71,14 @@ async def internet(tmp_path: Path) -> AsyncIterator[SmallInternet]:
         await made.add_node("attic", replace(GATEWAY, disk_bytes=0, environments=()))
         made.set_records(f"*.{DOMAIN}. A {made.addresses['attic']}")
         await eventually(lambda: knows_gateway(made), "the administrator knows the gateway")
-        await run(made, "domain", "add", DOMAIN, "--acme-directory", made.acme_url, "--no-wait")
+        await made.nodes["loft"].run_colla(
+            "domain", "add", DOMAIN, "--acme-directory", made.acme_url, "--no-wait"
+        )
         yield made
 
 
 async def knows_gateway(internet: SmallInternet) -> bool:
     return any(node.https for node in await internet.nodes["loft"].ask(lambda client: client.list_nodes()))
-
-
-async def run(internet: SmallInternet, *words: str, on: str = "loft", code: int = 0) -> str:
-    done = await internet.run_colla(internet.nodes[on], *words)
-    print(output := done.stdout + done.stderr)
-    assert done.returncode == code, output
-    return " ".join(output.split())
 
 
 async def test_udp_port_opens_only_with_every_consent_and_closes_again(internet, tmp_path) -> None:
@@ -96,15 +91,15 @@ async def test_udp_port_opens_only_with_every_consent_and_closes_again(internet,
         done = await internet.run("visitor", sys.executable, "-c", UDP_CLIENT, f"game.{DOMAIN}")
         return done.stdout.strip() == "PING"
 
-    await run(internet, *deploy, "--expose", "7000/udp")
-    assert "--public-port" in await run(internet, *publish, code=1)
-    await run(internet, *deploy, "--public-port", "7000/udp")
-    assert "colla node contribute --public-ports" in await run(internet, *publish)
+    await internet.nodes["loft"].run_colla(*deploy, "--expose", "7000/udp")
+    assert "--public-port" in (await internet.nodes["loft"].run_colla(*publish, code=1)).text
+    await internet.nodes["loft"].run_colla(*deploy, "--public-port", "7000/udp")
+    assert "colla node contribute --public-ports" in (await internet.nodes["loft"].run_colla(*publish)).text
     assert not await echoes()
-    await run(internet, "node", "contribute", "--public-ports", on="attic")
+    await internet.nodes["attic"].run_colla("node", "contribute", "--public-ports")
     await eventually(echoes, "the program answers a visitor")
-    assert "27015/udp (game)" in await run(internet, "domain", "ls")
-    await run(internet, "domain", "unbind", f"{DOMAIN}:27015/udp")
+    assert "27015/udp (game)" in (await internet.nodes["loft"].run_colla("domain", "ls")).text
+    await internet.nodes["loft"].run_colla("domain", "unbind", f"{DOMAIN}:27015/udp")
 
     async def is_closed() -> bool:
         return not await echoes()
@@ -120,11 +115,11 @@ async def test_gitea_accepts_git_push_over_ssh_before_and_after_a_failover(inter
     (directory / "start.sh").write_text(GITEA_START)
     (directory / "colla.toml").write_text("healthcheck.start_period_s = 300\n")
     options = ("--command", "sh start.sh", "--volume", "/data", "--consistency", "consistent", "--public")
-    await run(
-        internet, "deploy", str(directory), *options, "--domain", f"git.{DOMAIN}", "--public-port", "2222"
+    await internet.nodes["loft"].run_colla(
+        "deploy", str(directory), *options, "--domain", f"git.{DOMAIN}", "--public-port", "2222"
     )
-    await run(internet, "node", "contribute", "--public-ports", on="attic")
-    await run(internet, "domain", "bind", f"{DOMAIN}:22", "git", "--no-wait")
+    await internet.nodes["attic"].run_colla("node", "contribute", "--public-ports")
+    await internet.nodes["loft"].run_colla("domain", "bind", f"{DOMAIN}:22", "git", "--no-wait")
 
     async def succeeds(script: str) -> bool:
         # A changed host key is refused, so the second push also shows that the key has survived.

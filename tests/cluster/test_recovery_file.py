@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import os
 import stat
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from finding_texts import join_findings
-from real_nodes import NODE_MARKER_ENV, RealNode, deploy, get_replica_locations, make_group
+from real_nodes import FAILURE, RealNode, deploy, get_replica_locations, make_group
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
@@ -20,18 +16,6 @@ from colla.api.invites import InviteRequest
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
 ADVICE = "colla group recovery export"
-
-
-async def colla(node: RealNode, *words: str, stdin: str = "", succeeds: bool = True) -> str:
-    """Run a command, and return its output with whitespace collapsed."""
-    command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
-    env = os.environ | {NODE_MARKER_ENV: str(node.home)}
-    done = await asyncio.to_thread(
-        subprocess.run, command, input=stdin, env=env, capture_output=True, text=True
-    )
-    print(f"$ colla {' '.join(words)}\n{done.stdout}{done.stderr}")
-    assert (done.returncode == 0) == succeeds, done.stderr
-    return " ".join((done.stdout + done.stderr).split())
 
 
 async def is_warning(node: RealNode, expected: bool) -> bool:
@@ -44,6 +28,7 @@ async def is_warning(node: RealNode, expected: bool) -> bool:
 async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
     anna, ben, cleo = nodes = await make_group(tmp_path, "hashing", 3)
     laptop = RealNode(tmp_path, "laptop")
+    laptop.marks_commands = True
     laptop.directory = laptop.home / "circle"
     revoked = tmp_path / "revoked.recovery"
     file = tmp_path / "circle.recovery"
@@ -53,36 +38,38 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
         (site / "index.html").write_text("hello")
         await deploy(anna, site, "site", 1)
         await eventually(lambda: get_replica_locations(anna, "site"))
-        assert ADVICE in await colla(anna, "status")
+        assert ADVICE in (await anna.run_colla("status")).text
         assert await is_warning(ben, True)
         # This is all that an export has done if it is killed before it writes the file.
         await anna.ask(lambda client: client.create_invite(InviteRequest(recovery=True)))
         assert await is_warning(anna, True)
 
-        await colla(anna, "group", "recovery", "export", str(revoked))
+        await anna.run_colla("group", "recovery", "export", str(revoked))
         assert await is_warning(anna, False)
         await anna.ask(lambda client: client.revoke_invite(json.loads(revoked.read_text())["id"]))
         assert await is_warning(anna, True)
         before = revoked.read_bytes()
-        assert "already exists" in await colla(
-            anna, "group", "recovery", "export", str(revoked), succeeds=False
+        assert (
+            "already exists"
+            in (await anna.run_colla("group", "recovery", "export", str(revoked), code=FAILURE)).text
         )
         assert revoked.read_bytes() == before
         assert await is_warning(anna, True)
-        await colla(anna, "group", "recovery", "export", str(file))
+        await anna.run_colla("group", "recovery", "export", str(file))
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
         for node in nodes:
             await eventually(lambda node=node: is_warning(node, False))
 
         anna.cut_power()
-        assert "refused" in await colla(laptop, *restore, str(revoked), succeeds=False)
+        assert "refused" in (await laptop.run_colla(*restore, str(revoked), code=FAILURE)).text
         invite = await cleo.ask(lambda client: client.create_invite(InviteRequest()))
-        assert "member: anna" in await colla(
-            laptop, *restore, str(file), "--with-invite", stdin=invite.join_token
+        assert (
+            "member: anna"
+            in (await laptop.run_colla(*restore, str(file), "--with-invite", stdin=invite.join_token)).text
         )
-        await colla(laptop, "node", "rm", anna.name, "--yes")
+        await laptop.run_colla("node", "rm", anna.name, "--yes")
         await eventually(lambda: is_warning(ben, True), "the file is void without the node that wrote it")
-        await colla(laptop, "member", "role", "member-of-home2", "administrator")
+        await laptop.run_colla("member", "role", "member-of-home2", "administrator")
 
         async def has_accepted(node: RealNode) -> bool:
             members = await node.ask(lambda client: client.list_members())

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -23,17 +21,6 @@ async def node(tmp_path: Path) -> AsyncIterator[RealNode]:
     started.cut_power()
 
 
-async def run_cli(node: RealNode, *words: str | Path) -> str:
-    command = [sys.executable, "-m", "colla", *map(str, words), "--home", str(node.home)]
-    process = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    output = (await process.communicate())[0].decode()
-    print("$ colla", *words, f"\n{output}")
-    assert process.returncode == 0, output
-    return output
-
-
 async def get_service(node: RealNode, name: str) -> ServiceInfo:
     return await node.ask(lambda client: client.get_service(name))
 
@@ -41,16 +28,18 @@ async def get_service(node: RealNode, name: str) -> ServiceInfo:
 async def test_options_survive_a_redeploy_and_return_with_a_rollback(node: RealNode, tmp_path: Path) -> None:
     (site := tmp_path / "books").mkdir()
     (site / "index.html").write_text("one")
-    await run_cli(node, "deploy", site, "--public", "--domain", "books.example.org", "--replicas", "1")
+    await node.run_colla("deploy", site, "--public", "--domain", "books.example.org", "--replicas", "1")
     first = await get_service(node, "books")
     (site / "index.html").touch()
-    output = await run_cli(node, "deploy", site)
+    output = (await node.run_colla("deploy", site, merge=True)).output
     assert await get_service(node, "books") == first
     assert "unchanged" in output and "domain, public, replicas" in output
 
-    output = await run_cli(node, "deploy", site, "--unset", "domain", "--replicas", "2", "--no-wait")
+    output = (
+        await node.run_colla("deploy", site, "--unset", "domain", "--replicas", "2", "--no-wait", merge=True)
+    ).output
     assert "domain: books.example.org -> none" in output and "replicas: 1 -> 2" in output
-    await run_cli(node, "rollback", "books")
+    await node.run_colla("rollback", "books")
     restored = await get_service(node, "books")
     assert (restored.specification, restored.desired_replicas) == (first.specification, 1)
 
@@ -65,14 +54,16 @@ async def test_program_keeps_its_options_and_hides_its_secrets(node: RealNode, t
     (app / "index.html").write_text("Without the command, this directory would be a static site.")
     (secrets := tmp_path / "secrets").write_text("TOKEN=first-value\n")
     options = ("--command", "python3 -m http.server $PORT", "--env", "MODE=live", "--volume", "/data")
-    await run_cli(node, "deploy", app, *options, "--secrets", secrets, "--inactive")
+    await node.run_colla("deploy", app, *options, "--secrets", secrets, "--inactive")
     first = await get_service(node, "app")
     assert (first.version, first.active) == (2, False), "the secret is set"
-    assert "unchanged" in await run_cli(node, "deploy", app, "--secrets", secrets, "--inactive")
+    assert "unchanged" in (await node.run_colla("deploy", app, "--secrets", secrets, "--inactive")).output
     assert await get_service(node, "app") == first
 
     secrets.write_text("TOKEN=second-value\n")
-    output = await run_cli(node, "deploy", app, "--secrets", secrets, "--replicas", "2", "--inactive")
+    output = (
+        await node.run_colla("deploy", app, "--secrets", secrets, "--replicas", "2", "--inactive", merge=True)
+    ).output
     assert "secret.TOKEN: set" in output and "-value" not in output and "volume.replicas: 3 -> 2" in output
 
 
@@ -82,7 +73,7 @@ async def test_domain_is_refused_until_it_is_released(node: RealNode, tmp_path: 
     await deploy(node, site, "first", 1, domains=("Bücher.example.",))
     with pytest.raises(CollaError, match="belongs to the service first") as refused:
         await deploy(node, site, "second", 1, domains=("xn--bcher-kva.example",))
-    await run_cli(node, *refused.value.hint.split("`")[1].split()[1:])
+    await node.run_colla(*refused.value.hint.split("`")[1].split()[1:])
     await deploy(node, site, "second", 1, domains=("bücher.example",))
     status = await node.ask(lambda client: client.get_status())
     assert [service.specification.domains for service in status.services] == [(), ("xn--bcher-kva.example",)]

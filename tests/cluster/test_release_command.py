@@ -7,7 +7,6 @@ import itertools
 import json
 import os
 import shutil
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,7 @@ import oci
 import pytest
 from dashboard_browser import needs_browser, open_dashboard
 from msgspec.structs import replace
-from real_nodes import RealNode, fetch_front_page, get_replica_locations, make_group
+from real_nodes import CommandResult, RealNode, fetch_front_page, get_replica_locations, make_group
 from waiting import eventually
 
 from colla.api.services import DeployRequest
@@ -102,19 +101,7 @@ async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         node.cut_power()
 
 
-async def colla(node: RealNode, *words: object, text: str = "") -> tuple[int, str]:
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "colla", *map(str, words), "--home", str(node.home)),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-    )
-    output = (await process.communicate(text.encode()))[0].decode()
-    print(f"$ colla {words}\n{output}")
-    return await process.wait(), " ".join(output.split())
-
-
-async def deploy(node: RealNode, name: str, code: str, fault: str, *words: str) -> tuple[int, str]:
+async def deploy(node: RealNode, name: str, code: str, fault: str, *words: str) -> CommandResult:
     directory = node.home.parent / name
     directory.mkdir(exist_ok=True)
     files = {
@@ -126,7 +113,7 @@ async def deploy(node: RealNode, name: str, code: str, fault: str, *words: str) 
     }
     for file, text in files.items():
         (directory / file).write_text(text)
-    return await colla(node, "deploy", directory, *words)
+    return await node.run_colla("deploy", directory, *words, code=None, merge=True)
 
 
 async def read_page(node: RealNode, name: str, code: str) -> dict[str, Any]:
@@ -187,24 +174,28 @@ async def wait_for_migration(asked: RealNode, nodes: list[RealNode], attempt: in
 
 async def test_failed_release_restores_version_and_data_together(nodes: list[RealNode]) -> None:
     owner = nodes[0]
-    code, output = await deploy(owner, "notes", "a", "command", "--volume", "/data")
-    assert code and "has no earlier version" in output
-    await colla(owner, "secret", "set", "notes", "PASSWORD", text="hunter2")
-    code, output = await deploy(owner, "notes", "a", "")
-    assert code == 0 and "[release] migrating to a with hunter2" in output
-    assert "[release] migrating to a" in (await colla(owner, "logs", "notes"))[1]
+    done = await deploy(owner, "notes", "a", "command", "--volume", "/data")
+    assert done.returncode and "has no earlier version" in done.text
+    await owner.run_colla("secret", "set", "notes", "PASSWORD", stdin="hunter2", code=None)
+    done = await deploy(owner, "notes", "a", "")
+    assert done.returncode == 0 and "[release] migrating to a with hunter2" in done.text
+    assert "[release] migrating to a" in (await owner.run_colla("logs", "notes", code=None, merge=True)).text
     writer = NoteWriter((await owner.ask(lambda client: client.get_node())).gateway)
     writing = asyncio.create_task(writer.run())
     try:
-        assert (await colla(owner, "restart", "notes"))[0] == 0
+        await owner.run_colla("restart", "notes")
         await writer.check(owner, "a", "a")
 
-        code, output = await deploy(owner, "notes", "b", "command")
-        assert code and "[release] no such column" in output and "exited with code 1" in output
-        assert "is serving on" in output and await get_replica_locations(owner, "notes")
+        done = await deploy(owner, "notes", "b", "command")
+        assert (
+            done.returncode and "[release] no such column" in done.text and "exited with code 1" in done.text
+        )
+        assert "is serving on" in done.text and await get_replica_locations(owner, "notes")
         await writer.check(owner, "a", "a")
-        code, output = await deploy(owner, "notes", "c", "start")
-        assert code and "did not pass its health check" in output and "cannot start" in output
+        done = await deploy(owner, "notes", "c", "start")
+        assert (
+            done.returncode and "did not pass its health check" in done.text and "cannot start" in done.text
+        )
         await writer.check(owner, "a", "a")
 
         # As `colla app upgrade` does, ask for the same rule without a release command.
@@ -216,28 +207,32 @@ async def test_failed_release_restores_version_and_data_together(nodes: list[Rea
                 await wait_for_release(client, change)
         await writer.check(owner, "a", "a")
 
-        assert (await deploy(owner, "notes", "e", ""))[0] == 0
+        assert (await deploy(owner, "notes", "e", "")).returncode == 0
         await writer.check(owner, "e", "ae")
     finally:
         writing.cancel()
     old_notes = [page for page in writer.pages if page["code"] == "a"][-1]["notes"]
-    assert (await colla(owner, "rollback", "notes", "--with-volume", "--yes"))[0] == 0
+    await owner.run_colla("rollback", "notes", "--with-volume", "--yes")
     page = await read_page(owner, "notes", "a")
     assert page["steps"] == ["begin a", "end a"] and set(old_notes) <= set(page["notes"])
 
     # Without a volume, the old replicas keep serving.
-    assert (await deploy(owner, "site", "a", "", "--replicas", "3"))[0] == 0
+    assert (await deploy(owner, "site", "a", "", "--replicas", "3")).returncode == 0
     replicas = await get_replica_locations(owner, "site")
-    code, output = await deploy(owner, "site", "b", "command")
-    assert code and "[release] no such column" in output and "Version 1 stays in effect" in output
+    done = await deploy(owner, "site", "b", "command")
+    assert (
+        done.returncode
+        and "[release] no such column" in done.text
+        and "Version 1 stays in effect" in done.text
+    )
     await read_page(owner, "site", "a")
     assert await get_replica_locations(owner, "site") == replicas
-    code, output = await deploy(owner, "site", "c", "")
-    assert code == 0 and output.count("migrating to c") == 1
+    done = await deploy(owner, "site", "c", "")
+    assert done.returncode == 0 and done.text.count("migrating to c") == 1
     await read_page(owner, "site", "c")
-    assert (await deploy(owner, "site", "d", "command"))[0]
-    assert "site: version 4 was not released" in (await colla(owner, "events"))[1]
-    assert "to version 1." in (await colla(owner, "rollback", "site"))[1]
+    assert (await deploy(owner, "site", "d", "command")).returncode
+    assert "site: version 4 was not released" in (await owner.run_colla("events", code=None, merge=True)).text
+    assert "to version 1." in (await owner.run_colla("rollback", "site", code=None, merge=True)).text
     await read_page(owner, "site", "a")
 
 
@@ -251,24 +246,28 @@ async def test_worker_that_exits_at_once_fails_its_release(tmp_path: Path) -> No
     step += "    print('steps', file.read(), flush=True)\n"
     try:
         (project / "work.py").write_text(step.format("a") + "time.sleep(900)")
-        assert (await colla(node, "deploy", project, "--volume", "/data"))[0] == 0
+        await node.run_colla("deploy", project, "--volume", "/data")
         (project / "work.py").write_text(step.format("b") + "time.sleep(1)\nsys.exit('no such table')")
-        code, output = await colla(node, "deploy", project)
-        assert code and "did not pass its health check" in output and "no such table" in output
+        done = await node.run_colla("deploy", project, code=None, merge=True)
+        assert (
+            done.returncode and "did not pass its health check" in done.text and "no such table" in done.text
+        )
 
         async def is_restored() -> bool:
-            return "steps aa" in (await colla(node, "logs", "queue"))[1]
+            return "steps aa" in (await node.run_colla("logs", "queue", code=None, merge=True)).text
 
         await eventually(is_restored, "the old worker runs with the old data", 120)
-        code, output = await colla(node, "rollback", "queue", "--with-volume", "--yes")
-        assert code and "already in effect" in output
+        done = await node.run_colla("rollback", "queue", "--with-volume", "--yes", code=None, merge=True)
+        assert done.returncode and "already in effect" in done.text
     finally:
         node.cut_power()
 
 
 async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: list[RealNode]) -> None:
     owner = nodes[0]
-    assert (await deploy(owner, "notes", "a", "", "--volume", "/data", "--consistency", "consistent"))[0] == 0
+    assert (
+        await deploy(owner, "notes", "a", "", "--volume", "/data", "--consistency", "consistent")
+    ).returncode == 0
     (name,) = await get_replica_locations(owner, "notes")
     other = next(node for node in nodes[1:] if node.name != name)
 
@@ -281,11 +280,11 @@ async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: li
     writing = asyncio.create_task(writer.run())
     try:
         await writer.check(other, "a", "a")
-        assert (await deploy(owner, "notes", "b", "wait", "--no-wait"))[0] == 0
+        assert (await deploy(owner, "notes", "b", "wait", "--no-wait")).returncode == 0
         primary = await wait_for_migration(owner, nodes, 1)
         responses = len(writer.pages)
-        code, output = await deploy(owner, "notes", "c", "")
-        assert code and "is still running on" in output
+        done = await deploy(owner, "notes", "c", "")
+        assert done.returncode and "is still running on" in done.text
 
         # Only the daemon dies, so the release command outlives it.
         assert primary.process is not None
@@ -320,8 +319,12 @@ async def test_commit_outranks_a_cancellation_if_the_primary_dies_before_its_rep
     nodes: list[RealNode],
 ) -> None:
     owner = nodes[0]
-    await colla(owner, "node", "contribute", "--environments", "static")  # It only votes, and so survives.
-    assert (await deploy(owner, "notes", "a", "", "--volume", "/data", "--consistency", "consistent"))[0] == 0
+    await owner.run_colla(
+        "node", "contribute", "--environments", "static", code=None
+    )  # It only votes, and so survives.
+    assert (
+        await deploy(owner, "notes", "a", "", "--volume", "/data", "--consistency", "consistent")
+    ).returncode == 0
 
     async def can_fail_over() -> bool:
         volume = await owner.ask(lambda client: client.get_volume("notes"))
@@ -335,7 +338,7 @@ async def test_commit_outranks_a_cancellation_if_the_primary_dies_before_its_rep
         await writer.check(owner, "a", "a")
         for node in nodes:
             (node.home / "hold").touch()
-        assert (await deploy(owner, "notes", "b", "", "--no-wait"))[0] == 0
+        assert (await deploy(owner, "notes", "b", "", "--no-wait")).returncode == 0
         (primary,) = await eventually(
             lambda: [node for node in nodes if (node.home / "held").exists()], "the trial is committed", 180
         )
@@ -352,9 +355,9 @@ async def test_commit_outranks_a_cancellation_if_the_primary_dies_before_its_rep
 async def test_dashboard_shows_and_cancels_a_release(tmp_path: Path) -> None:
     (node,) = await make_group(tmp_path, "hashing", 1, ("process",))
     try:
-        assert (await deploy(node, "site", "a", ""))[0] == 0
+        assert (await deploy(node, "site", "a", "")).returncode == 0
         replicas = await get_replica_locations(node, "site")
-        assert (await deploy(node, "site", "b", "hang", "--no-wait"))[0] == 0
+        assert (await deploy(node, "site", "b", "hang", "--no-wait")).returncode == 0
         async with open_dashboard(node, "service/site/release") as browser:
             await browser.wait_for_text("[release] migrating to b")
             await browser.check_accessibility("release")
@@ -368,7 +371,10 @@ async def test_dashboard_shows_and_cancels_a_release(tmp_path: Path) -> None:
             )
 
         await eventually(lambda: not has_command(), "the command has stopped")
-        assert "anna canceled the release" in (await colla(node, "inspect", "site"))[1]
+        assert (
+            "anna canceled the release"
+            in (await node.run_colla("inspect", "site", code=None, merge=True)).text
+        )
         assert await get_replica_locations(node, "site") == replicas, "even a single node keeps its replica"
     finally:
         node.cut_power()

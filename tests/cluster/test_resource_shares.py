@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
 import sys
@@ -127,14 +126,6 @@ async def program(node: RealNode, name: str, content: str = "") -> str:
     return await eventually(try_request, "the program answers")
 
 
-async def colla(node: RealNode, *words: str) -> str:
-    command = (sys.executable, "-m", "colla", *words, "--home", str(node.home))
-    process = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    return (await process.communicate())[0].decode()
-
-
 async def wait_for_placement(node: RealNode, name: str, refusal: str) -> str:
     """Wait until the service runs or is refused for this reason, and return "runs" or "refused"."""
 
@@ -185,7 +176,7 @@ async def test_program_is_charged_to_its_services_quota(group: QuotaGroup) -> No
 
 async def test_member_and_invitees_have_one_share_and_are_removed_together(group: QuotaGroup) -> None:
     anna = await group.add("anna", replace(everything(), disk_bytes=1_000_000))
-    await colla(anna, "node", "contribute", "--share", "25")
+    await anna.run_colla("node", "contribute", "--share", "25", code=None, prefix=())
     otto = await group.add("otto", NO_CONTRIBUTION, anna)
     twin = await group.add("twin", NO_CONTRIBUTION, otto)
     taken = []
@@ -198,7 +189,12 @@ async def test_member_and_invitees_have_one_share_and_are_removed_together(group
     assert taken == ["runs", "stored", "refused", "no_capacity"]
     assert await group.put_object(anna, "anna", os.urandom(400_000)) == "stored"
 
-    assert "twin" in await colla(anna, "member", "rm", "otto", "--with-invited", "--yes")
+    assert (
+        "twin"
+        in (
+            await anna.run_colla("member", "rm", "otto", "--with-invited", "--yes", code=None, prefix=())
+        ).output
+    )
     assert [member.name for member in await anna.ask(lambda client: client.list_members())] == ["anna"]
 
 
@@ -210,7 +206,10 @@ async def test_reused_member_name_inherits_no_permissions(group: QuotaGroup) -> 
     await deploy(otto, group.app, "site", 1)
     assert await wait_for_placement(otto, "site", "this member's services") == "refused"
 
-    assert "anna" in await colla(anna, "node", "contribute", "--allow-member", "anna")
+    assert (
+        "anna"
+        in (await anna.run_colla("node", "contribute", "--allow-member", "anna", code=None, prefix=())).output
+    )
     meant = (await otto.ask(lambda client: client.get_node())).member
     assert read_settings(anna.directory).contribution.allowed_members == (meant,)
     with pytest.raises(CollaError, match="no member named 'nobody'"):

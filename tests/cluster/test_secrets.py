@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -42,13 +39,6 @@ async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
         node.cut_power()
 
 
-def colla(node: RealNode, *words: str, stdin_text: str) -> None:
-    """Run the CLI as a subprocess with this text on its standard input."""
-    command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
-    done = subprocess.run(command, input=stdin_text, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 def find_leaks(nodes: list[RealNode]) -> list[str]:
     """Return the files and command lines that contain a secret value."""
     values = [value.encode() for value in (FIRST, SECOND)]
@@ -72,9 +62,7 @@ async def test_a_secret_reaches_the_program_and_no_disk(tmp_path: Path, group: l
     with pytest.raises(CollaError, match="another member"):
         await others[0].ask(lambda client: client.set_secrets("shop", {"PASSWORD": "mine"}))
 
-    await asyncio.to_thread(
-        colla, owner, "secret", "set", "shop", "PASSWORD", "--no-wait", stdin_text=FIRST + "\n"
-    )
+    await owner.run_colla("secret", "set", "shop", "PASSWORD", "--no-wait", stdin=FIRST + "\n")
     await eventually(lambda: answers(group, f"live {FIRST}"), "it runs with its secret")
     await owner.ask(lambda client: client.set_secrets("shop", {"PASSWORD": SECOND}))
     await eventually(lambda: answers(group, f"live {SECOND}"), "the change is everywhere")

@@ -9,7 +9,6 @@ import asyncio
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -36,8 +35,7 @@ sed -i /phpseclib.bootstrap/d vendor/composer/autoload_static.php
 async def deploy_to_cluster(directory: Path, *words: str) -> AsyncIterator[tuple[WikiCluster, RealNode]]:
     async with wiki_cluster(directory.parent, 3) as cluster:
         at = cluster.running_nodes[0]
-        command = [sys.executable, "-m", "colla", "deploy", directory, *words, "--home", at.home]
-        await asyncio.to_thread(subprocess.run, command, check=True, stdin=subprocess.DEVNULL)
+        await at.run_colla("deploy", directory, *words, prefix=())
         yield cluster, at
 
 

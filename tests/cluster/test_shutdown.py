@@ -80,9 +80,8 @@ async def test_down_ends_hung_processes_and_reports_progress(
         await eventually(lambda: fetch_front_page(node, "deaf"))
         processes = node.find_processes()
         next(process for process in processes if hung in process.cmdline()).suspend()
-        command = [sys.executable, "-m", "colla", "down", "--home", str(node.home)]
-        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-        assert done.returncode == 0 and expected_message in done.stderr, done.stderr
+        done = await node.run_colla("down")
+        assert expected_message in done.stderr, done.stderr
         await eventually(
             lambda: not any(ProcessIdentity.of(process.pid) for process in processes), "nothing is left"
         )

@@ -62,16 +62,13 @@ class OnlineClub:
         self.nodes = internet.nodes
         self.admin: RealNode = internet.nodes[GATEWAYS[0]]
 
-    async def colla(self, *words: str) -> str:
-        done = await self.internet.run_colla(self.admin, *words)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout + done.stderr
-
     async def publish(self, directory: Path, name: str, *options: str) -> None:
         """Deploy a stateful service, and wait until it can fail over and both gateways have certificates."""
         host = f"{name}.{DOMAIN}"
         volume = ("--volume", "/data", "--consistency", "consistent")
-        print(await self.colla("deploy", str(directory), "--name", name, "--domain", host, *volume, *options))
+        await self.admin.run_colla(
+            "deploy", str(directory), "--name", name, "--domain", host, *volume, *options
+        )
         for gateway in GATEWAYS:
             for url in (LOGIN, f"https://{host}"):
 
@@ -89,7 +86,7 @@ class OnlineClub:
         return status.primary if is_safe else ""
 
     async def create_link(self, *words: str) -> str:
-        output = await self.colla("token", "create", *words)
+        output = (await self.admin.run_colla("token", "create", *words)).output
         print(output)
         return next(word for word in output.split() if word.startswith(f"{LOGIN}/.colla/token#"))
 
@@ -104,7 +101,7 @@ async def club(tmp_path: Path) -> AsyncIterator[OnlineClub]:
         internet.set_records(*(f"*.{DOMAIN}. A {internet.addresses[name]}" for name in GATEWAYS))
         made = OnlineClub(internet)
         gateways = [word for name in GATEWAYS for word in ("--gateway", name)]
-        await made.colla(
+        await made.admin.run_colla(
             "domain", "add", DOMAIN, "--acme-directory", internet.acme_url, "--no-wait", *gateways
         )
         yield made
@@ -173,7 +170,7 @@ async def test_a_phone_stays_signed_in_when_its_gateway_and_the_primary_die(
         # A service's page that sends the phone to another token's link must not switch it unasked.
         await phone.evaluate("link => { location = link }", await club.create_link("mallory"))
         await phone.get_by_text("Sign in as mallory?").wait_for()
-        await club.colla("token", "revoke", "grandma")
+        await club.admin.run_colla("token", "revoke", "grandma")
         await phone.goto(url)
         await phone.get_by_text("expired or been revoked").wait_for()
 

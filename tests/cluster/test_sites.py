@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-import sys
 import time
 from pathlib import Path
-from subprocess import PIPE, STDOUT
 
 import pytest
 from namespaces import INTERNET, Network
@@ -34,14 +31,6 @@ def connect_in_home(cluster: WikiCluster, name: str) -> list[str]:
     if home not in network.sites:
         network.add_nat_site(home).start_port_mapper(network.addresses[home], "PCP")
     return [*network.sites[home].add(name), "env", "COLLA_PORT_MAPPING=on"]
-
-
-async def run_colla(node: RealNode, *words: str) -> str:
-    """Run a command on the node, print its output, and return it with all white space collapsed."""
-    command = (sys.executable, "-m", "colla", *words, "--home", str(node.home))
-    process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT)
-    print(output := (await process.communicate())[0].decode())
-    return " ".join(output.split())
 
 
 async def add_node(cluster: WikiCluster, member: str) -> None:
@@ -81,16 +70,22 @@ async def test_group_that_began_in_one_home_spreads_and_survives_the_loss_of_eac
         await cluster.wait_for_primary(3)
         await add_node(cluster, "ben")
         await add_node(cluster, "carla")
-        assert "wiki would stop if the site anna failed" in await run_colla(first, "why", "wiki")
+        assert (
+            "wiki would stop if the site anna failed"
+            in (await first.run_colla("why", "wiki", code=None, prefix=())).text
+        )
         async with cluster.background_writes([first], 0.2):
             await wait_until_any_home_may_fail(first)
 
         async def is_explained() -> bool:
-            return "It also survives the loss of any one site." in await run_colla(first, "why", "wiki", "-v")
+            return (
+                "It also survives the loss of any one site."
+                in (await first.run_colla("why", "wiki", "-v", code=None, prefix=())).text
+            )
 
         # Each report asks the nodes anew, and says "may stop" if one is too busy to respond in time.
         await eventually(is_explained, "`why` says that the wiki survives")
-        assert "ben can then read the data" in await run_colla(first, "events")
+        assert "ben can then read the data" in (await first.run_colla("events", code=None, prefix=())).text
 
         for home in ("anna", "ben", "carla"):
             others = [node for node in cluster.nodes if HOMES[node.name] != home]
@@ -108,8 +103,14 @@ async def test_group_that_began_in_one_home_spreads_and_survives_the_loss_of_eac
             await wait_until_any_home_may_fail(first)
         assert not await cluster.find_lost_notes(first)
 
-        await run_colla(cluster.nodes[1], "node", "contribute", "--label", "site=attic")
-        assert "appears to share a LAN with" in await run_colla(cluster.nodes[1], "doctor")
-        await run_colla(cluster.nodes[1], "node", "contribute", "--label", "site=")
-        assert "This node is at the site anna." in await run_colla(cluster.nodes[1], "doctor", "-v")
-        await run_colla(first, "node", "ls")
+        await cluster.nodes[1].run_colla("node", "contribute", "--label", "site=attic", code=None, prefix=())
+        assert (
+            "appears to share a LAN with"
+            in (await cluster.nodes[1].run_colla("doctor", code=None, prefix=())).text
+        )
+        await cluster.nodes[1].run_colla("node", "contribute", "--label", "site=", code=None, prefix=())
+        assert (
+            "This node is at the site anna."
+            in (await cluster.nodes[1].run_colla("doctor", "-v", code=None, prefix=())).text
+        )
+        await first.run_colla("node", "ls", code=None, prefix=())

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -45,11 +43,6 @@ async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
         node.cut_power()
 
 
-async def deploy(node: RealNode, directory: Path, *words: str) -> None:
-    command = [sys.executable, "-m", "colla", "deploy", str(directory), *words, "--home", str(node.home)]
-    await asyncio.to_thread(subprocess.run, command, check=True)
-
-
 async def ask(node: RealNode, method: str, path: str = "/") -> tuple[int, str]:
     url = f"http://{(await node.ask(lambda client: client.get_node())).gateway}{path}"
     async with aiohttp.request(method, url, headers={"Host": "slow.localhost"}) as answer:
@@ -60,8 +53,8 @@ async def test_requests_wait_for_a_live_replica_only(group: list[RealNode], tmp_
     (project := tmp_path / "slow").mkdir()
     (project / "app.py").write_text(PROGRAM)
     (project / "colla.toml").write_text('command = "python3 app.py"\nhealthcheck.start_period_s = 300')
-    await deploy(group[0], project, "--request-timeout", "10m")
-    await deploy(group[0], project)
+    await group[0].run_colla("deploy", project, "--request-timeout", "10m")
+    await group[0].run_colla("deploy", project)
     service = await group[0].ask(lambda client: client.get_service("slow"))
     assert service.specification.request_timeout_s == 600
     ((name, replica),) = (await get_replica_locations(group[0], "slow")).items()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
 from pathlib import Path
 
 import pytest
@@ -65,9 +64,7 @@ async def test_deploy_waits_for_a_program_that_is_busy_for_minutes(tmp_path: Pat
     node.create_group("circle", "hashing", everything(("process",)))
     try:
         await node.up()
-        words = ("deploy", project, "--command", "python3 app.py", "--home", node.home)
-        deploy = await asyncio.create_subprocess_exec(sys.executable, "-m", "colla", *words)
-        assert await deploy.wait() == 0
+        await node.run_colla("deploy", project, "--command", "python3 app.py")
         why = await node.ask(lambda client: client.explain_placement("indexer"))
         assert why.serving_versions
         assert not why.failures

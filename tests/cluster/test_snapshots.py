@@ -429,11 +429,10 @@ async def test_dashboard_undoes_a_failed_update_with_its_volume(cluster: Snapsho
 
 
 async def start_command(cluster: SnapshotCluster, line: str) -> asyncio.subprocess.Process:
-    words = [*line.split(), "--home", str(cluster.laptop.home)]
     pipes = {"stdin": PIPE, "stdout": PIPE, "stderr": STDOUT}
     # Under nohup the command would inherit an ignored SIGHUP, and rightly keep running.
-    program = ["env", "--default-signal", cluster.laptop.python, "-m", "colla"]
-    return await asyncio.create_subprocess_exec(*program, *words, **pipes)
+    command = cluster.laptop.build_command(*line.split(), prefix=("env", "--default-signal"))
+    return await asyncio.create_subprocess_exec(*command, **pipes)
 
 
 async def interrupt(command: asyncio.subprocess.Process, number: signal.Signals) -> str:

@@ -8,7 +8,6 @@ import inspect
 import json
 import shutil
 import signal
-import sys
 from pathlib import Path
 
 import pytest
@@ -35,19 +34,11 @@ exec({program!r})
 
 
 async def start_colla(node: RealNode, *words: str) -> asyncio.subprocess.Process:
-    command = [*node.prefix, sys.executable, "-m", "colla", *words, "--home", node.home]
+    command = node.build_command(*words)
     pipe = asyncio.subprocess.PIPE
     return await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
     )
-
-
-async def run_colla(node: RealNode, *words: str, code: int = 0) -> str:
-    process = await start_colla(node, *words)
-    text = " ".join(b"".join(await process.communicate()).decode().split())
-    print(words, text)
-    assert process.returncode == code, text
-    return text
 
 
 async def wait_for_summaries(cluster: WikiCluster, text: str, count: int = 1) -> None:
@@ -118,11 +109,11 @@ async def test_drill_proves_each_standby_while_clients_write(tmp_path: Path) -> 
         home = await cluster.wait_for_primary(3)
         at = cluster.nodes[0]
         first, second = cluster.running_except(home)
-        assert f"{first.name} has not run this version yet" in await run_colla(at, "why", "wiki")
-        assert "Nothing was moved" in await run_colla(at, "drill", code=1)
+        assert f"{first.name} has not run this version yet" in (await at.run_colla("why", "wiki")).text
+        assert "Nothing was moved" in (await at.run_colla("drill", code=1)).text
         async with cluster.background_writes(cluster.nodes):
             await cluster.wait_for_more_notes(10)
-            steps = json.loads(await run_colla(at, "drill", "--yes", "--json"))
+            steps = json.loads((await at.run_colla("drill", "--yes", "--json")).text)
             assert [step["node"] for step in steps if step["service"] == "wiki"] == [
                 first.name,
                 second.name,
@@ -140,16 +131,19 @@ async def test_drill_proves_each_standby_while_clients_write(tmp_path: Path) -> 
             await eventually(
                 lambda: at.ask(lambda client: client.move_service("wiki", second.name)), "it is free"
             )
-            assert f"Moved wiki to {home.name}" in await run_colla(at, "service", "move", "wiki", home.name)
+            assert (
+                f"Moved wiki to {home.name}"
+                in (await at.run_colla("service", "move", "wiki", home.name)).text
+            )
             await cluster.wait_for_more_notes(10)
         assert not await cluster.find_lost_notes(at)
-        await run_colla(at, "service", "set", "wiki", "--prefer", first.name)
-        assert f"preferred node {first.name}" in await run_colla(at, "inspect", "wiki")
+        await at.run_colla("service", "set", "wiki", "--prefer", first.name)
+        assert f"preferred node {first.name}" in (await at.run_colla("inspect", "wiki")).text
         await first.stop()
         await first.up()
 
         async def is_remembered() -> bool:
-            return f"{first.name} last ran this version on" in await run_colla(second, "why", "wiki")
+            return f"{first.name} last ran this version on" in (await second.run_colla("why", "wiki")).text
 
         await eventually(is_remembered, "the report has the run from before the restart")
 
@@ -168,9 +162,9 @@ async def test_drill_reports_a_standby_that_cannot_start_the_program(tmp_path: P
         await wait_for_summaries(cluster, "survives")
         home = await cluster.wait_for_primary(3)
         async with cluster.background_writes(cluster.nodes):
-            text = await run_colla(at, "service", "move", "wiki", broken.name, code=1)
+            text = (await at.run_colla("service", "move", "wiki", broken.name, code=1)).text
             assert f"wiki was not moved to {broken.name}: " in text and f"It runs on {home.name}." in text
-            text = await run_colla(at, "drill", "wiki", "--yes", code=1)
+            text = (await at.run_colla("drill", "wiki", "--yes", code=1)).text
             assert f"The drill failed for wiki on {broken.name}." in text and text.count("passed") == 2
             await cluster.wait_for_more_notes(10)
         assert await cluster.wait_for_primary(3) is home and not await cluster.find_lost_notes(at)

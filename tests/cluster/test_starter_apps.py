@@ -61,18 +61,17 @@ for port in {int(line.split()[1][-4:], 16) for line in open("/proc/net/tcp") if 
 """Sends a request that names no user to each port in the sandbox, as another service's request arrives."""
 
 
-async def colla(
-    node: RealNode, *words: str, program: tuple[str, ...] = ("-m", "colla"), code: int = 0
-) -> str:
+async def run_on_terminal(node: RealNode, *words: str, code: int = 0) -> str:
     """Run a command on a terminal, press Enter at every prompt, and return its output."""
+    node.home_in_environment = True
     keys, terminal = pty.openpty()
     with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
         typing.write(b"\n" * 4)
         done = await asyncio.to_thread(
             subprocess.run,
-            [sys.executable, *program, *words],
+            node.build_command(*words, prefix=()),
             stdin=stdin,
-            env=os.environ | {NODE_MARKER_ENV: str(node.home), "COLLA_HOME": str(node.home)},
+            env=os.environ | {NODE_MARKER_ENV: str(node.home)},
             capture_output=True,
             text=True,
         )
@@ -86,7 +85,9 @@ def attic(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
     node.directory = node.home / "club"
     try:
         asyncio.run(
-            colla(node, "group", "create", "club", "--member", "anna", "--no-lan", "--gateway-port", "0")
+            run_on_terminal(
+                node, "group", "create", "club", "--member", "anna", "--no-lan", "--gateway-port", "0"
+            )
         )
         yield node
     finally:
@@ -174,7 +175,7 @@ async def save_event(tab: Page, title: str) -> None:
 
 
 async def use_calendar(browser: DashboardBrowser, attic: RealNode) -> None:
-    assert "CalDAV Account" in await colla(attic, "app", "install", "calendar")
+    assert "CalDAV Account" in await run_on_terminal(attic, "app", "install", "calendar")
     tab = browser.tab
 
     async def put(name: str, more: str) -> None:
@@ -217,7 +218,7 @@ async def upload_file(tab: Page, name: str, content: bytes) -> None:
 
 
 async def use_files(browser: DashboardBrowser, attic: RealNode) -> None:
-    await colla(attic, "app", "install", "files")
+    await run_on_terminal(attic, "app", "install", "files")
     tab = browser.tab
     for text in (b"draft", b"<script>document.title = 'ran'</script>"):
         assert (await send(attic, "files", "PUT", "/page.html", data=text))[0] in (201, 204)
@@ -240,7 +241,7 @@ async def use_files(browser: DashboardBrowser, attic: RealNode) -> None:
 
 
 async def use_media(browser: DashboardBrowser, attic: RealNode) -> None:
-    await colla(attic, "app", "install", "media")
+    await run_on_terminal(attic, "app", "install", "media")
     song = make_song()
     assert (await send(attic, "media", "PUT", "/song.wav", data=song))[0] == 201
     part = await send(attic, "media", "GET", "/song.wav", headers={"Range": "bytes=1000-1999"})
@@ -266,12 +267,14 @@ async def test_a_starter_app_works_keeps_its_data_and_refuses_strangers(attic: R
         await use(browser, attic)
     assert (await attic.ask(lambda client: client.get_service(app))).specification.environment == "process"
 
-    await colla(attic, "restart", app)
+    await run_on_terminal(attic, "restart", app)
     status, body = await send(attic, app, "GET", path)
     assert status == 200 and content in body, "the data outlives the replica"
-    statuses = (await colla(attic, "exec", app, "--", "python3", "-c", ANONYMOUS_REQUEST, path)).split()
+    statuses = (
+        await run_on_terminal(attic, "exec", app, "--", "python3", "-c", ANONYMOUS_REQUEST, path)
+    ).split()
     assert {"401", "403"} & {*statuses} and "200" not in statuses, "a request without a user is refused"
-    await colla(attic, "rm", app, "--purge", "--yes")
+    await run_on_terminal(attic, "rm", app, "--purge", "--yes")
 
 
 @pytest.fixture
@@ -304,7 +307,7 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
     lan: tuple[list[RealNode], list[str]], tmp_path: Path, app: str
 ) -> None:
     nodes, phone = lan
-    print(await colla(nodes[0], "app", "install", app))
+    print(await run_on_terminal(nodes[0], "app", "install", app))
 
     async def is_safe() -> bool:
         reports = await nodes[0].ask(lambda client: client.get_fault_tolerance())
@@ -314,8 +317,10 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
     hosts = await get_replica_locations(nodes[0], app)
     host = next(node for node in nodes if node.name in hosts)
     gateway = next(node for node in nodes if node is not host)
-    await colla(gateway, "node", "contribute", "--gateway", "lan:8642")
-    token = json.loads(await colla(gateway, "token", "create", "my-phone", "--expires", "52w", "--json"))
+    await run_on_terminal(gateway, "node", "contribute", "--gateway", "lan:8642")
+    token = json.loads(
+        await run_on_terminal(gateway, "token", "create", "my-phone", "--expires", "52w", "--json")
+    )
     program = tmp_path / "chromium"
     program.write_text(f'#!/bin/sh\nexec {" ".join(phone)} {CHROMIUM} "$@"\n')
     program.chmod(0o755)

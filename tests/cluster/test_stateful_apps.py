@@ -62,19 +62,8 @@ async def run(directory: Path, *command: str | Path) -> None:
 @asynccontextmanager
 async def deploy_to_cluster(directory: Path, *words: str) -> AsyncIterator[WikiCluster]:
     async with wiki_cluster(directory.parent, 3) as cluster:
-        await run(
-            directory,
-            sys.executable,
-            "-m",
-            "colla",
-            "deploy",
-            ".",
-            *words,
-            "--timeout",
-            "600",
-            "--home",
-            cluster.running_nodes[0].home,
-        )
+        at = cluster.running_nodes[0]
+        await at.run_colla("deploy", ".", *words, "--timeout", "600", cwd=directory, prefix=())
         yield cluster
 
 

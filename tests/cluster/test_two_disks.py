@@ -6,11 +6,9 @@ import asyncio
 import io
 import os
 import re
-import sys
 import tarfile
 import time
 from pathlib import Path
-from subprocess import PIPE, STDOUT
 
 import pytest
 from alert_servers import serve_alerts
@@ -32,13 +30,6 @@ async def deploy_on_three(cluster: WikiCluster) -> RealNode:
     await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
     await cluster.write_until_confirmed(cluster.nodes[0])
     return await cluster.wait_for_primary(3)
-
-
-async def run_colla(node: RealNode, *words: str) -> str:
-    """Run a command on the node, and return its output with all white space collapsed."""
-    command = (sys.executable, "-m", "colla", *words, "--home", str(node.home))
-    process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT)
-    return " ".join((await process.communicate())[0].decode().split())
 
 
 async def test_large_write_on_slow_uplinks_survives_a_reboot_and_the_loss_of_the_primary(
@@ -83,20 +74,25 @@ async def test_restore_that_loses_its_second_disk_reports_an_unknown_outcome(tmp
         first, second = cluster.running_except(primary)
         await first.stop()
         restoring = asyncio.create_task(
-            run_colla(primary, "restore", "wiki", "--yes", "--from", str(archive))
+            primary.run_colla(
+                "restore", "wiki", "--yes", "--from", str(archive), code=None, prefix=(), merge=True
+            )
         )
         await cluster.wait_for_volume(primary, lambda data: data.size_bytes >= PHOTO_BYTES)
         await second.stop()
-        assert "may or may not take effect" in await restoring
+        assert "may or may not take effect" in (await restoring).text
 
 
 async def test_status_says_that_writes_wait_while_both_standbys_are_paused(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 3) as cluster:
         primary = await deploy_on_three(cluster)
         for node in cluster.running_except(primary):
-            await run_colla(node, "node", "drain", "--now")
+            await node.run_colla("node", "drain", "--now", code=None, prefix=())
         await cluster.wait_for_volume(primary, lambda data: "paused" in data.error)
-        assert "wiki is down, because each write needs two disks" in await run_colla(primary, "status")
+        assert (
+            "wiki is down, because each write needs two disks"
+            in (await primary.run_colla("status", code=None, prefix=())).text
+        )
 
 
 async def test_writes_survive_the_loss_of_the_primary_while_both_standbys_drain(tmp_path: Path) -> None:
@@ -122,7 +118,7 @@ async def test_last_node_waits_and_names_the_command_that_continues_alone(
     async with serve_alerts() as servers, wiki_cluster(tmp_path, 3) as cluster:
         last = await deploy_on_three(cluster)
         await cluster.wait_for_volume(last, lambda data: data.min_replicas == 2)
-        await run_colla(last, "alert", "add", servers.make_http_url())
+        await last.run_colla("alert", "add", servers.make_http_url(), code=None, prefix=())
         missing = cluster.running_except(last)
         for node in missing:
             await node.stop()
@@ -137,17 +133,22 @@ async def test_last_node_waits_and_names_the_command_that_continues_alone(
             return find_command(response.text)
 
         async def read_why() -> list[str] | None:
-            return find_command(await run_colla(last, "why", "wiki"))
+            return find_command((await last.run_colla("why", "wiki", code=None, prefix=(), merge=True)).text)
 
         command = await eventually(read_error_page, "the error page names the nodes and the command")
         await eventually(read_why, "`why` names them")
         await eventually(lambda: any(find_command(text) for _, text in servers.hooks), "an alert does", 120)
 
-        assert "Acknowledged writes may be missing" in await run_colla(last, *command, "--yes")
+        assert (
+            "Acknowledged writes may be missing"
+            in (await last.run_colla(*command, "--yes", code=None, prefix=())).text
+        )
         await cluster.write_until_confirmed(last)
         await cluster.wait_for_volume(last, lambda data: data.min_replicas == 1)
-        assert "only one disk" in await run_colla(last, "volume", "inspect", "wiki")
-        assert "only one disk" in await run_colla(last, "status")
+        assert (
+            "only one disk" in (await last.run_colla("volume", "inspect", "wiki", code=None, prefix=())).text
+        )
+        assert "only one disk" in (await last.run_colla("status", code=None, prefix=())).text
 
         await missing[0].up()
         await cluster.wait_for_volume(last, lambda data: data.min_replicas == 2)

@@ -43,16 +43,6 @@ def use_account(node: RealNode, home: Path, bundle: Path | None) -> Installation
     return Installation(home / "colla-program")
 
 
-async def run_cli(node: RealNode, *arguments: str | Path, status: int = 0) -> str:
-    command = [*node.prefix, node.python, "-m", "colla", *map(str, arguments), "--home", str(node.home)]
-    done = await asyncio.to_thread(
-        subprocess.run, command, capture_output=True, text=True, stdin=subprocess.DEVNULL
-    )
-    print(f"{node.name}$ colla", *arguments, f"\n{done.stdout}{done.stderr}")
-    assert done.returncode == status, node.log_tail()
-    return done.stdout + done.stderr
-
-
 async def wait_for_phase(node: RealNode, phase: str, version: str) -> UpgradeStatus:
     async def find() -> UpgradeStatus | None:
         status = await node.ask(lambda client: client.get_upgrade())
@@ -109,18 +99,18 @@ async def test_a_group_upgrades_under_writes_as_each_owner_chooses(tmp_path: Pat
         await cluster.wait_until_connected()
         await cluster.deploy_wiki(VolumeSpec(("/data",)))
         await cluster.wait_for_primary(3)
-        assert "any code" in await run_cli(automatic, "upgrade", "--policy", "automatic", status=1)
-        await run_cli(automatic, "upgrade", "--policy", "automatic", "--yes")
-        await run_cli(declining, "upgrade", "--policy", "never")
+        assert "any code" in (await automatic.run_colla("upgrade", "--policy", "automatic", code=1)).output
+        await automatic.run_colla("upgrade", "--policy", "automatic", "--yes")
+        await declining.run_colla("upgrade", "--policy", "never")
         processes = [node.process for node in cluster.nodes]
 
         async with cluster.background_writes(cluster.nodes, 0.2), one_at_a_time(cluster.nodes):
-            assert "ZeroDivisionError" in await run_cli(publisher, "upgrade", broken, status=1)
+            assert "ZeroDivisionError" in (await publisher.run_colla("upgrade", broken, code=1)).output
             assert (await wait_for_phase(automatic, "failed", "9.1")).version == first
             await cluster.wait_for_primary(3)
-            assert "rolled back" in await run_cli(automatic, "status")
+            assert "rolled back" in (await automatic.run_colla("status")).output
             assert installation.read_link(CURRENT) == first
-            assert "now runs colla 9.2" in await run_cli(publisher, "upgrade", good)
+            assert "now runs colla 9.2" in (await publisher.run_colla("upgrade", good)).output
             await wait_for_phase(automatic, "current", "9.2")
             await cluster.wait_for_more_notes(10)
         assert [node.process.poll() for node in cluster.nodes if node.process in processes] == [None] * 3
@@ -130,18 +120,18 @@ async def test_a_group_upgrades_under_writes_as_each_owner_chooses(tmp_path: Pat
         await declining.stop()
         assert read_formats(declining) == ("format_version = 3", 3)
         assert (await declining.up()).version == first
-        listed = json.loads(await run_cli(declining, "node", "ls", "--json"))
+        listed = json.loads((await declining.run_colla("node", "ls", "--json")).output)
         assert next(node["version"] for node in listed if node["me"]) == first
-        assert "never upgrade" in await run_cli(declining, "upgrade", "--accept", status=1)
-        await run_cli(declining, "upgrade", "--policy", "ask")
+        assert "never upgrade" in (await declining.run_colla("upgrade", "--accept", code=1)).output
+        await declining.run_colla("upgrade", "--policy", "ask")
         await cluster.wait_for_primary(3)
-        assert "colla upgrade --accept" in await run_cli(declining, "status")
+        assert "colla upgrade --accept" in (await declining.run_colla("status")).output
         async with cluster.background_writes(cluster.nodes, 0.2):
-            assert "now runs colla 9.2" in await run_cli(declining, "upgrade", "--accept")
+            assert "now runs colla 9.2" in (await declining.run_colla("upgrade", "--accept")).output
             await cluster.wait_for_more_notes(10)
         await cluster.wait_for_primary(3)
-        assert (await run_cli(publisher, "node", "ls")).count("\t9.2") == 3
-        assert "not newer" in await run_cli(publisher, "upgrade", bundle, status=1)
+        assert ((await publisher.run_colla("node", "ls")).output).count("\t9.2") == 3
+        assert "not newer" in (await publisher.run_colla("upgrade", bundle, code=1)).output
 
         # The formats are converted now, and the checkout hands the node to the release.
         await publisher.stop()
@@ -160,7 +150,7 @@ async def test_a_program_that_cannot_start_is_rolled_back(tmp_path: Path, bundle
         await node.up()
         await cluster.deploy_wiki(VolumeSpec(("/data",)))
         await cluster.write_until_confirmed(node)
-        assert "ImportError: on purpose" in await run_cli(node, "upgrade", crashing, status=1)
+        assert "ImportError: on purpose" in (await node.run_colla("upgrade", crashing, code=1)).output
         await cluster.write_until_confirmed(node)
 
         async def wait_for_check(attempts: int) -> None:
@@ -170,13 +160,13 @@ async def test_a_program_that_cannot_start_is_rolled_back(tmp_path: Path, bundle
 
             await eventually(is_running, f"start check {attempts} runs")
 
-        await run_cli(node, "upgrade", hanging, "--no-wait")
+        await node.run_colla("upgrade", hanging, "--no-wait")
         await wait_for_check(1)
-        assert "check that colla 9.2 starts" in await run_cli(node, "upgrade", status=3)
+        assert "check that colla 9.2 starts" in (await node.run_colla("upgrade", code=3)).output
         await asyncio.to_thread(node.cut_power)
         assert (await node.up()).version == first
         await wait_for_check(2)
-        await run_cli(node, "down")
+        await node.run_colla("down")
         await eventually(lambda: not node.find_processes(), "the program under test has ended")
         assert (await node.up()).version == first
         assert "had not started after 120 s" in (await wait_for_phase(node, "failed", "9.2")).text

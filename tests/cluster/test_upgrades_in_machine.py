@@ -134,7 +134,7 @@ async def invite_anna(group: MachineGroup) -> None:
     )
     node.directory = node.home / "circle"
     node.python = str(account / "colla-program/current/bin/python")
-    await group.colla(node, "down")
+    await node.run_colla("down")
     await node.up()
     group.nodes.append(node)
     use_own_account(second := await group.add())
@@ -190,7 +190,7 @@ async def test_the_group_upgrades_to_a_second_release(group: MachineGroup) -> No
         assert "now runs colla 9.2" in await group.shell("colla upgrade --fetch")
         for node in group.nodes:
             await node.ask(lambda client: client.set_upgrade_policy("ask"))
-            assert "now runs colla 9.2" in await group.colla(node, "upgrade", "--accept")
+            assert "now runs colla 9.2" in (await node.run_colla("upgrade", "--accept")).stdout
         await group.wait_for_more_notes(3)
     assert await group.shell(f"{UNIT_STATE}; colla --version") == f"{before}colla 9.2\n"
     assert await get_announced_version(group) == "9.2"

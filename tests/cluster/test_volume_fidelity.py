@@ -6,7 +6,6 @@ import asyncio
 import hashlib
 import os
 import stat
-import subprocess
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
@@ -50,9 +49,7 @@ async def wait_for_warning(node: RealNode, text: str) -> None:
 
     await eventually(is_reported, text)
     for arguments in (["status"], ["volume", "inspect", "wiki"]):
-        command = [*node.prefix, node.python, "-m", "colla", *arguments, "--home", str(node.home)]
-        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-        assert text in " ".join((done.stdout + done.stderr).split())
+        assert text in (await node.run_colla(*arguments, code=None)).text
 
 
 async def test_attributes_outlast_a_failover(tmp_path: Path) -> None:

@@ -7,29 +7,17 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import media_program
 import pytest
-from real_nodes import RealNode, get_replica_locations
+from real_nodes import FAILURE, RealNode, get_replica_locations
 from waiting import eventually
 from wiki_cluster import wiki_cluster
 
 from colla import Client
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(600)]
-
-
-async def run_colla(node: RealNode, *arguments: object, succeeds: bool = True) -> str:
-    """Run a command on `node`, and return its output as one line."""
-    command = [sys.executable, "-m", "colla", *map(str, arguments), "--home", str(node.home)]
-    done = await asyncio.to_thread(
-        subprocess.run, command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    )
-    print("$ colla", *arguments, f"\n{done.stdout}")
-    assert (done.returncode == 0) == succeeds, done.stdout
-    return " ".join(done.stdout.split())
 
 
 def create_project(base: Path) -> Path:
@@ -46,12 +34,12 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
     async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
         project = create_project(tmp_path)
         first = cluster.nodes[0]
-        await run_colla(first, "deploy", project)
+        await first.run_colla("deploy", project, prefix=())
         primary = await cluster.wait_for_primary(2)
         (other,) = cluster.running_except(primary)
         assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 512 << 20
-        await run_colla(other, "volume", "set", "wiki", "--size", "2M")
-        await run_colla(first, "restart", "wiki")
+        await other.run_colla("volume", "set", "wiki", "--size", "2M", prefix=())
+        await first.run_colla("restart", "wiki", prefix=())
         await eventually(lambda: other.ask(is_serving_version_2))
         await cluster.write_until_confirmed(other)
         replicas = await get_replica_locations(other, "wiki")
@@ -63,30 +51,36 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         async def warns_of_fullness() -> bool:
             # Volume replicas report their size once a second.
             warning = "% full. Delete some data. To enlarge the volume, run `colla volume set wiki --size"
-            return warning in await run_colla(other, "status")
+            return warning in (await other.run_colla("status", prefix=())).text
 
         await eventually(warns_of_fullness)
-        assert "holds more" in await run_colla(other, "volume", "set", "wiki", "--size", "1M", succeeds=False)
+        assert (
+            "holds more"
+            in (await other.run_colla("volume", "set", "wiki", "--size", "1M", code=FAILURE, prefix=())).text
+        )
 
         fill = "head -c 9000000 /dev/urandom 2>&1 > big | grep -q 'No space left'"
         assert (await cluster.ask(other, "POST", "/shell", data=fill)).status == 200
         assert (await cluster.ask(other, "GET", "/sentences")).status == 200
         for command in (["status"], ["why", "wiki"], ["volume", "inspect", "wiki"]):
-            output = await run_colla(other, *command)
+            output = (await other.run_colla(*command, prefix=(), merge=True)).text
             assert "4,194,304 bytes" in output and "`colla volume set wiki --size" in output
         delete = "rm big && head -c 1000000 /dev/urandom > small"
         assert (await cluster.ask(other, "POST", "/shell", data=delete)).status == 200
 
-        assert "not confirmed" not in await run_colla(other, "volume", "set", "wiki", "--size", "100M")
+        assert (
+            "not confirmed"
+            not in (await other.run_colla("volume", "set", "wiki", "--size", "100M", prefix=())).text
+        )
         await cluster.write_until_confirmed(other)
-        await run_colla(first, "deploy", project)
+        await first.run_colla("deploy", project, prefix=())
         assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 100 << 20
         assert await get_replica_locations(other, "wiki") == replicas
 
         # The sandbox enforces the new limit: 100 MiB, its reserve, and 768 MiB for excluded files.
         fill = "fallocate -l 900M a.tmp && ! fallocate -l 100M b.tmp"
         assert (await cluster.ask(other, "POST", "/shell", data=fill)).status == 200
-        assert f"{200 << 20:,} bytes" in await run_colla(other, "why", "wiki")
+        assert f"{200 << 20:,} bytes" in (await other.run_colla("why", "wiki", prefix=())).text
         assert not await other.ask(list_failures)
 
 
@@ -99,7 +93,7 @@ async def list_failures(client: Client) -> tuple[object, ...]:
 
 
 async def interrupt_after_estimate(node: RealNode, *arguments: object) -> None:
-    command = [sys.executable, "-m", "colla", *map(str, arguments), "--home", str(node.home)]
+    command = node.build_command(*arguments, prefix=())
     process = await asyncio.create_subprocess_exec(*command, stderr=subprocess.PIPE)
     await process.stderr.readuntil(b"Copying 2000 files")
     process.send_signal(signal.SIGINT)
@@ -112,22 +106,33 @@ async def test_directory_is_imported_from_another_node(tmp_path: Path) -> None:
     for number in range(2000):
         (source / f"{number}.jpg").write_bytes(os.urandom(20_000))
     async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
-        await run_colla(cluster.nodes[0], "deploy", create_project(tmp_path))
+        await cluster.nodes[0].run_colla("deploy", create_project(tmp_path), prefix=())
         primary = await cluster.wait_for_primary(2)
         (other,) = cluster.running_except(primary)
         command = ("volume", "import", "wiki", source.parent, "--to")
-        assert "not in the volume" in await run_colla(other, *command, "/etc", succeeds=False)
-        await run_colla(other, "volume", "set", "wiki", "--size", "10M")
-        assert "colla volume set" in await run_colla(other, *command, "/data/files", succeeds=False)
-        await run_colla(other, "volume", "set", "wiki", "--size", "100M")
+        assert "not in the volume" in (await other.run_colla(*command, "/etc", code=FAILURE, prefix=())).text
+        await other.run_colla("volume", "set", "wiki", "--size", "10M", prefix=())
+        assert (
+            "colla volume set"
+            in (await other.run_colla(*command, "/data/files", code=FAILURE, prefix=())).text
+        )
+        await other.run_colla("volume", "set", "wiki", "--size", "100M", prefix=())
         await interrupt_after_estimate(other, *command, "/data/files")
-        assert "Imported " in await run_colla(other, *command, "/data/files")
+        assert "Imported " in (await other.run_colla(*command, "/data/files", prefix=())).text
         listed = await cluster.ask(
             other, "POST", "/shell", data="test $(cat /data/files/2019/* | wc -c) = 40000000"
         )
         assert listed.status == 200
         (source / "0.jpg").write_bytes(b"edited")
-        assert "--overwrite" in await run_colla(primary, *command, "/data/files", succeeds=False)
-        assert "already had 1999" in await run_colla(primary, *command, "/data/files", "--overwrite")
-        await run_colla(other, "stop", "wiki")
-        assert "colla start wiki" in await run_colla(other, *command, "/data/files", succeeds=False)
+        assert (
+            "--overwrite" in (await primary.run_colla(*command, "/data/files", code=FAILURE, prefix=())).text
+        )
+        assert (
+            "already had 1999"
+            in (await primary.run_colla(*command, "/data/files", "--overwrite", prefix=())).text
+        )
+        await other.run_colla("stop", "wiki", prefix=())
+        assert (
+            "colla start wiki"
+            in (await other.run_colla(*command, "/data/files", code=FAILURE, prefix=())).text
+        )

@@ -10,8 +10,6 @@ import contextlib
 import json
 import os
 import stat
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
@@ -69,7 +67,7 @@ async def group(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
                 joined = await laptop.join(servers[0], "--contribute", "all")
                 await laptop.colla("node", "contribute", "--label", "os=windows")
                 await eventually(lambda: sees_nodes(laptop, 3), "the laptop sees all")
-                await run_on_linux(servers[0], "member", "role", "zoe", "administrator")
+                await servers[0].run_colla("member", "role", "zoe", "administrator")
                 yield MixedGroup(laptop, servers, bundle, joined)
         finally:
             for server in servers:
@@ -183,8 +181,8 @@ async def test_objects_are_stored_on_windows_byte_for_byte(group: MixedGroup) ->
     await laptop.colla("object", "get", "albums/2026", "copy")
     assert (laptop.profile / "copy" / "one.bin").read_bytes() == content
     theirs = write_files(group.bundle.parent / "theirs", {"two.bin": content[::-1], "aux.txt": b"a device"})
-    stored = await run_on_linux(group.servers[0], "object", "put", theirs / "two.bin", "two", "--json")
-    await run_on_linux(group.servers[0], "object", "put", theirs, "odd")
+    stored = (await group.servers[0].run_colla("object", "put", theirs / "two.bin", "two", "--json")).stdout
+    await group.servers[0].run_colla("object", "put", theirs, "odd")
     copy = laptop.directory / "objects" / "held" / json.loads(stored)["object"]
     await eventually(copy.exists, "the laptop stores a copy")
     await laptop.colla("object", "get", "two", "two.bin")
@@ -192,11 +190,6 @@ async def test_objects_are_stored_on_windows_byte_for_byte(group: MixedGroup) ->
     refused = await laptop.colla("object", "get", "odd", "odd", check=False)
     assert "Windows does not allow this file name" in refused.stderr
     assert not (laptop.profile / "odd").exists()
-
-
-async def run_on_linux(node: RealNode, *words: str | Path) -> str:
-    command = [sys.executable, "-m", "colla", *words, "--home", node.home]
-    return await asyncio.to_thread(subprocess.check_output, command, text=True)
 
 
 async def test_programs_are_refused_with_advice(group: MixedGroup) -> None:
@@ -287,7 +280,7 @@ async def test_release_upgrades_the_node_and_its_command(group: MixedGroup) -> N
         wine.build_windows_bundle, group.bundle.parent / "newer", "--version", "99.0.0"
     )
     version = read_bundle_header(newer).version
-    await run_on_linux(group.servers[0], "upgrade", "--yes", "--no-wait", newer)
+    await group.servers[0].run_colla("upgrade", "--yes", "--no-wait", newer)
 
     async def is_offered() -> bool:
         return (await laptop.ask(lambda client: client.get_upgrade())).offered_version == version

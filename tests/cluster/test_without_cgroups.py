@@ -6,7 +6,6 @@ import asyncio
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -98,18 +97,7 @@ async def test_untrusted_program_is_refused_without_process_limits(tmp_path: Pat
 
     try:
         await attic.up()
-        command = [
-            sys.executable,
-            "-m",
-            "colla",
-            "node",
-            "contribute",
-            "--contribute",
-            "all",
-            "--home",
-            str(attic.home),
-        ]
-        given = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        given = await attic.run_colla("node", "contribute", "--contribute", "all", code=None, prefix=())
         other.prepare_to_join(
             (await attic.ask(lambda client: client.create_invite(InviteRequest()))).join_token,
             NO_CONTRIBUTION,

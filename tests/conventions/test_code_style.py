@@ -313,3 +313,11 @@ def test_every_dependency_has_a_reviewed_license(root: Path) -> None:
     project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))
     names = {re.split(r"[<>=~!\[; ]", requirement)[0] for requirement in project["project"]["dependencies"]}
     assert names == set(re.findall(r"^\| `([a-z0-9-]+)` \|", note, re.MULTILINE))
+
+
+def test_cluster_tests_run_colla_through_their_node() -> None:
+    """`RealNode.run_colla` and `RealNode.build_command` are the only code that builds the command line."""
+    paths = sorted((Path(__file__).parents[1] / "cluster").glob("*.py"))
+    assert paths
+    own_command = re.compile(r'"-m",\s*"colla"|-m colla\s')
+    assert [path.name for path in paths if own_command.search(path.read_text())] == []

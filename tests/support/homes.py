@@ -30,7 +30,7 @@ from pathlib import Path
 from msgspec.structs import replace
 from namespaces import INTERNET, INTERNET6, NatSite, nat_program
 from public_relay import PublicRelay, RelayAuthority, bind_mount
-from real_nodes import NODE_MARKER_ENV, RealNode
+from real_nodes import RealNode
 from waiting import eventually
 from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster
 
@@ -159,18 +159,6 @@ class Home:
         for side in ("-s", "-d"):
             self._filter(f"{'-I' if is_blocked else '-D'} FORWARD {side} {address} -j DROP")
 
-    async def colla(self, *words: str, typed: str = "") -> subprocess.CompletedProcess[str]:
-        """Run a colla command on the computer, without a terminal, and return its exit code and output."""
-        variables = {"COLLA_HOME": str(self.node.home), NODE_MARKER_ENV: str(self.node.home)}
-        return await asyncio.to_thread(
-            subprocess.run,
-            [*self.node.prefix, sys.executable, "-m", "colla", *words],
-            input=typed,
-            env=os.environ | variables,
-            capture_output=True,
-            text=True,
-        )
-
     def _filter(self, rule: str, *, ipv6: bool = False) -> None:
         run_script(self.router, f"{nat_program()} {rule}")
         if ipv6:
@@ -285,6 +273,8 @@ class HomeInternet(WikiCluster):
         resolver = f"{INTERNET6}::1" if kind is HomeKind.IPV6_ONLY else self.backbone_address
         home.node = RealNode(self.base, home.name, self._configure_host(home.computer, resolver))
         home.node.directory = home.node.home / "circle"
+        home.node.home_in_environment = True
+        home.node.marks_commands = True
         self.stack.callback(home.node.cut_power)
         self._browsers[home.name] = await self.stack.enter_async_context(self._browser(home.node))
         self.homes.append(home)

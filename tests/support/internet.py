@@ -341,6 +341,7 @@ class SmallInternet:
     async def add_node(self, host: str, contribution: Contribution = GATEWAY) -> RealNode:
         """Start a node on an existing host. The first node creates the group, and invites the others."""
         node = self.nodes[host] = RealNode(self.directory, host, self.prefixes[host])
+        node.command_timeout_s = 300
         if len(self.nodes) == 1:
             node.create_group("club", "hashing", contribution)
         else:
@@ -350,10 +351,6 @@ class SmallInternet:
         SettingsStore(node.directory).update(port_mapping=True)
         await node.up()
         return node
-
-    async def run_colla(self, node: RealNode, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run a command of the CLI on a node's host, and return its exit code and output."""
-        return await self.run(node.name, sys.executable, "-m", "colla", *words, "--home", str(node.home))
 
     # -- visitors -------------------------------------------------------------------------------------------
 

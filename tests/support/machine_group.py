@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from real_nodes import RealNode, sees_nodes
+from real_nodes import sees_nodes
 from virtual_machine import HOST_NAME, USER, VirtualMachine, build_bundle
 from waiting import eventually
 from wiki_cluster import WikiCluster
@@ -39,18 +39,9 @@ class MachineGroup(WikiCluster):
         """Return the JSON output of a colla command in the machine."""
         return json.loads(await self.shell(f"colla {words} --json"))
 
-    async def colla(self, node: RealNode, *words: str | Path) -> str:
-        """Run a colla command on a node outside the machine, and return its standard output."""
-        command = [*node.prefix, node.python, "-m", "colla", *words, "--home", node.home]
-        pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
-        out, errors = await process.communicate()
-        assert process.returncode == 0, f"{words}: {out.decode()}{errors.decode()}"
-        return out.decode()
-
     async def accept_invite(self) -> str:
         """Paste an invite into a terminal of the machine and accept every default. Return what Ben sees."""
-        line = (await self.colla(self.nodes[0], "invite")).strip()
+        line = ((await self.nodes[0].run_colla("invite")).stdout).strip()
         seen = await self.shell(line, typed="\n" * 10)
         await self.wait_for_machine()
         return seen
@@ -73,11 +64,11 @@ class MachineGroup(WikiCluster):
             return report.primary == HOST_NAME and all(node.name in voters for node in self.nodes)
 
         for node in self.nodes:
-            await self.colla(node, "node", "drain", "--no-wait")
+            await node.run_colla("node", "drain", "--no-wait")
         await self.wait_for_volume(self.nodes[0], lambda report: report.primary == HOST_NAME, name)
         await self.write_until_confirmed(self.nodes[0])
         for node in self.nodes:
-            await self.colla(node, "node", "resume")
+            await node.run_colla("node", "resume")
         await self.wait_for_volume(self.nodes[0], is_replicated, name)
 
     def print_logs(self) -> None:

@@ -11,7 +11,6 @@ import itertools
 import os
 import shlex
 import subprocess
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -60,15 +59,19 @@ class ProgramClient:
     async def _send(self, method: str, path: str, **more: object) -> GatewayResponse:
         return await self.cluster.ask(self.gateway, method, path, self.services[-1], **more)
 
-    async def run_colla(self, *words: str | Path, check: bool = True) -> None:
-        command = (sys.executable, "-m", "colla", *words, "--home", self.gateway.home)
-        await run(self.cluster.base, *command, check=check)
-
     async def deploy(self) -> None:
         for name, script, options in self.program.projects:
             (directory := self.cluster.base / "projects" / name).mkdir(parents=True)
             await run(directory, "sh", "-ec", script)
-            await self.run_colla("deploy", directory, *shlex.split(options), "--timeout", "600")
+            await self.gateway.run_colla(
+                "deploy",
+                directory,
+                *shlex.split(options),
+                "--timeout",
+                "600",
+                cwd=self.cluster.base,
+                prefix=(),
+            )
         await self.program.set_up()
 
     async def write(self) -> float:
@@ -217,7 +220,9 @@ async def assert_programs_come_back(base: Path, kinds: Sequence[type[ThirdPartyP
         except Exception:
             for client, words in itertools.product(clients, (["why"], ["logs", "--tail", "40"])):
                 for name in client.services:
-                    await client.run_colla(*words, name, check=False)
+                    await client.gateway.run_colla(
+                        *words, name, code=None, cwd=client.cluster.base, prefix=()
+                    )
             raise
     rows = [["program", "cold start", "first failure", "second failure", "third failure", "writes kept"]]
     rows += [[*client.results, str(len(client.acknowledged))] for client in clients]

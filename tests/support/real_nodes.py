@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -31,6 +31,22 @@ from colla.node.storage.group_directory import create_group, prepare_join
 
 NODE_MARKER_ENV = "COLLA_TEST_NODE"
 T = TypeVar("T")
+FAILURE = range(1, 256)
+"""The expected exit code of a command that may fail in any way."""
+
+
+class CommandResult(subprocess.CompletedProcess[str]):
+    """The exit code and the output of a `colla` command."""
+
+    @property
+    def output(self) -> str:
+        """The standard output followed by the standard error."""
+        return self.stdout + self.stderr
+
+    @property
+    def text(self) -> str:
+        """The output with whitespace collapsed, so that a phrase is found wherever the lines wrap."""
+        return " ".join(self.output.split())
 
 
 def everything(environments: tuple[str, ...] = ("static",)) -> Contribution:
@@ -41,6 +57,13 @@ def everything(environments: tuple[str, ...] = ("static",)) -> Contribution:
 class RealNode:
     """A real node process. `prefix` is prepended to its commands, for example to enter a network
     namespace.
+
+    Attributes:
+        home_in_environment: Whether commands get the data directory from COLLA_HOME instead of `--home`. The
+            commands that they suggest then have no `--home` either.
+        marks_commands: Whether commands count as processes of the node, so that `cut_power` also kills a node
+            that a command has started.
+        command_timeout_s: The time limit of `run_colla`, or None.
     """
 
     def __init__(self, base: Path, name: str, prefix: Sequence[str] = ()) -> None:
@@ -50,6 +73,9 @@ class RealNode:
         self.python = sys.executable
         self.directory = Path()
         self.process: subprocess.Popen[bytes] | None = None
+        self.home_in_environment = False
+        self.marks_commands = False
+        self.command_timeout_s: float | None = None
         self._mark = f"{NODE_MARKER_ENV}={self.home}"
 
     def create_group(
@@ -118,6 +144,66 @@ class RealNode:
         if report.join_error:
             raise AssertionError(f"{self.name} could not join: {report.join_error}")
         return report if report.joined else None
+
+    def build_command(self, *words: object, prefix: Sequence[str] | None = None) -> list[str]:
+        """Return the command line of `colla WORDS` for this node, for a test that starts the process itself.
+
+        Args:
+            words: The arguments. `--home` is added at their end, or before `--`.
+            prefix: Replaces the node's prefix. With `()`, the command runs in the test's own namespaces.
+        """
+        launcher = list(self.prefix if prefix is None else prefix)
+        arguments = [str(word) for word in words]
+        if self.home_in_environment:
+            launcher += ["env", f"COLLA_HOME={self.home}"]
+        else:
+            end = arguments.index("--") if "--" in arguments else len(arguments)
+            arguments[end:end] = ["--home", str(self.home)]
+        return [*launcher, self.python, "-m", "colla", *arguments]
+
+    async def run_colla(
+        self,
+        *words: object,
+        code: int | range | None = 0,
+        stdin: str | None = None,
+        env: Mapping[str, str] | None = None,
+        cwd: Path | None = None,
+        prefix: Sequence[str] | None = None,
+        merge: bool = False,
+    ) -> CommandResult:
+        """Run `colla WORDS` for this node without a terminal, print its output, and check its exit code.
+
+        Args:
+            words: The arguments, as for `build_command`.
+            code: The expected exit code, `FAILURE`, or None to accept any.
+            stdin: The text on the standard input.
+            env: Variables to add to the test's environment.
+            cwd: The working directory.
+            prefix: As for `build_command`.
+            merge: Whether the standard error goes to the standard output, in the order of writing.
+        """
+        variables = dict(os.environ) | dict(env or {})
+        if self.marks_commands:
+            variables[NODE_MARKER_ENV] = str(self.home)
+        done = await asyncio.to_thread(
+            subprocess.run,
+            self.build_command(*words, prefix=prefix),
+            input=stdin,
+            stdin=subprocess.DEVNULL if stdin is None else None,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT if merge else subprocess.PIPE,
+            env=variables,
+            cwd=cwd,
+            text=True,
+            timeout=self.command_timeout_s,
+        )
+        result = CommandResult(done.args, done.returncode, done.stdout, done.stderr or "")
+        print(f"{self.name}$ colla", *words, f"\n{result.output}")
+        if code is not None:
+            expected = [code] if isinstance(code, int) else code
+            problem = f"The exit code is {result.returncode}, not {code}."
+            assert result.returncode in expected, f"{problem}\n{result.output}{self.log_tail()}"
+        return result
 
     def client(self) -> Client:
         """Return a new client for this node's local API."""

@@ -171,10 +171,8 @@ class WindowsNode(RealNode):
 
     async def join(self, inviter: RealNode, *options: str) -> WindowsResult:
         """Install colla from an invite file and join, with these further options of `colla join`."""
-        invite = [sys.executable, "-m", "colla", "invite", "--platform", "windows-x86_64", "--json"]
-        printed = await asyncio.to_thread(
-            subprocess.check_output, [*invite, "--home", inviter.home], cwd=self.profile
-        )
+        invite = ("invite", "--platform", "windows-x86_64", "--json")
+        printed = (await inviter.run_colla(*invite, cwd=self.profile, prefix=())).stdout
         self.invite_file = self.profile / json.loads(printed)["file"]
         own = ("--member", "zoe", "--node-name", self.name, "--no-lan", "--gateway-port", "0")
         result = await self.run(self.invite_file, *own, *options)
