@@ -483,7 +483,7 @@ WITHOUT_CASE = {
         "drill", "service move", "service set --prefer",
     ),
     "The problem needs a scheduled job. `test_jobs.py` runs these commands.": (
-        "job add", "failover --force",
+        "job add",
     ),
     "The dashboard sends this to another member. `test_dashboard_actions.py` follows it in the dashboard.": (
         "node contribute --exec",

@@ -12,12 +12,14 @@ from pathlib import Path
 
 import pytest
 from dashboard_browser import needs_browser, open_dashboard
+from msgspec.structs import replace
 from real_nodes import RealNode, everything, fetch_front_page
 from waiting import eventually
 from wiki_cluster import wiki_cluster
 
 from colla.api.invites import InviteRequest
 from colla.api.jobs import JobRunInfo
+from colla.model.contribution import AgentKind
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
@@ -111,9 +113,8 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
         # A deploy keeps the job that a command added, and restores the one of colla.toml.
         await other.run_colla("job", "rm", "shop", "tick")
         await other.run_colla("deploy", project)
-        *listed, warning = ((await other.run_colla("job", "ls", "shop", merge=True)).output).splitlines()
+        listed = ((await other.run_colla("job", "ls", "shop", merge=True)).output).splitlines()
         assert [line.split("\t")[0] for line in listed] == ["slow", "tick"]
-        assert "would be skipped while" in warning  # Only two nodes are left.
 
 
 @needs_browser
@@ -146,15 +147,11 @@ async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_p
                 await browser.button(f"Run now: {job}").click()
                 await browser.wait_for_text(result)
 
-            # Of two nodes, only the one that ran the jobs has a quorum.
             attic.cut_power()
-            await browser.wait_for_text("Jobs are skipped here")
             await browser.check_accessibility("jobs")
-            await browser.confirm("Resume without them")
-            await browser.tab.get_by_text("Jobs are skipped here").wait_for(state="detached")
             await browser.confirm("Remove fail")
             await browser.tab.get_by_text("Failed: exit code 4").wait_for(state="detached")
-        assert "nothing to force" in (await shed.run_colla("failover", "bot", "--force", code=1)).output
+        # The second of two nodes continues the jobs by itself.
         await eventually(lambda: shed.ask(lambda client: client.start_job("bot", "greet")))
         await wait_for_run(shed, "bot", "greet", "succeeded", "attic")
 
@@ -168,16 +165,10 @@ async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> N
     async with wiki_cluster(tmp_path, 2) as cluster:
         for node in cluster.nodes:
             node.home_in_environment = True
-        printed = (await cluster.nodes[0].run_colla("deploy", project, merge=True)).output
+        await cluster.nodes[0].run_colla("deploy", project)
         (location,) = (await cluster.nodes[0].ask(lambda client: client.get_service("bot"))).locations
         primary = cluster.named(location.node_name)
         (other,) = cluster.running_except(primary)
-        for text in (
-            printed,
-            (await other.run_colla("why", "bot", merge=True)).output,
-            (await other.run_colla("job", "ls", "bot", merge=True)).output,
-        ):
-            assert f"would be skipped while {primary.name} is offline" in " ".join(text.split())
 
         # The owner of the replica's node needs no consent, and input waits for a command that is busy.
         big = "x" * (4 << 20)
@@ -231,3 +222,24 @@ async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> N
         snapshot = (await owner.ask(lambda client: client.create_snapshot("bot"))).snapshot
         await owner.run_colla("restore", f"bot@{snapshot}", "--clone")
         assert "tidy" not in (await owner.run_colla("job", "ls", "bot-old")).output
+
+
+async def test_the_master_starts_a_job_in_a_replica_on_another_node(tmp_path: Path) -> None:
+    project = write_project(tmp_path / "bot", "bot: sleep 1000\n")
+    attic = RealNode(tmp_path, "attic")
+    shed = RealNode(tmp_path, "shed")
+    with ExitStack() as stack:
+        for node in (attic, shed):
+            stack.callback(node.cut_power)
+        # Only attic can be the master, and only shed can run the program.
+        attic.create_group("circle", "hashing", everything(("static",)))
+        await attic.up()
+        invite = await attic.ask(lambda client: client.create_invite(InviteRequest()))
+        contribution = everything(("process",))
+        agents = tuple(agent for agent in contribution.agents if agent is not AgentKind.DISPATCHER)
+        shed.prepare_to_join(invite.join_token, replace(contribution, agents=agents), "ben")
+        await shed.up()
+        await shed.run_colla("deploy", project)
+        await shed.run_colla("job", "add", "bot", "tick", "* * * * *", "true")
+        run = await wait_for_run(attic, "bot", "tick", "succeeded")
+        assert run.node == "shed" and run.scheduled_s

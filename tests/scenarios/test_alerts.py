@@ -934,19 +934,6 @@ def test_latest_backup_schedule_holds_unless_a_wrong_clock_made_it() -> None:
     expect(group, 'Resolved: "The backup of web is overdue" no longer applies')
 
 
-def test_jobs_whose_voters_are_all_gone_are_reported() -> None:
-    group = start_group(3)
-    runs_on = AllowedNodes(nodes=(group[2].node.hex(),))
-    web = deploy_with_job(group, "web", group[2], runs_on=runs_on)
-    subscribe(group, group[0])
-    expect_silence(group, 60.0)
-    group.crash(group[2])
-    expect(group, DOWN.format("web"), "Alert: The jobs of web cannot run")
-    group.restart(group[2])
-    expect(group, UP.format("web"), "Resolved: The jobs of web can run again")
-    assert group.count_serving(web)
-
-
 def test_certificate_that_no_gateway_renews_is_reported() -> None:
     group = start_group(3)
     gateways = group.hosts[1:]

@@ -42,6 +42,7 @@ from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.deploy_keys import Deployment, SignedDeployment
 from colla.model.domains import DomainSettings
 from colla.model.ids import GroupId
+from colla.model.job_history import JobHistory
 from colla.model.keys import SecretKey
 from colla.model.location import Ballot
 from colla.model.manifest import Manifest
@@ -88,6 +89,7 @@ _TYPES: dict[str, Any] = {
     "record/alert-log": notification_log.NotificationLogBody,
     "record/alert-problem": problems.ProblemBody,
     "record/alert-backup-deadline": problems.BackupDeadlineBody,
+    "record/job-history": JobHistory,
     "record/public-relays": PublicRelaysBody,
     "record/release": ReleaseBody,
     "record/specification": catalog_records.SpecificationBody,

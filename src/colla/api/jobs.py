@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from colla.model.job_ledger import JobRunState
+from colla.model.job_history import JobRunState
 from colla.model.service import JOB_TIMEOUT_S, SECONDS_MAX, JobSpec
 
 INPUT_BYTES_MAX: Final = 64 << 10
@@ -55,15 +55,11 @@ class JobListResponse(msgspec.Struct, frozen=True):
     """The scheduled jobs of a service.
 
     Attributes:
-        voters: The names of the nodes that vote on which node starts a run.
-        lacks_quorum: Whether this node reaches too few of them.
-        problems: Why jobs do not run, or which node's failure would stop them, as sentences for users.
+        problems: Why jobs or some of their times do not run, as sentences for users.
     """
 
     service: str
     jobs: tuple[JobInfo, ...]
-    voters: tuple[str, ...]
-    lacks_quorum: bool
     problems: tuple[str, ...]
 
 

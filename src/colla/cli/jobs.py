@@ -135,8 +135,8 @@ async def add_job(
 ) -> None:
     """Add a scheduled job to a service, or replace one.
 
-    The command runs in one replica, with the service's variables, secrets and volume, at most once per
-    scheduled time. Later deploys keep the job, and it overrides a job of the same name in colla.toml.
+    The command runs in one replica, with the service's variables, secrets and volume. In a network partition,
+    it may run on both sides. Later deploys keep the job, and it overrides one of the same name in colla.toml.
 
     Examples:
         colla job add shop cleanup '30 3 * * *' 'python3 manage.py clearsessions' --time-zone Europe/Berlin

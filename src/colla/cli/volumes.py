@@ -20,7 +20,6 @@ from colla.cli.snapshots import (
     resolve_state,
     wait_until_serving,
 )
-from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import VOLUME_REPLICAS_MAX
 from colla.model.text import ELSEWHERE
@@ -241,23 +240,17 @@ async def force_failover(
     ] = False,
     yes: YesOption = False,
 ) -> None:
-    """Continue a service whose volume or jobs wait for nodes that are permanently lost.
+    """Continue a service whose volume waits for nodes that are permanently lost.
 
     Use this only if the missing nodes are really down. If they are merely unreachable, they may still be
     running the service. Writes that only they have are missing afterwards. New writes are on one disk until a
     second node has caught up. Without --force, the command only shows what is at risk.
 
-    If the service has no volume, or its volume works, the command resumes its scheduled jobs instead.
-
     Examples:
         colla failover wiki --force
     """
     async with context.open_client() as client:
-        specification = (await client.get_service(name)).specification
-        report = await client.get_volume(name) if specification.volume or not specification.jobs else None
-        if report is None or (specification.jobs and report.primary and not (report.error or node_name)):
-            await _force_job_failover(context, client, name, force=force)
-            return
+        report = await client.get_volume(name)
         node_name = node_name or next((item.node for item in report.replicas if item.newest), "")
         if not node_name:
             hint = (
@@ -281,17 +274,6 @@ async def force_failover(
             await poll_until(lambda: client.get_volume(name), lambda now: not now.error, WAIT_S, 0.2)
             await wait_until_serving(context, client, await client.get_service(name), require_new=False)
     context.out.print_result(change, f"{name} now continues from the data on {node_name}.")
-
-
-async def _force_job_failover(context: CommandContext, client: Client, name: str, *, force: bool) -> None:
-    if not force:
-        raise CollaError(
-            "not_confirmed",
-            "If the missing nodes still run the service, its jobs will run twice.",
-            f"If they are permanently lost, run `colla failover {name} --force`.",
-        )
-    change = await client.force_job_failover(name)
-    context.out.print_result(change, f"The nodes that are online now vote on the jobs of {change.name}.")
 
 
 def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:

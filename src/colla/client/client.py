@@ -865,11 +865,6 @@ class Client:
         path = f"services/{_quote_segment(service)}/jobs/{_quote_segment(job)}/runs"
         return await self._call("POST", path, JobStartedResponse)
 
-    async def force_job_failover(self, service: str) -> ServiceChangeResponse:
-        """Let a service's jobs continue without the voters that are offline."""
-        path = f"services/{_quote_segment(service)}/job-failover"
-        return await self._call("POST", path, ServiceChangeResponse)
-
     def run_once(self, service: str, request: OneOffRequest) -> AsyncIterator[ServiceExecOutput]:
         """Run a one-off command and yield its output. The last item holds the exit code or an error."""
         path = f"services/{_quote_segment(service)}/run"

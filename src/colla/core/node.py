@@ -99,7 +99,7 @@ from colla.core.services.confirmations import ConfirmationWriter
 from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
-from colla.core.services.job_consensus import JobLedgers
+from colla.core.services.job_runs import JobRunRegistry, register_job_runs
 from colla.core.services.key_deployments import KeyDeployments
 from colla.core.services.messages import REQUIRED_SENDER_AGENT
 from colla.core.services.release_phase import ReleasePhaseCoordinator
@@ -362,7 +362,7 @@ class Core:
         """Build the subsystems that send alerts, and return them in dispatch order."""
         self.subscriptions = SubscriptionRegistry(self.context, self.writes)
         self.problems = ProblemRegistry(self.context, self.writes)
-        conditions = ConditionEvaluator(self.context, self.user, self.problems, self.jobs, self.domains)
+        conditions = ConditionEvaluator(self.context, self.user, self.problems, self.domains)
         self.alerts = AlertNotifier(self.context, self.subscriptions, conditions, self.writes)
         return self.subscriptions, self.problems, conditions, self.alerts
 
@@ -384,7 +384,7 @@ class Core:
             holdings.count_bytes_besides_volumes,
             key_distributor.send_to_standby,
         )
-        self.jobs = JobLedgers(context, self.executor.replicas)
+        self.jobs = JobRunRegistry(context, self.catalog, self.writes, self.sessions)
         holdings.volume_bytes = self.volumes.disk_bytes
         self.release_phases = ReleasePhaseCoordinator(
             context,
@@ -492,6 +492,7 @@ class Core:
             case MessageReceived(peer=peer, message=message, proof=proof):
                 self._message(peer, message, proof, now)
             case TimerDue(timer=timer, late_s=late_s):
+                self.jobs.on_timer_fired(late_s, now)
                 self._dispatch(type(timer), timer, late_s, now)
             case RequestReceived(id=request_id, request=request):
                 self._request(request_id, request, now)
@@ -718,4 +719,5 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     register_releases(record_set)
     register_public_relays(record_set)
     register_alerts(record_set)
+    register_job_runs(record_set, quotas)
     return record_set

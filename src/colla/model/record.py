@@ -28,6 +28,7 @@ TOPIC_ACCESS_TOKENS = "access_tokens"
 TOPIC_RELEASES = "releases"
 TOPIC_DOMAINS = "domains"
 TOPIC_ALERTS = "alerts"
+TOPIC_JOBS = "jobs"
 TOPIC_SETTINGS = "settings"
 
 

@@ -585,8 +585,6 @@ class Service(msgspec.Struct, frozen=True):
     """The domains that it lists but does not hold, because another service claims them too."""
     release: ReleasePhase = ReleasePhase()
     """The release phase of its latest deploy. If that has failed, `specification` is the version before."""
-    job_origin: VolumeOrigin = VolumeOrigin()
-    """The epoch and the first voter of its job ledger. The epoch is 0 if it has never had a job."""
     preferred_node: NodeId | None = None
     """The node to which it returns once that node is stable."""
     activated_ms: int = 0

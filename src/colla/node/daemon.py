@@ -39,7 +39,6 @@ from colla.core.contract.events import (
 )
 from colla.core.contract.views import NodeIdentity
 from colla.core.node import ContributionApplied, Core, SetContribution
-from colla.core.services.job_consensus import HandOverJobVotes
 from colla.core.volumes.requests import HandOverVolumes
 from colla.files.atomic_file import write_atomically
 from colla.gateway.port_forward import PortForwardManager
@@ -140,7 +139,6 @@ NAMES_WAIT_S = 60.0
 """The time after which a started node can be expected to know all members."""
 KEY_SHARING_INTERVAL_S = 30.0
 ENVIRONMENTS_WAIT_S = 5.0
-JOB_HANDOVER_S = 1.0
 
 
 class NodeDaemon:
@@ -316,7 +314,7 @@ class NodeDaemon:
         self.relaying = RelayManager(core, links, self.settings)
         self.jobs = JobService(self)
         self.replica_rpc = ReplicaRpc(
-            core, links, self.rpc, replicas, core_client.submit, self.jobs.start_now
+            core, links, self.rpc, replicas, core_client.submit, self.jobs.start_run
         )
         self.standby = StandbyPreparer(
             core, replicas, self.files.ensure_local, self.volumes.count_warm_bytes, self.runner.post
@@ -559,10 +557,6 @@ class NodeDaemon:
         spawn(UnusedFilePruner(self.directory, self._list_needed_objects).run)
 
     async def _hand_over_before_stop(self, timer: ShutdownTimer) -> None:
-        if self.core.jobs.replicas:
-            await timer.wait_for(
-                "the job handover", self.core_client.submit(HandOverJobVotes()), JOB_HANDOVER_S
-            )
         if self.core.volumes.controllers:
             await timer.wait_for(
                 "the volume handover",
@@ -724,7 +718,7 @@ class NodeDaemon:
         await GroupDeparture(self).check()
 
     def _has_votes(self) -> bool:
-        return bool(self.core.volumes.controllers or self.core.jobs.replicas)
+        return bool(self.core.volumes.controllers)
 
     async def _hand_over(self, leaving: bool) -> None:
         try:
@@ -732,7 +726,6 @@ class NodeDaemon:
         finally:
             if leaving:
                 await self._report_unsent_writes()
-            await self.core_client.submit(HandOverJobVotes(leaving), JOB_HANDOVER_S)
 
     # -- periodic tasks -------------------------------------------------------------------------------------
 

@@ -60,7 +60,7 @@ async def hand_over_on_sleep(
     systemd-logind is not available.
 
     Args:
-        has_votes: Returns whether this node takes part in any volume or job ledger. Monitoring starts once it
+        has_votes: Returns whether this node takes part in any volume. Monitoring starts once it
             does.
         hand_over: Called with True before a suspend, to give up this node's primary roles and quorum votes.
             Called with False after waking up, to take part again.

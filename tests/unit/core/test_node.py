@@ -13,7 +13,6 @@ from colla.core.contract.effects import StoreLocalEntry
 from colla.core.contract.events import CoreRequest, NodeResumed, Persisted, WriteRequest
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
-from colla.core.services.job_consensus import JobLedgerMessage
 from sim.group import SimGroup
 
 NOW = Instant(0.0, 0.0)
@@ -68,7 +67,7 @@ def test_every_message_timer_and_request_has_handler() -> None:
     unheard = [
         kind for of in (PeerMessage, Timer, CoreRequest) for kind in core_subclasses(of) if kind not in heard
     ]
-    assert unheard == [JobLedgerMessage, WriteRequest], "only these base classes are never sent"
+    assert unheard == [WriteRequest], "only this base class is never sent"
 
 
 def test_outcome_goes_to_its_callback_once() -> None:

@@ -57,7 +57,6 @@ WRITE_ROUTES = {
     "POST services/{name}/jobs/{job}",
     "DELETE services/{name}/jobs/{job}",
     "POST services/{name}/jobs/{job}/runs",
-    "POST services/{name}/job-failover",
     # Variables and secrets
     "GET services/{name}/env",
     "POST services/{name}/env",

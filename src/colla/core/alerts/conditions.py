@@ -2,7 +2,7 @@
 
 A condition is failing, fine, or unknown. Missing information is always unknown, which neither starts nor
 resolves an alert. A node that is offline is a cause only while a service misses it, so a sleeping laptop
-alerts nobody otherwise. Its alert then replaces those about the services' fault tolerance. Backups, jobs and
+alerts nobody otherwise. Its alert then replaces those about the services' fault tolerance. Backups and
 certificates are also watched from outside, because the node that would report their failure may be the one
 that is missing.
 """
@@ -26,7 +26,6 @@ from colla.core.contract.views import PresenceChange
 from colla.core.domains.registry import DomainRegistry, IssuedCertificate
 from colla.core.services.discovery import UserAgent
 from colla.core.services.fault_tolerance import GroupObservation
-from colla.core.services.job_consensus import JobLedgers
 from colla.core.services.outages import find_start_limit_s, has_majority, is_release_running
 from colla.model.availability import AvailabilitySpan
 from colla.model.domains import GroupDomain, covers_host
@@ -147,10 +146,8 @@ class ConditionEvaluator:
         context: Context,
         user: UserAgent,
         problems: ProblemRegistry,
-        jobs: JobLedgers,
         domains: DomainRegistry,
     ) -> None:
-        self._jobs = jobs
         self._domains = domains
         self._context = context
         self._config = context.config.alerts
@@ -292,13 +289,6 @@ class ConditionEvaluator:
             hold_s = self._find_hold_s(risk.missed_nodes, now)
             text = risk.cause or text
         yield make("down", is_failing, hold_s, text)
-        if service.specification.jobs and (ledger := self._jobs.replicas.get(service.id)) is not None:
-            missing = self._name_nodes(ledger.missing_voters)
-            text = (
-                f"Too few of the nodes that vote on their runs are available (missing: {missing}). Run "
-                f"`colla job ls {name}` to see what to do."
-            )
-            yield make("scheduler", not ledger.has_quorum, config.hold_s, text)
         is_assessed = bool(risk.tolerance) and not is_down
         hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
         is_covered = risk.tolerance == "intolerant" and self._is_due_to_departure(risk)

@@ -41,7 +41,6 @@ TITLES = {
     "unsent": ("The last writes of {} were not sent", "The unsent writes of {} need no more attention"),
     "backup": ("The backup of {} failed", "The backup of {} no longer fails"),
     "overdue": ("The backup of {} is overdue", "The backup of {} is no longer overdue"),
-    "scheduler": ("The jobs of {} cannot run", "The jobs of {} can run again"),
     "job": ("The job {} failed", "The job {} no longer fails"),
     "certificate": ("The certificate for {} was not renewed", "The certificate for {} no longer fails"),
     "renewal": ("The certificates of {} are not being renewed", "The certificates of {} are renewed again"),

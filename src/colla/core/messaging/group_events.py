@@ -56,7 +56,6 @@ from colla.core.records.topic import RecordQuota, StreamRetention
 from colla.core.services.key_deployments import SubmitDeployment
 from colla.core.services.requests import (
     CreateService,
-    ForceJobFailover,
     ModifyService,
     RemoveService,
     ServiceWritten,
@@ -925,9 +924,6 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             return GroupEvent("updated", text, service, member=me)
         case SetPreferredNode(service=service):
             text = f"{who} changed the preferred node of {_service_name(context, service)}"
-            return GroupEvent("updated", text, service, member=me)
-        case ForceJobFailover(service=service):
-            text = f"{who} forced a failover of the jobs of {_service_name(context, service)}"
             return GroupEvent("updated", text, service, member=me)
         case TransferService(service=service, owner=owner):
             text = f"{_service_name(context, service)} now belongs to {_member_name(context, owner)}"

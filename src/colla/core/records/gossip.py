@@ -174,7 +174,7 @@ class _PendingWrite(msgspec.Struct):
     """A write that waits for acknowledgments.
 
     `acks` has the record numbers that each peer stores. `ack_pending` means that a peer recently reported a
-    slow disk, which extends the wait up to `until_s` (boot clock).
+    slow disk, which extends the wait up to `until_s` (boot clock). `copies_wanted` includes the local copy.
     """
 
     on_done: WriteCallback | None
@@ -182,6 +182,7 @@ class _PendingWrite(msgspec.Struct):
     numbers: tuple[int, ...]
     ack_nodes: tuple[NodeId, ...]
     until_s: float
+    copies_wanted: int
     ack_pending: bool = False
     durable_locally: bool = False
     timed_out: bool = False
@@ -234,6 +235,8 @@ class RecordWriter:
         on_done: WriteCallback | None = None,
         reissued: Sequence[Record] = (),
         stamp: Stamp | None = None,
+        *,
+        waits_for_all: bool = False,
     ) -> None:
         """Write one record of the group's metadata per (key, body) item, and send them to all online nodes.
 
@@ -245,6 +248,7 @@ class RecordWriter:
                 this one. If there are no items, it is called at once with 1.
             reissued: Existing records that the first items republish with their original timestamps.
             stamp: An earlier timestamp for the other records, so that they lose against concurrent writes.
+            waits_for_all: Whether to wait for every online node that has space, and not only for a few.
         Raises:
             CollaError: `busy` if too many writes are pending, or `not_ready`, `too_large` or `quota_reached`.
         """
@@ -261,7 +265,11 @@ class RecordWriter:
         records, persist_id = self._record_set.write(topic, items, now, self._on_persisted, reissued, stamp)
         others = self._others()
         with_space = [node for node in others if not self._disk_full(node)]
-        ack_nodes = rank_nodes_by_hash(records[0].digest, with_space)[: self._config.copies_asked]
+        ack_nodes = rank_nodes_by_hash(records[0].digest, with_space)
+        copies_wanted = 1 + len(ack_nodes)
+        if not waits_for_all:
+            ack_nodes = ack_nodes[: self._config.copies_asked]
+            copies_wanted = min(self._config.copies_wanted, 1 + len(ack_nodes))
         rest = [node for node in others if node not in ack_nodes]
         for batch in self._batches(records):
             self._multicast.send(RecordsPush(batch, True), ack_nodes)
@@ -269,7 +277,7 @@ class RecordWriter:
         numbers = tuple(record.number for record in records)
         until_s = now.boot_s + self._config.slow_disk_s
         self._pending[persist_id] = _PendingWrite(
-            on_done, records[0].log.id, numbers, tuple(ack_nodes), until_s
+            on_done, records[0].log.id, numbers, tuple(ack_nodes), until_s, copies_wanted
         )
 
     def submit_for_request(
@@ -399,7 +407,7 @@ class RecordWriter:
 
     def _complete_if_ready(self, persist_id: int, pending: _PendingWrite) -> None:
         """Complete the write if it is durable locally and has enough copies or has timed out."""
-        enough = pending.copies >= min(self._config.copies_wanted, 1 + len(pending.ack_nodes))
+        enough = pending.copies >= pending.copies_wanted
         if pending.durable_locally and (enough or pending.timed_out):
             del self._pending[persist_id]
             if pending.on_done is not None:

@@ -19,7 +19,7 @@
 - `replicas`: the life cycle of each local replica, within the limits of the node's owner.
 - `switchover`, `move_coordinator`: a user or a preferred node has the master move a replica.
 - `discovery`: user agents find out where replicas run, and why.
-- `job_consensus`: nodes agree on which of them runs a scheduled job.
+- `job_runs`: nodes record the runs of scheduled jobs, and check that a time has not run yet.
 
 `dispatcher` composes the master's side. `messages` defines the wire messages, and `ballots` fences old
 masters. Volumes are in `colla.core.volumes`.

@@ -23,7 +23,6 @@ from colla.core.services.catalog_records import (
     COPIED_KINDS,
     KIND_ADOPTED,
     KIND_DELEGATES,
-    KIND_JOB_ORIGIN,
     KIND_ORIGIN,
     KIND_RUNS_ON,
     KIND_SECRET,
@@ -143,7 +142,7 @@ class ServiceRecords:
             records = [self.transfer] if self.transfer else []
         elif key.kind == KIND_RUNS_ON:
             records = self.written_by(self.owner, records)
-        elif key.kind in (KIND_ORIGIN, KIND_JOB_ORIGIN):
+        elif key.kind == KIND_ORIGIN:
             records = sorted(records, key=lambda record: decode_origin(record.body))[-1:]
         return [record.body for record in undominated(records)[:1]] == [body]
 

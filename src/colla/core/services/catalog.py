@@ -29,6 +29,7 @@ from colla.core.services.catalog_merge import (
 )
 from colla.core.services.catalog_records import (
     KIND_BEFORE,
+    KIND_RUNS_ON,
     KIND_SECRET,
     KIND_SPEC,
     KIND_TOMBSTONE,
@@ -130,6 +131,14 @@ class ServiceCatalog:
 
     def is_removed(self, service: ServiceId) -> bool:
         return service in self._gone
+
+    def find_allowed_nodes_change_ms(self, service: ServiceId) -> int:
+        """Return when a known service's allowed nodes or owner were last set, as Unix time in ms, or 0."""
+        records = self._read_records(service, self._versions(KIND_SPEC, service))
+        changes = records.authorized(KIND_RUNS_ON)
+        if records.transfer is not None:
+            changes.append(records.transfer)
+        return max((record.stamp.wall_ms for record in changes), default=0)
 
     def previous_specification(
         self, service: ServiceId, *, with_volume: bool = False

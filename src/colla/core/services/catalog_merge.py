@@ -19,7 +19,6 @@ from colla.core.records.topic import (
 )
 from colla.core.services.authority import ServiceRecords
 from colla.core.services.catalog_records import (
-    KIND_JOB_ORIGIN,
     KIND_ORIGIN,
     KIND_PREFERRED,
     KIND_REPLICAS,
@@ -185,9 +184,8 @@ def merge_service(
         activated_ms=wanted[0].stamp.wall_ms if wanted else 0,
         frontiers=allowed_nodes.frontiers
         + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
-        origin=_merge_origin(records, KIND_ORIGIN),
+        origin=_merge_origin(records),
         preferred_node=next((NodeId(record.body) for record in records.valid(KIND_PREFERRED)), None) or None,
-        job_origin=_merge_origin(records, KIND_JOB_ORIGIN),
         origins=msgspec.structs.replace(
             body.origins,
             replicas=decode_replicas(replicas[0].body).origin if replicas else "",
@@ -305,8 +303,9 @@ def find_fallback(records: ServiceRecords, release_id: int) -> SpecificationBody
     return next((fallback.previous for fallback in bodies if fallback.release_id == release_id), None)
 
 
-def _merge_origin(records: ServiceRecords, kind: str) -> VolumeOrigin:
-    return max((decode_origin(record.body) for record in records.authorized(kind)), default=VolumeOrigin())
+def _merge_origin(records: ServiceRecords) -> VolumeOrigin:
+    origins = [decode_origin(record.body) for record in records.authorized(KIND_ORIGIN)]
+    return max(origins, default=VolumeOrigin())
 
 
 def _merge_secrets(

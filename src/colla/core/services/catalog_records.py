@@ -14,7 +14,6 @@ changes to different aspects do not conflict:
 - `runs_on`: the nodes that may run it.
 - `preferred`: the node to which it returns, or an empty body for none.
 - `origin`: the node on which its volume is bootstrapped.
-- `job_origin`: the node on which the ledger of its scheduled jobs is bootstrapped.
 - `gone`: the tombstone, which has no body.
 - `secret`: one key per secret, with the secret's name appended to the id.
 
@@ -88,12 +87,11 @@ KIND_DELEGATES = "delegates"
 KIND_RUNS_ON = "runs_on"
 KIND_PREFERRED = "preferred"
 KIND_ORIGIN = "origin"
-KIND_JOB_ORIGIN = "job_origin"
 KIND_SECRET = "secret"
 KINDS: tuple[str, ...] = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
-    *(KIND_FALLBACK, KIND_RELEASE, KIND_JOB_ORIGIN, KIND_PREFERRED),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED),
 )
 SUFFIXED_KINDS = (KIND_SECRET, KIND_DEPLOY_KEY, KIND_REVOKED_KEY, *DEPLOYMENT_KINDS)
 """The kinds whose subject has a suffix, such as a secret's name, after the service id."""
@@ -102,7 +100,7 @@ ACCEPTED_MAX = 512
 """The most records that a transfer keeps valid."""
 COPIED_KINDS = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN),
-    *(KIND_FALLBACK, KIND_RELEASE, KIND_JOB_ORIGIN, KIND_PREFERRED),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED),
 )
 """The records that the confirmation of a transfer copies. A secret's id is its record's hash, so it stays."""
 FRONTIERS_MAX = 1024
@@ -321,9 +319,6 @@ def check_record(record: Record) -> None:
     elif kind == KIND_PREFERRED:
         if len(body) not in (0, KEY_BYTES):
             raise ValueError("the preferred node is not a node")
-    elif kind == KIND_JOB_ORIGIN:
-        if len(decode_origin(body).bootstrap_node) != KEY_BYTES:
-            raise ValueError("the first voter is not a node")
     elif kind == KIND_ORIGIN:
         decode_origin(body)
     elif body:

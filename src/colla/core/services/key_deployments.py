@@ -170,9 +170,6 @@ class KeyDeployments:
             raise CollaError("bad_clock", text, "Correct the clock of the computer that deploys.")
         if known.trashed_ms:
             raise CollaError("in_trash", f"{known.name} is in the trash.", "Ask its owner to restore it.")
-        if new.specification.jobs and not known.job_origin.epoch:
-            text = f"A deploy key cannot add the first job of {known.name}, because only members set up jobs."
-            raise CollaError("not_allowed", text, "Ask the service's owner to deploy this version once.")
         phase = known.release
         if phase.state == "pending" and known.active and self._context.presence.is_present(phase.node):
             text = f"The release of the previous version of {known.name} is still running."

@@ -18,7 +18,6 @@ from colla.core.contract.time import Instant
 from colla.core.records.gossip import RecordWriter
 from colla.core.services.catalog_editor import CatalogEditor
 from colla.core.services.catalog_records import (
-    KIND_JOB_ORIGIN,
     KIND_ORIGIN,
     KIND_PREFERRED,
     KIND_SPEC,
@@ -127,12 +126,6 @@ class SetJob(WriteRequest, frozen=True):
     job: JobSpec | None
 
 
-class ForceJobFailover(WriteRequest, frozen=True):
-    """A request to begin a new epoch of a service's job ledger on this node. Response: `ServiceWritten`."""
-
-    service: ServiceId
-
-
 class SetSecrets(WriteRequest, frozen=True):
     """A request to set secrets of a service, given as (name, value) pairs. Response: `ServiceWritten`."""
 
@@ -205,7 +198,6 @@ ServiceChangeRequest = (
     | SetPreferredNode
     | ForceFailover
     | SetJob
-    | ForceJobFailover
 )
 
 
@@ -250,8 +242,6 @@ class ServiceRequests:
             release_id,
             is_guarded=request.release != "watch",
         )
-        if specification.jobs:
-            items = self._job_origin_items(service, now) + items
         self._write(request_id, service, _origin_items(service, origin) + items, now)
 
     @handles(*get_args(ServiceChangeRequest))
@@ -266,8 +256,6 @@ class ServiceRequests:
         bodies = [decode_spec(body) for key, body in items if key.kind == KIND_SPEC]
         if known and bodies:
             self._refuse_during_release(known, bodies[0])
-        if known and not known.job_origin.epoch and any(body.specification.jobs for body in bodies):
-            items = self._job_origin_items(known.id, now) + items
         self._write(request_id, request.service, items, now)
 
     def _refuse_during_release(self, service: Service, body: SpecificationBody) -> None:
@@ -286,12 +274,6 @@ class ServiceRequests:
                 "failure of the release would undo the change.",
                 f"Wait until it ends, or abandon it with `colla rollback {service.name}`.",
             )
-
-    def _job_origin_items(self, service: ServiceId, now: Instant) -> RecordItems:
-        """Return the record that makes this node the only voter of a new epoch of the job ledger."""
-        known = self._catalog.service(service)
-        epoch = min(max(known.job_origin.epoch + 1 if known else 1, now.wall_ms), EPOCH_MAX)
-        return [(RecordKey(KIND_JOB_ORIGIN, service), encode_body(VolumeOrigin(epoch, self._context.me)))]
 
     def _items(self, request: ServiceChangeRequest, now: Instant) -> Sequence[tuple[RecordKey, bytes]]:
         me = self._context.require_member()
@@ -335,8 +317,6 @@ class ServiceRequests:
                 return self._editor.resize_volume(service, size_bytes, me)
             case SetJob(name=name, job=job):
                 return self._editor.set_job(service, name, job, me)
-            case ForceJobFailover():
-                return self._job_origin_items(self._catalog.require_changeable(service, me).id, now)
             case SetSecrets(values=values):
                 return self._secrets.set(service, values, me, request.by_command)
             case RemoveSecrets(names=names):

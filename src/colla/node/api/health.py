@@ -53,7 +53,6 @@ SHARED_TEXTS: Final = {
     "backup_problem": "The backups of {} have a problem.",
     "backups_stopped": "The backups of {} have stopped.",
     "owner_left": "{} have stopped, because their owner is no longer a member.",
-    "jobs_skipped": "The jobs of {} are being skipped, because too few nodes are online.",
     "jobs_at_risk": "The jobs of {} may be skipped.",
 }
 """How to word the findings with these codes once for several services."""

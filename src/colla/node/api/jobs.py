@@ -12,8 +12,7 @@ from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, One
 from colla.api.protocol import EmptyResponse
 from colla.api.services import ServiceChangeResponse, ServiceExecOutput
 from colla.core.services.discovery import LocateService
-from colla.core.services.job_consensus import FetchJobLedger
-from colla.core.services.requests import ForceJobFailover, ServiceWritten, SetJob
+from colla.core.services.requests import ServiceWritten, SetJob
 from colla.environments.protocol import TerminalInput
 from colla.model.errors import CollaError
 from colla.model.processes import split_command
@@ -30,13 +29,11 @@ routes = RouteTable()
 _JOB_WRITE_ERRORS = ("not_found", "not_owner", "guest", "no_effect", *WRITE_ERRORS)
 
 
-@routes.get("services/{name}/jobs", "not_found", "busy", dashboard="read")
+@routes.get("services/{name}/jobs", "not_found", dashboard="read")
 async def _list_jobs(call: ApiCall[None]) -> JobListResponse:
     """List the scheduled jobs of a service, with their latest runs."""
     from colla.node.replicas.jobs.report import describe_jobs
 
-    if (service := call.resolve_service()).id in call.core.jobs.replicas:
-        await call.submit(FetchJobLedger(service.id))
     return describe_jobs(call.core, call.resolve_service())
 
 
@@ -70,7 +67,7 @@ async def _remove_job(call: ApiCall[None]) -> ServiceChangeResponse:
         "not_allowed",
         "not_running",
         "job_running",
-        "no_quorum",
+        "not_ready",
         "unreachable",
     ),
     dashboard="write",
@@ -82,18 +79,6 @@ async def _start_job(call: ApiCall[None]) -> JobStartedResponse:
     await _locate(call, service)
     node, token = await call.node.replica_rpc.start_job(service.id, call.path["job"])
     return JobStartedResponse(f"{token:013x}", call.core.node_name(node))
-
-
-@routes.post("services/{name}/job-failover", "not_allowed", *_JOB_WRITE_ERRORS, dashboard="write")
-async def _force_job_failover(call: ApiCall[None]) -> ServiceChangeResponse:
-    """Let the jobs continue without the voters that are offline. If those still run, jobs can run twice."""
-    service = call.resolve_service()
-    if replica := call.core.jobs.replicas.get(service.id):
-        await call.submit(FetchJobLedger(service.id))
-    if not service.specification.jobs or (replica and replica.has_quorum and replica.may_vote):
-        text = f"{service.name} has no jobs that wait for a quorum, so there is nothing to force."
-        raise CollaError("not_allowed", text, f"Run `colla job ls {service.name}` to see their state.")
-    return _respond(call, service, await call.submit(ForceJobFailover(service.id)))
 
 
 @routes.post("services/{name}/run", "not_found", "inactive", "service_down", "not_running", "bad_command")

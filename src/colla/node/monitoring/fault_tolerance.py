@@ -30,7 +30,6 @@ from colla.core.services.fault_tolerance import (
     list_unstable_nodes,
     list_unsupported_nodes,
 )
-from colla.core.services.job_consensus import FetchJobLedger
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.domains import DNS_OWN_ZONE
 from colla.model.errors import CollaError
@@ -366,7 +365,7 @@ async def _describe_tolerance(
     findings += [_describe_unsupported(name, service, unsupported)] if unsupported else []
     findings += _check_runtimes(local.core, service)
     findings += [_describe_unstable(name, unstable, without_unstable)] if unstable else []
-    findings += await _check_jobs(local, service)
+    findings += _check_jobs(local, service)
     risk = find_risk(local.core.context, observed, service, name, infos.values())
     standbys = list_standbys(local.core, observed, service)
     return FaultToleranceInfo(
@@ -408,18 +407,14 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     return [*check_availability(name, volume), *over_limit, *shown]
 
 
-async def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:
+def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:
     if not service.specification.jobs:
         return []
-    from colla.node.replicas.jobs.report import lacks_job_quorum, list_job_problems
+    from colla.node.replicas.jobs.report import list_job_problems
 
-    if lacks_job_quorum(local.core, service):
-        with contextlib.suppress(CollaError):  # This node's copy of the ledger is reported instead.
-            await local.core_client.submit(FetchJobLedger(service.id))
     name = local.core.display_name(service)
     texts = list_job_problems(local.core, service, now().wall_s)
-    code = "jobs_skipped" if lacks_job_quorum(local.core, service) else "jobs_at_risk"
-    return [warn_about_service(name, code, text, Fix("explain_service")) for text in texts]
+    return [warn_about_service(name, "jobs_at_risk", text, Fix("explain_service")) for text in texts]
 
 
 def _describe_unprepared(core: Core, observed: GroupObservation, service: Service) -> str:

@@ -33,6 +33,7 @@ from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine, TerminalInput
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.job_history import ScheduleTime
 from colla.model.service import Service
 from colla.model.text import ELSEWHERE
 from colla.model.wheelhouse import WheelTarget
@@ -84,9 +85,13 @@ class CommandRequest(ReplicaRequest, frozen=True):
 
 
 class JobStartRequest(ReplicaRequest, frozen=True):
-    """Asks to start a scheduled job now. The response is the token of the run."""
+    """Asks to start a job now. The response is the token of the run.
+
+    `scheduled_s` is the time for which the master starts it (Unix time in seconds), or 0 if a user does.
+    """
 
     job: str
+    scheduled_s: ScheduleTime = 0
 
 
 READ_LOGS: Final[RpcMethod[LogsRequest, ServiceLogLine | None]] = RpcMethod(
@@ -166,7 +171,7 @@ class ReplicaRpc:
         rpc: PeerRpc,
         replicas: ReplicaManager,
         submit: Callable[[AuditExec], Awaitable[object]],
-        start_job: Callable[[ServiceId, str], Awaitable[int]],
+        start_job: Callable[[ServiceId, str, int], Awaitable[int]],
     ) -> None:
         self._submit = submit
         self._start_job = start_job
@@ -358,7 +363,12 @@ class ReplicaRpc:
             CollaError: `not_running`, `unreachable`, or the reason why the node refused.
         """
         node = self.choose_node(service, "")
-        return node, await self._rpc.call(node, START_JOB, JobStartRequest(service, job), JOB_START_TIMEOUT_S)
+        return node, await self.start_job_on(node, service, job, 0)
+
+    async def start_job_on(self, node: NodeId, service: ServiceId, job: str, scheduled_s: int) -> int:
+        """Send `node` a `JobStartRequest`, and return the run's token. Raises `CollaError`."""
+        request = JobStartRequest(service, job, scheduled_s)
+        return await self._rpc.call(node, START_JOB, request, JOB_START_TIMEOUT_S)
 
     def _allows_exec(self, node: NodeId, service_id: ServiceId) -> bool:
         core = self._core()
@@ -448,7 +458,10 @@ class ReplicaRpc:
 
     async def _authorize_job(self, caller: NodeId, request: JobStartRequest) -> None:
         # A job's command is part of the specification, so starting it needs no consent to exec.
-        if not self._may_manage(caller, request.service, as_delegate=True):
+        if request.scheduled_s:
+            if not self._core().context.may_master(request.service, caller):
+                raise CollaError("not_allowed", "Only the service's master may start its scheduled runs.")
+        elif not self._may_manage(caller, request.service, as_delegate=True):
             raise CollaError("not_allowed", "Only those who may change the service may start its jobs.")
 
     async def _authorize_command(self, caller: NodeId, request: CommandRequest) -> None:
@@ -507,7 +520,7 @@ class ReplicaRpc:
         return list(self._replicas.list_failures(request.service))
 
     async def _run_job(self, caller: NodeId, request: JobStartRequest) -> int:
-        return await self._start_job(request.service, request.job)
+        return await self._start_job(request.service, request.job, request.scheduled_s)
 
     async def _read_stats(self, caller: NodeId, request: ReplicaRequest) -> list[ReplicaStatsInfo]:
         found = []

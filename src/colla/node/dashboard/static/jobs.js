@@ -1,7 +1,7 @@
 // The scheduled jobs of a service with their history, and its workers.
 
 import { encode, request, servicePath, session } from './api.js'
-import { ActionButton, Card, Field, Form, Loaded, Properties, Warning, usePoll } from './components.js'
+import { ActionButton, Card, Field, Form, Loaded, Properties, usePoll } from './components.js'
 import { formatTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 
@@ -20,10 +20,6 @@ const labels = {
   remove: 'Remove',
   confirmRemove: source => source === 'files'
     ? 'Remove it? The next deploy adds it again if it is still in colla.toml.' : 'Remove this job?',
-  force: 'Resume without them',
-  confirmForce: 'Are those nodes lost for good? If they still run, jobs will run twice.',
-  noQuorum: 'Jobs are skipped here, because too few of the nodes that vote on their runs are reachable.',
-  showNodes: 'Show nodes',
   addTitle: 'Add a job',
   add: 'Add job',
   added: 'The job was saved.',
@@ -93,12 +89,7 @@ export default function Jobs({ service }) {
   const [found, refresh] = usePoll(`${servicePath(service.name)}/jobs`, POLL_INTERVAL_MS)
   const workers = Object.entries(service.specification.workers)
   return html`<${Card} title=${labels.title}>
-    <${Loaded} value=${found}>${({ jobs, lacks_quorum }) => html`
-      ${lacks_quorum && html`<${Warning} text=${labels.noQuorum} severe>
-        <a class="button" href="#/settings/nodes">${labels.showNodes}</a>
-        ${service.can_modify && html`<${ActionButton} label=${labels.force} question=${labels.confirmForce}
-          action=${() => request('POST', `${servicePath(service.name)}/job-failover`)} refresh=${refresh} />`}
-      <//>`}
+    <${Loaded} value=${found}>${({ jobs }) => html`
       ${jobs.length ? html`<ul class="list divided">
         ${jobs.map(entry => html`<${Job} key=${entry.name} ...${{ entry, service, refresh }} />`)}
       </ul>` : html`<p class="muted">${labels.none}</p>`}`}

@@ -1,12 +1,11 @@
-"""Claims the scheduled times of jobs in the job ledger, and runs their commands in this node's replicas.
+"""Starts the scheduled times of jobs, and runs their commands in this node's replicas (decision 0155).
 
-Every node follows every schedule, so that the node to which a service fails over can still start a run that
-has just become due.
+A service's *starter* is its primary if it has a volume, and otherwise its master, which chooses a replica.
+Every node follows every schedule, so that a node that becomes the starter can still start a run that has just
+become due. `core/services/job_runs.py` keeps it from repeating a run of its predecessor.
 
 Invariants:
-- A command starts only after the ledger shows a run with a token that this task has drawn, and only once per
-  token. Tokens are never stored, so a restart cannot repeat a run.
-- A command is killed when its lease ends, before another node may declare it lost and start the next run.
+- A command starts only after the core has accepted `BeginJobRun`, and only in the task that asked.
 - A run has succeeded only when what it wrote to the volume is replicated.
 """
 
@@ -15,11 +14,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import random
 import secrets
 import time
 from datetime import UTC, datetime
-from itertools import islice, takewhile
+from itertools import islice, pairwise
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -29,20 +27,20 @@ from colla.core.contract.events import JobOutcomeReported
 from colla.core.node import Core
 from colla.core.services.catalog_records import KIND_SPEC, KIND_WANTED
 from colla.core.services.deploy_keys import KIND_DEPLOYMENT, deployment_key
-from colla.core.services.discovery import LocateService
-from colla.core.services.job_consensus import FetchJobLedger, RecordJobRun
+from colla.core.services.job_runs import BeginJobRun, RecordJobRun
 from colla.cron import iterate_times
 from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import ReplicaExecRequest
 from colla.model.errors import CollaError
-from colla.model.ids import ReplicaId, ServiceId
-from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, JobHistory, JobLedger, JobRun, to_detail
+from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.job_history import LOST_DETAIL, RUNS_KEPT, JobHistory, JobRun, to_detail
 from colla.model.location import ReplicaPhase
 from colla.model.processes import JOB_LOG_PREFIX
 from colla.model.record import TOPIC_CATALOG, RecordKey
 from colla.model.service import JobSpec, Service
 from colla.node.logs import NodeEventLog
 from colla.node.replicas.manager import ReplicaManager
+from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, CoreRunner, now
 from colla.node.volumes import VolumeManager
 from colla.tasks import BackgroundTasks, spawn_awaited
@@ -54,18 +52,21 @@ START_DEADLINE_S: Final = 300.0
 FIRST_RUN_LATE_S: Final = 30.0
 """A job that has never run is not made up for, because its time may have passed before it was defined."""
 POLL_S: Final = 1.0
-STAGGER_S: Final = 3.0
-"""With several replicas, the nodes that did not run a job last wait up to this long, to avoid contention."""
+BEGIN_TIMEOUT_S: Final = 15.0
+LOST_AFTER_S: Final = 30.0
+"""How long the node of a run must stay offline before the starter declares the run lost."""
+KILL_GRACE_S: Final = 30.0
+"""How long after its time limit the environment may take to end a command."""
 REPLICATION_WAIT_S: Final = 600.0
 """How long the writes of a finished command may take to be replicated."""
 RESULT_ATTEMPTS_MAX: Final = 30
 OVERLAP_DETAIL: Final = "the previous run was still in progress"
-NO_QUORUM_DETAIL: Final = "too few of the nodes that vote on its runs were available"
-SUSPENDED_DETAIL: Final = "its node was suspended or stalled"
+NO_REPLICA_DETAIL: Final = "no replica was ready"
+GIVEN_UP_DETAIL: Final = "it was stopped, because its node had been asleep or unreachable"
 MISSED_DETAIL: Final = "no node was able to start it at that time"
 UNREADABLE_DETAIL: Final = "its node cannot read its schedule or does not know its time zone"
-MISSED_AFTER_S: Final = START_DEADLINE_S + 60.0
-"""By then, the nodes that were online have reported why they skipped a time."""
+MISSED_AFTER_S: Final = 30.0
+"""This long after the deadline of a time, a starter that was online has reported why it skipped it."""
 MISSED_TIMES_MAX: Final = 1000
 """How many missed times of a job are examined per minute."""
 
@@ -77,6 +78,7 @@ class JobRunnerHost(Protocol):
     core_client: CoreClient
     runner: CoreRunner
     replicas: ReplicaManager
+    replica_rpc: ReplicaRpc
     volumes: VolumeManager
     node_events: NodeEventLog
 
@@ -87,49 +89,37 @@ class JobRunner:
     def __init__(self, node: JobRunnerHost) -> None:
         self._node = node
         self.tasks = BackgroundTasks()
-        self._reported_lost: dict[tuple[ServiceId, str], int] = {}
-        self._unconfirmed_skips: dict[tuple[ServiceId, str], int] = {}
-        """The time of each job that this node has reported as skipped without hearing from a quorum."""
+        self._own_tokens: set[int] = set()
+        """The runs for which this process has a task."""
+        self._reported_skips: dict[tuple[ServiceId, str], int] = {}
+        """The time of each job whose skip is the last outcome that this node has reported."""
 
     def start_due_jobs(self, after_s: float, now_s: float) -> None:
-        """Begin to compete for each job's latest time in `(after_s, now_s]`, in Unix seconds."""
-        reported = self._reported_lost
-        self._reported_lost = {}
-        self._unconfirmed_skips = {
-            key: at_s for key, at_s in self._unconfirmed_skips.items() if self._get_job(*key)
+        """Follow each job's latest time in `(after_s, now_s]`, in Unix seconds, and review its history."""
+        self._reported_skips = {
+            key: at_s for key, at_s in self._reported_skips.items() if self._get_job(*key)
         }
         for service in self._node.core.catalog.services():
-            for name, job in self._list_jobs(service).items():
-                history = self._get_history(service.id, name)
-                self._report_lost_run(service.id, history, reported)
-                since_s = max(after_s, now_s - (START_DEADLINE_S if history.runs else FIRST_RUN_LATE_S))
-                due_s = 0
-                deadline_s = 0.0
+            jobs = self._list_jobs(service)
+            for name in service.specification.jobs | jobs:
+                self._review_history(service.id, name)
+            for name, job in jobs.items():
                 try:
-                    for at_s in iterate_times(job, since_s):
-                        if at_s > now_s:
-                            deadline_s = min(deadline_s, at_s)
-                            break
-                        due_s = at_s
-                        deadline_s = at_s + START_DEADLINE_S
+                    self._start_due_job(service.id, name, job, after_s, now_s)
                 except CollaError as error:  # A modified or newer node has written the schedule.
                     log.debug("the job %s of %s cannot be scheduled: %s", name, service.name, error)
-                    if self._find_replica(service.id) is not None:
+                    if self._is_starter(service.id):
                         failure = f"skipped: {UNREADABLE_DETAIL}"
                         self._node.runner.post(JobOutcomeReported(service.id, name, failure, is_missed=True))
-                    continue
-                if due_s:
-                    self.tasks.spawn(self._run_scheduled(service.id, name, due_s, deadline_s - now_s))
-                elif missed_s := self._find_missed_time(service.id, job, history, now_s):
-                    self.tasks.spawn(self._record_missed_time(service.id, name, missed_s))
-                if (service.id, name) in self._unconfirmed_skips and self._has_quorum(service.id):
-                    self.tasks.spawn(self._review_skip(service.id, name))
 
-    async def start_now(self, service: ServiceId, name: str) -> int:
+    async def start_run(self, service: ServiceId, name: str, scheduled_s: int) -> int:
         """Start a job in a local replica without waiting for its end, and return the token of the run.
 
+        Args:
+            scheduled_s: The scheduled time as Unix time in seconds, or 0 if a user starts the run.
+
         Raises:
-            CollaError: `not_found`, `not_running`, `job_running` or `no_quorum`.
+            CollaError: `not_found`, `not_running`, or a refusal of `BeginJobRun`.
         """
         if (job := self._get_job(service, name)) is None:
             hint = "Run `colla job ls SERVICE` to list its jobs."
@@ -137,170 +127,184 @@ class JobRunner:
         if self._find_replica(service) is None:
             hint = "Run `colla status` to see where its replicas run."
             raise CollaError("not_running", "The service has no ready replica on this node.", hint)
-        run = self._make_run(0)
-        asked_s = now().boot_s
-        if not await self._record(service, name, run):
-            hint = "Wait until it has ended. `colla job ls SERVICE --history` shows its state."
-            raise CollaError("job_running", f"The job {name} is already running.", hint)
-        self.tasks.spawn(self._run_claimed(service, name, job, run, asked_s))
+        run = self._make_run(scheduled_s)
+        # The run has a task of its own, so that it continues if the master that asked for it dies.
+        verdict = asyncio.Queue[CollaError | None]()
+        self.tasks.spawn(self._run(service, name, job, run, verdict))
+        if (refusal := await verdict.get()) is not None:
+            raise refusal
         return run.token
 
-    # Claiming.
+    # Starting.
 
-    async def _run_scheduled(self, service: ServiceId, name: str, due_s: int, within_s: float) -> None:
-        """Try for `within_s` seconds to claim and run one scheduled time, and report if nobody did."""
-        run = self._make_run(due_s)
-        began_s = now().boot_s
-        asked_s = None
-        detail = "no replica was ready"
-        is_overlap = False
-        known = self._node.core.catalog.service(service)
-        runs = self._get_history(service, name).runs
-        if known and known.replicas > 1 and not (runs and runs[-1].node == run.node):
-            await asyncio.sleep(random.uniform(STAGGER_S / 3, STAGGER_S))
-        while now().boot_s < began_s + within_s:
-            job = self._get_job(service, name)
-            history = self._get_history(service, name)
-            if job is None or (history.is_spent(due_s) and not history.find(run.token)):
-                return
-            if self._find_replica(service) is not None:
-                if history.find(run.token) is None:
-                    run = replace(run, started_ms=now().wall_ms)
-                # An attempt that timed out may be decided later, so the lease counts from the first one.
-                asked_s = now().boot_s if asked_s is None else asked_s
-                try:
-                    if await self._record(service, name, run):
-                        await self._run_claimed(service, name, job, run, asked_s)
-                        return
-                    is_overlap = True
-                except CollaError as error:
-                    is_overlap = False
-                    is_quorum = error.code == "no_quorum"
-                    detail = self._explain_no_quorum(service) if is_quorum else error.message.rstrip(".")
-            await asyncio.sleep(POLL_S)
-        await self._skip(service, name, due_s, detail, has_tried=asked_s is not None, is_overlap=is_overlap)
-
-    async def _skip(
-        self,
-        service: ServiceId,
-        name: str,
-        due_s: int,
-        detail: str,
-        *,
-        has_tried: bool,
-        is_overlap: bool = False,
+    def _start_due_job(
+        self, service: ServiceId, name: str, job: JobSpec, after_s: float, now_s: float
     ) -> None:
         history = self._get_history(service, name)
-        if history.is_spent(due_s) or not (has_tried or await self._should_report_skip(service)):
-            return
-        is_overlap = is_overlap or bool(history.running and not has_tried)
-        detail = OVERLAP_DETAIL if is_overlap else to_detail(detail)
+        if self._is_starter(service) and (missed_s := self._find_missed_time(service, job, history, now_s)):
+            self.tasks.spawn(self._skip(service, name, missed_s, MISSED_DETAIL))
+        since_s = max(after_s, now_s - (START_DEADLINE_S if history.runs else FIRST_RUN_LATE_S))
+        due_s = 0
+        deadline_s = 0.0
+        for at_s in iterate_times(job, since_s):
+            if at_s > now_s:
+                deadline_s = min(deadline_s, at_s)
+                break
+            due_s = at_s
+            deadline_s = at_s + START_DEADLINE_S
+        if due_s:
+            self.tasks.spawn(self._follow_due_time(service, name, due_s, deadline_s - now_s))
+
+    async def _follow_due_time(self, service: ServiceId, name: str, due_s: int, within_s: float) -> None:
+        """Start one time if this node is the starter within `within_s` seconds, or else report the skip."""
+        deadline_s = now().boot_s + within_s
+        detail = NO_REPLICA_DETAIL
+        while now().boot_s < deadline_s:
+            if self._get_job(service, name) is None or self._get_history(service, name).is_spent(due_s):
+                return
+            for node in self._list_candidates(service):
+                try:
+                    await self._node.replica_rpc.start_job_on(node, service, name, due_s)
+                    return
+                except CollaError as error:  # If the run has started after all, the next node refuses it.
+                    detail = _to_clause(error)
+            await asyncio.sleep(POLL_S)
+        if self._should_report_skip(service):
+            is_overlap = bool(self._get_history(service, name).running)
+            detail = OVERLAP_DETAIL if is_overlap else detail
+            await self._skip(service, name, due_s, detail, is_overlap=is_overlap)
+
+    def _is_starter(self, service: ServiceId) -> bool:
+        if self._has_volume(service):
+            return self._find_replica(service) is not None
+        return self._node.core.dispatcher.ballot_of(service) is not None
+
+    def _list_candidates(self, service: ServiceId) -> list[NodeId]:
+        """Return the nodes that this node may ask to run a job, which are none unless it is the starter."""
+        core = self._node.core
+        if self._has_volume(service):
+            return [core.identity.node] if self._is_starter(service) else []
+        # The order is fixed, so that an old and a new master ask the same node.
+        return sorted(location.node for location in core.dispatcher.locations(service, now()) or ())
+
+    # Skipped and lost runs.
+
+    def _should_report_skip(self, service: ServiceId) -> bool:
+        """Return whether this node is the starter, or the master of a service that has no starter."""
+        return self._is_starter(service) or self._node.core.dispatcher.locations(service, now()) == ()
+
+    async def _skip(
+        self, service: ServiceId, name: str, due_s: int, detail: str, *, is_overlap: bool = False
+    ) -> None:
         run = replace(self._make_run(due_s), state="skipped", detail=detail, is_overlap=is_overlap)
-        is_confirmed = False
-        with contextlib.suppress(CollaError):  # Without a quorum, only this node's report remains.
-            await self._record(service, name, run)
-            is_confirmed = True
-        if not self._get_history(service, name).is_spent(due_s):
+        if all(known.scheduled_s != due_s for known in self._get_history(service, name).runs):
             self._report(service, name, run)
-            if not is_confirmed:
-                self._unconfirmed_skips[service, name] = due_s
-
-    async def _should_report_skip(self, service: ServiceId) -> bool:
-        """Return whether this node should report a skipped time that it has not tried to claim."""
-        node = self._node
-        if not self._has_quorum(service):  # It cannot know what the others did.
-            return False
-        if node.replicas.list_for_service(service):
-            return True
-        if not node.core.jobs.replicas[service].is_first_voter:
-            return False
-        # A node with a replica reports for itself, and by its clock the time may not have come yet.
-        with contextlib.suppress(CollaError):  # The cached locations remain.
-            await node.core_client.submit(LocateService(service))
-        return not node.core.user.locations(service)
-
-    async def _review_skip(self, service: ServiceId, name: str) -> None:
-        """Take back the report of a skip if the other side of a partition has run the job."""
-        with contextlib.suppress(CollaError):  # This is repeated every minute.
-            await self._node.core_client.submit(FetchJobLedger(service))
-        due_s = self._unconfirmed_skips.get((service, name))
-        runs = self._get_history(service, name).runs
-        if due_s and any(run.scheduled_s >= due_s for run in runs) and runs[-1].state != "running":
-            del self._unconfirmed_skips[service, name]
-            if runs[-1].state == "succeeded":
-                self._report(service, name, runs[-1])
+            await self._record(service, name, run)
 
     def _find_missed_time(self, service: ServiceId, job: JobSpec, history: JobHistory, now_s: float) -> int:
-        """Return the latest time that passed unnoticed, as when all nodes were off or asleep, or else 0.
-
-        Only a node with a replica looks, because its clock is the one that starts the runs.
-        """
-        if not self._has_quorum(service) or self._find_replica(service) is None:
-            return 0
+        """Return the latest time that passed unnoticed, as when all nodes were off or asleep, or else 0."""
         # Before the service was last changed or started, the job may not have been due.
         keys = [RecordKey(kind, service) for kind in (KIND_SPEC, KIND_WANTED)]
-        known_s = [
+        bounds_s = [
             record.stamp.wall_ms / 1000
             for key in (*keys, deployment_key(KIND_DEPLOYMENT, service))
             for record in self._node.core.context.records.versions(TOPIC_CATALOG, key)
         ]
-        known_s += [run.scheduled_s for run in history.runs if run.scheduled_s <= now_s]
-        times = iterate_times(job, min(max(known_s, default=now_s), now_s))
-        missed = takewhile(lambda at_s: at_s < now_s - MISSED_AFTER_S, islice(times, MISSED_TIMES_MAX))
-        return max((at_s for at_s in missed if not history.is_spent(at_s)), default=0)
+        # One entry stands for a whole gap, and nothing is known about the times before a full history.
+        bounds_s += [run.scheduled_s for run in history.runs if run.state == "skipped"]
+        if len(history.runs) == RUNS_KEPT:
+            bounds_s.append(history.runs[0].started_ms / 1000)
+        since_s = max((at_s for at_s in bounds_s if at_s <= now_s), default=now_s)
+        listed_times = {run.scheduled_s for run in history.runs}
+        missed_s = 0
+        for at_s, next_s in pairwise(islice(iterate_times(job, since_s), MISSED_TIMES_MAX)):
+            if min(at_s + START_DEADLINE_S, next_s) + MISSED_AFTER_S > now_s:
+                break
+            if at_s not in listed_times:
+                missed_s = at_s
+        return missed_s
 
-    async def _record_missed_time(self, service: ServiceId, name: str, missed_s: int) -> None:
-        run = replace(self._make_run(missed_s), state="skipped", detail=MISSED_DETAIL)
-        with contextlib.suppress(CollaError):  # This is repeated every minute.
-            if await self._record(service, name, run):
-                self._report(service, name, run)
+    def _review_history(self, service: ServiceId, name: str) -> None:
+        """Look for lost runs, and take back the alert about a skip if another node has run that time."""
+        history = self._get_history(service, name)
+        for run in history.running:
+            if run.token not in self._own_tokens:
+                self.tasks.spawn(self._check_for_loss(service, name, run))
+        last = history.last_started
+        skipped_s = self._reported_skips.get((service, name))
+        if skipped_s and last and last.scheduled_s >= skipped_s and last.state == "succeeded":
+            self._report(service, name, last)
 
-    async def _record(self, service: ServiceId, name: str, run: JobRun, timeout_s: float = 15.0) -> bool:
-        """Report a run to the ledger, and return whether it now has that state. Raises `CollaError`."""
-        ledger: JobLedger = await self._node.core_client.submit(RecordJobRun(service, name, run), timeout_s)
-        found = ledger.get_history(name).find(run.token)
-        return found is not None and (found.state, found.renewals) == (run.state, run.renewals)
+    async def _check_for_loss(self, service: ServiceId, name: str, run: JobRun) -> None:
+        """Record a run as lost if this node has restarted during it, or if its node stays offline."""
+        if run.node != self._node.core.identity.node:
+            for _ in range(round(LOST_AFTER_S / POLL_S)):
+                if self._node.core.context.may_run(run.node, service):
+                    return
+                await asyncio.sleep(POLL_S)
+            if not self._is_starter(service):
+                return
+        if run in self._get_history(service, name).running:
+            lost = replace(run, state="lost", detail=LOST_DETAIL)
+            await self._record(service, name, lost)
+            # A node that has just started may have learned the result only while it waited to write.
+            if lost in self._get_history(service, name).runs:
+                self._report(service, name, lost)
+
+    async def _record(self, service: ServiceId, name: str, run: JobRun) -> None:
+        """Write the end of a run or a skip. If that keeps failing, a later review finds it lost or missed."""
+        for _ in range(RESULT_ATTEMPTS_MAX):
+            with contextlib.suppress(CollaError):  # The node has just started, is busy or has a full disk.
+                await self._node.core_client.submit(RecordJobRun(service, name, run))
+                return
+            await asyncio.sleep(POLL_S)
 
     # Running.
 
-    async def _run_claimed(
-        self, service: ServiceId, name: str, job: JobSpec, run: JobRun, leased_s: float
+    async def _run(
+        self,
+        service: ServiceId,
+        name: str,
+        job: JobSpec,
+        run: JobRun,
+        verdict: asyncio.Queue[CollaError | None],
     ) -> None:
-        """Run the command while renewing the lease, which began at `leased_s`, and record the result."""
-        command: asyncio.Task[tuple[int | None, str]] | None = None
-        cause = SUSPENDED_DETAIL
+        """Record the run, put the refusal or None into `verdict`, run the command, and record its result."""
+        self._own_tokens.add(run.token)
         try:
-            while not (command and command.done()):
-                if (asked_s := now().boot_s) >= leased_s + RUN_RENEW_S:
-                    run = replace(run, renewals=run.renewals + 1)
-                    left_s = leased_s + RUN_LEASE_S - asked_s if command else RUN_RENEW_S
-                    try:
-                        if left_s > 0 and await self._record(service, name, run, left_s):
-                            leased_s = asked_s
-                            cause = SUSPENDED_DETAIL
-                    except CollaError:  # The lease runs out unless a later attempt succeeds.
-                        cause = NO_QUORUM_DETAIL
-                if now().boot_s >= leased_s + RUN_LEASE_S:
-                    break
-                command = command or spawn_awaited(self._execute(service, name, job, run))
-                await asyncio.wait([command], timeout=POLL_S)
+            try:
+                await self._node.core_client.submit(BeginJobRun(service, name, run), BEGIN_TIMEOUT_S)
+            except CollaError as error:
+                verdict.put_nowait(error)
+                if self._get_history(service, name).find(run.token) is None:
+                    return
+                code = None
+                detail = f"it was not started: {_to_clause(error)}"
+            else:
+                verdict.put_nowait(None)
+                code, detail = await self._execute_unless_lost(service, name, job, run)
+            run = replace(run, finished_ms=now().wall_ms, exit_code=code, detail=to_detail(detail))
+            run = replace(run, state="failed" if detail else "succeeded")
+            self._report(service, name, run)
+            await self._record(service, name, run)
         finally:
-            if command is not None:
-                command.cancel()
-                await asyncio.wait([command])
-        if command is None or command.cancelled():
-            code = None
-            detail = f"it was stopped, because {cause}"
-        else:
-            code, detail = command.result()
-        run = replace(run, finished_ms=now().wall_ms, exit_code=code, detail=to_detail(detail))
-        run = replace(run, state="failed" if detail else "succeeded")
-        self._report(service, name, run)
-        for _ in range(RESULT_ATTEMPTS_MAX):
-            with contextlib.suppress(CollaError):  # After the last attempt, the history shows it as lost.
-                await self._record(service, name, run)
-                return
-            await asyncio.sleep(POLL_S)
+            self._own_tokens.remove(run.token)
+
+    async def _execute_unless_lost(
+        self, service: ServiceId, name: str, job: JobSpec, run: JobRun
+    ) -> tuple[int | None, str]:
+        """Run `_execute`, and kill the command if the run was declared lost, because the next may start."""
+        command = spawn_awaited(self._execute(service, name, job, run))
+        try:
+            while not command.done():
+                known = self._get_history(service, name).find(run.token)
+                if known is not None and known.state == "lost":
+                    return None, GIVEN_UP_DETAIL
+                await asyncio.wait([command], timeout=POLL_S)
+            return command.result()
+        finally:
+            command.cancel()
+            await asyncio.wait([command])
 
     async def _execute(
         self, service: ServiceId, name: str, job: JobSpec, run: JobRun
@@ -320,7 +324,7 @@ class JobRunner:
         code = None
         started_s = time.monotonic()
         try:
-            async with asyncio.timeout(job.timeout_s + RUN_LEASE_S):  # The environment enforces the limit.
+            async with asyncio.timeout(job.timeout_s + KILL_GRACE_S):  # The environment enforces the limit.
                 async for output in client.exec(replica, request):
                     code = output.exit_code
         except (CollaError, TimeoutError) as error:
@@ -340,14 +344,7 @@ class JobRunner:
 
     # Reporting.
 
-    def _explain_no_quorum(self, service: ServiceId) -> str:
-        core = self._node.core
-        ledger = core.jobs.replicas.get(service)
-        missing = ", ".join(map(core.node_name, ledger.missing_voters if ledger else ()))
-        return f"{NO_QUORUM_DETAIL} (missing: {missing})" if missing else NO_QUORUM_DETAIL
-
     def _report(self, service: ServiceId, name: str, run: JobRun) -> None:
-        self._unconfirmed_skips.pop((service, name), None)
         known = self._node.core.catalog.service(service)
         text = f"The job {name} of {known.name if known else 'a removed service'}"
         failure = run.detail if run.state == "failed" else f"{run.state}: {run.detail}"
@@ -358,21 +355,15 @@ class JobRunner:
             self._node.node_events.publish(LocalEvent("job_skipped", f"{text} was {failure}.", service))
         else:
             self._node.node_events.publish(LocalEvent("job_failed", f"{text} failed: {run.detail}.", service))
-        if not run.is_overlap:  # The outcome of the run in progress follows.
-            is_missed = run.state in ("skipped", "lost")
-            self._node.runner.post(JobOutcomeReported(service, name, failure, is_missed))
-
-    def _report_lost_run(
-        self, service: ServiceId, history: JobHistory, reported: dict[tuple[ServiceId, str], int]
-    ) -> None:
-        """Report the latest run if it was lost, because its own node cannot."""
-        ledger = self._node.core.jobs.replicas.get(service)
-        key = (service, history.name)
-        last = next((run for run in reversed(history.runs) if run.state != "skipped"), None)
-        if ledger and ledger.is_first_voter and last and last.state == "lost":
-            self._reported_lost[key] = last.token
-            if reported.get(key) != last.token:
-                self._report(service, history.name, last)
+        if run.is_overlap:  # The outcome of the run in progress follows.
+            return
+        self._reported_skips.pop((service, name), None)
+        if run.state == "skipped":
+            last = self._get_history(service, name).last_started
+            if last is not None and run.scheduled_s < last.scheduled_s <= now().wall_s:
+                return  # Alerts are about the latest run.
+            self._reported_skips[service, name] = run.scheduled_s
+        self._node.runner.post(JobOutcomeReported(service, name, failure, run.state in ("skipped", "lost")))
 
     # Lookups. A restart replaces the core, so nothing of it is kept.
 
@@ -390,13 +381,12 @@ class JobRunner:
             specification = self._node.core.catalog.previous_specification(service.id) or specification
         return specification.jobs if service.active else {}
 
-    def _has_quorum(self, service: ServiceId) -> bool:
-        ledger = self._node.core.jobs.replicas.get(service)
-        return ledger is not None and ledger.has_quorum
+    def _has_volume(self, service: ServiceId) -> bool:
+        known = self._node.core.catalog.service(service)
+        return known is not None and known.specification.volume is not None
 
     def _get_history(self, service: ServiceId, name: str) -> JobHistory:
-        found = self._node.core.jobs.replicas.get(service)
-        return found.ledger.get_history(name) if found else JobHistory(name)
+        return self._node.core.jobs.read_history(service, name)
 
     def _find_replica(self, service: ServiceId) -> tuple[ReplicaId, EnvironmentClient] | None:
         """Return a local replica that may receive requests, and the client of its environment."""
@@ -408,3 +398,8 @@ class JobRunner:
             if replica in ready and not node.volumes.gate_closed_reason(service, replica):
                 return replica, client
         return None
+
+
+def _to_clause(error: CollaError) -> str:
+    """Return an error's message in the form of `JobRun.detail`."""
+    return to_detail(error.message[:1].lower() + error.message[1:].rstrip("."))

@@ -40,6 +40,6 @@ class JobService:
             if self._runner is not None:
                 await self._runner.tasks.cancel_and_wait()
 
-    async def start_now(self, service: ServiceId, job: str) -> int:
-        """Start a job outside its schedule, like `JobRunner.start_now`."""
-        return await self._get_runner().start_now(service, job)
+    async def start_run(self, service: ServiceId, job: str, scheduled_s: int) -> int:
+        """Start a job in a local replica, like `JobRunner.start_run`."""
+        return await self._get_runner().start_run(service, job, scheduled_s)

@@ -1,8 +1,7 @@
-"""Properties of the job ledger's rules, and of cron schedules around changes of daylight saving time."""
+"""Properties of merged job histories, and of cron schedules around changes of daylight saving time."""
 
 from __future__ import annotations
 
-from collections import Counter
 from datetime import datetime
 from itertools import islice
 
@@ -13,49 +12,48 @@ from hypothesis import strategies as st
 
 from colla.cron import iterate_times
 from colla.model.ids import NodeId
-from colla.model.job_ledger import JobLedger, JobRun, record_run
+from colla.model.job_history import RUNS_KEPT, JobHistory, JobRun, add_run, merge_histories
 from colla.model.service import JobSpec
 
 NODE = NodeId(bytes(32))
-EMPTY = JobLedger(1, 0, (NODE,))
 YEAR_S = 365 * 86400
-
-
-def run_once(ledger: JobLedger, at_s: int) -> JobLedger:
-    for state in ("running", "succeeded"):
-        ledger = record_run(ledger, "job", JobRun(at_s, at_s, NODE, 0, state))
-    return ledger
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.randoms(use_true_random=True))
-def test_no_time_is_claimed_twice_in_any_order_of_reports(rng) -> None:
-    ledger = EMPTY
-    claims = Counter[int]()
-    runs = [JobRun(0, 1, NODE, 0)]
-    for token in range(1, 200):
+def test_a_started_time_stays_spent_and_the_order_of_copies_does_not_matter(rng) -> None:
+    copies = [JobHistory()] * 3
+    started = []
+    for token in range(1, 100):
         run = JobRun(token, rng.randrange(1, 40 + token), NODE, 0, rng.choice(["running", "skipped"]))
-        if rng.random() < 0.5:
-            state = rng.choice(["running", "failed", "lost", "succeeded"])
-            run = msgspec.structs.replace(rng.choice(runs[-2:]), state=state, renewals=rng.randrange(2))
-        before = ledger.get_history("job")
-        ledger = record_run(ledger, "job", run)
-        history = ledger.get_history("job")
-        if history.running and (not before.running or before.running.token != history.running.token):
-            claims[run.scheduled_s] += 1
-            runs.append(run)
-        assert record_run(ledger, "job", run) == ledger
-        assert sum(run.state == "running" for run in history.runs) <= 1
-    assert set(claims.values()) == {1} and all(map(history.is_spent, claims))
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(ledger), type=JobLedger) == ledger
+        writer = rng.randrange(3)
+        copies[writer] = add_run(merge_histories([copies[writer], rng.choice(copies)]), run)
+        if run.state == "running":
+            started.append(run.scheduled_s)
+            copies[writer] = add_run(copies[writer], msgspec.structs.replace(run, state="succeeded"))
+    merged = merge_histories(copies)
+    assert merged == merge_histories(copies[::-1])
+    assert all(map(merged.is_spent, started)) and not merged.running
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(merged), type=JobHistory) == merged
+
+
+def test_skips_neither_hide_a_long_run_nor_revive_it() -> None:
+    run = JobRun(0, 60, NODE, 0)
+    history = old_copy = add_run(JobHistory(), run)
+    for token in range(1, 2 * RUNS_KEPT):
+        history = add_run(history, JobRun(token, 60 + 60 * token, NODE, 0, "skipped"))
+    assert history.running
+    history = add_run(history, msgspec.structs.replace(run, state="succeeded"))
+    assert not merge_histories([history, old_copy]).running
 
 
 def test_runs_by_a_clock_that_was_a_year_ahead_do_not_stop_the_job() -> None:
-    ledger = EMPTY
+    history = JobHistory()
     for at_s in (*range(60, 3000, 60), *range(YEAR_S, YEAR_S + 3000, 60), *range(6000, 9000, 60)):
-        ledger = run_once(ledger, at_s)
-        assert ledger.get_history("job").runs[-1].scheduled_s == at_s
-    assert run_once(ledger, YEAR_S + 60) == ledger
+        assert not history.is_spent(at_s)
+        history = add_run(history, JobRun(at_s, at_s, NODE, 1000 * at_s, "succeeded"))
+        assert history.runs[-1].scheduled_s == at_s
+    assert history.is_spent(YEAR_S + 60)
 
 
 @pytest.mark.parametrize(
