@@ -12,9 +12,7 @@ from msgspec.structs import replace
 
 from colla.core.alerts.conditions import (
     classify_tolerance,
-    find_incident_cause,
     find_single_disk_warning,
-    is_first_start_under_way,
 )
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, ServicesSurveyed
@@ -106,19 +104,18 @@ class SimAlertService:
                 for forecast in forecasts
                 if forecast.service == service
             ]
-            trouble = observed.volumes[service].trouble if service in observed.volumes else ""
-            # In the daemon, the master pushes its observations to all nodes.
-            hosts = [peer for peer in peers if peer and peer.is_up]
-            spans = [span for peer in hosts for span in peer.core.dispatcher.list_observations(service)]
-            incident = find_incident_cause(spans, self._host.clock.now().wall_ms)
-            tolerance = classify_tolerance(own) if own else ""
             known = core.catalog.service(service)
-            is_starting = known is not None and is_first_start_under_way(core.context, known, observed, spans)
-            single_disk = find_single_disk_warning(observed.volumes.get(service))
-            risk = ServiceRisk(service, tolerance, "", trouble, "", incident, is_starting, single_disk)
+            assert known is not None
+            volume = observed.volumes.get(service)
+            state = core.user.get_state(known, self._host.clock.now(), volume)
+            tolerance = classify_tolerance(own) if own else ""
+            single_disk = find_single_disk_warning(volume)
+            risk = ServiceRisk(service, tolerance, "", volume, "", single_disk, is_serving=state.is_serving)
             blockers = [blocker for outcome, blocker in own if outcome == "stops"]
-            if known is not None and (trouble or not own or blockers):
-                blocker = "" if trouble or not own else blockers[0]
-                risk = replace(risk, missed_nodes=list_missed_nodes(core.context, observed, known, blocker))
+            if state.phase == "down" and not state.is_progressing:
+                risk = replace(risk, missed_nodes=list_missed_nodes(core.context, observed, known, ""))
+            elif state.is_serving and blockers:
+                missed_nodes = list_missed_nodes(core.context, observed, known, blockers[0])
+                risk = replace(risk, missed_nodes=missed_nodes)
             risks.append(risk)
         process.post(ServicesSurveyed(effect.id, tuple(risks)))

@@ -40,7 +40,7 @@ def observe_group(group: SimGroup, viewer: SimHost) -> GroupObservation:
     volumes = [
         group.call(viewer, DescribeVolume(service.id)) for service in active if service.volume_replicas
     ]
-    return GroupObservation(
+    observed = GroupObservation(
         {
             host.node: host.core.executor.report_readiness(host.clock.now())
             for host in group.get_up_hosts()
@@ -49,6 +49,11 @@ def observe_group(group: SimGroup, viewer: SimHost) -> GroupObservation:
         {status.service: status for status in volumes if isinstance(status, VolumeStatus)},
         {service.id: tuple(at.node for at in core.user.locations(service.id)) for service in active},
     )
+    now = viewer.clock.now()
+    states = {
+        service.id: core.user.get_state(service, now, observed.volumes.get(service.id)) for service in active
+    }
+    return replace(observed, states=states)
 
 
 class GeneratedGroup:

@@ -37,6 +37,7 @@ from colla.core.contract.effects import (
     VolumeEffect,
 )
 from colla.core.contract.events import (
+    CatchUpProgressed,
     CoreEvent,
     ReplicaExited,
     ReplicaStopped,
@@ -705,13 +706,18 @@ class SimVolumeReplica:
         if self._host.disk.free_bytes is not None:
             self._fail(DISK_FULL_MESSAGE)
         elif self._accept_piece(ballot.node, base, end_bytes):
-            self._send(ballot.node, 0, lambda primary: primary._on_piece_acknowledged(feed, sent))
+            total_bytes = self._bytes_between(base.notes, sent.notes)
+            event = CatchUpProgressed(self._service, self._host.node, end_bytes, total_bytes)
+            self._send(ballot.node, 0, lambda primary: primary._on_piece_acknowledged(feed, sent, event))
 
-    def _on_piece_acknowledged(self, stream: SimReplicationStream, sent: SimVolumeState) -> None:
+    def _on_piece_acknowledged(
+        self, stream: SimReplicationStream, sent: SimVolumeState, event: CatchUpProgressed
+    ) -> None:
         if self.role.streams.get(stream.node) is stream and stream.acknowledged <= sent.position:
             stream.sending = sent
             stream.retry_at_s = 0.0
             self._report_progress(stream.node)
+            self._post_event(event)
             self._replicate()
 
     def _receive_state(self, sent: SimVolumeState, feed: SimReplicationStream) -> None:

@@ -619,9 +619,9 @@ async def test_a_service_whose_standbys_are_paused_is_shown_as_unavailable(
     await wait_for_api(club, lambda client: client.get_volume("notes"), lambda volume: volume.error)
     assert (await attic.ask(lambda client: client.get_service("notes"))).locations, "its program still runs"
     await club.visit("")
-    await club.tab.locator("h1", has_text="notes is unavailable.").wait_for()
+    await club.tab.locator("h1", has_text="notes is down.").wait_for()
     await club.tab.locator(".warning.bad", has_text="notes is down").get_by_text("Find out why").wait_for()
-    assert await club.tab.locator(".chip.unavailable").all_inner_texts() == ["notes"]
+    assert await club.tab.locator(".chip.down").all_inner_texts() == ["notes"]
     await club.check_accessibility("unavailable")
     for node in standbys:
         await node.ask(lambda client: client.contribute(everything()))

@@ -513,3 +513,27 @@ async def test_a_node_is_confirmed_and_each_option_of_a_removal_applies(tmp_path
         await club.button("Remove").click()
         await wait_for_nodes(attic)
         assert [member.name for member in await attic.ask(Client.list_members)] == ["anna"]
+
+
+async def test_restart_is_shown_as_such_everywhere_and_is_no_incident(tmp_path: Path) -> None:
+    """The program's second start takes 40 seconds, which is within its deadline."""
+    start = "if [ -e data/ran ]; then sleep 40; fi; touch data/ran"
+    project = tmp_path / "notes"
+    project.mkdir()
+    (project / "colla.toml").write_text(
+        f'command = ["sh", "-c", "{start}; exec python3 -m http.server $PORT"]\n[volume]\npaths = ["data"]\n'
+    )
+    async with one_node(tmp_path, "process") as club:
+        attic = club.nodes["attic"]
+        await attic.run_colla("deploy", project, prefix=())
+        await attic.ask(lambda client: client.restart("notes"))
+        await club.visit("")
+        await club.tab.locator("h1", has_text="notes is restarting…").wait_for()
+        await club.tab.locator(".app .state", has_text="Restarting…").wait_for()
+        await club.visit("service/notes")
+        await club.wait_for_text("Its program is being stopped and started again.")
+        await club.check_accessibility("restarting")
+        for command in (("status",), ("why", "notes")):
+            result = await attic.run_colla(*command, prefix=(), merge=True)
+            assert "notes is restarting" in result.output
+        assert (await attic.ask(lambda client: client.get_uptime("notes"))).incidents == ()

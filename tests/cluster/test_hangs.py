@@ -243,7 +243,7 @@ async def test_processes_that_cannot_be_killed_are_abandoned(tmp_path: Path) -> 
             await eventually(lambda: f"replica {hung.replica[:8]}" in node.log_tail(10_000), "it is detected")
             why = await node.ask(lambda client: client.explain_placement("hung"))
             assert [line.status for line in why.nodes] != ["running"]
-            assert await get_safety(node, "hung") in ("down", "starting")
+            assert await get_safety(node, "hung") in ("down", "changing")
             await asyncio.gather(hung.assert_replaced(), restarted.assert_replaced())
             assert all(program.is_running() for program in programs)
         await eventually(lambda: not list(node.directory.glob("volumes/*/abandoned-*")), "its files are gone")

@@ -39,8 +39,8 @@ from colla.core.domains.registry import (
 )
 from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
+from colla.core.services.discovery import LocateService
 from colla.core.services.executor import Executor
-from colla.core.services.outages import is_starting
 from colla.core.services.requests import CreateService, TransferService
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
@@ -777,11 +777,10 @@ def start_slowly(group: SimGroup, step: str, release: str = "true") -> ServiceId
 
 
 def is_shown_as_starting(group: SimGroup, service: ServiceId) -> bool:
-    """Return what the API of the service's master would report while no replica is ready."""
-    core = group.get_master(service).core
-    known = core.catalog.service(service)
-    spans = core.dispatcher.list_observations(service)
-    return is_starting(core.context, known, spans, group.get_master(service).clock.now().wall_ms)
+    """Return whether the API of the first node would report the service as starting."""
+    host = group[0]
+    group.call(host, LocateService(service))
+    return host.core.user.get_state(host.core.catalog.service(service), host.clock.now()).phase == "starting"
 
 
 @pytest.mark.parametrize("step", ["program", "volume", "release"])

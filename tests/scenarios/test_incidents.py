@@ -23,7 +23,6 @@ from colla.model.service import AllowedNodes, VolumeSpec
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.monitoring.history import (
     COLLECT_S,
-    NO_EXECUTOR_CAUSE,
     PUSH_TIMELINES,
     AvailabilityHistory,
     TimelinePush,
@@ -319,7 +318,7 @@ async def test_other_nodes_record_the_loss_of_the_only_allowed_one_but_cannot_ov
     group.crash(group[0])
     await observed.run(20.0)
     latest = (await observed.report()).incidents[0]
-    assert (latest.status, latest.cause) == ("ongoing", NO_EXECUTOR_CAUSE)
+    assert (latest.status, latest.cause) == ("ongoing", "no node that may run it was online")
 
     lie = AvailabilitySpan(int(before.incidents[0].start_s * 1000), observed.now_ms + 10**9, "up")
     await observed.rpcs[group[1].node].call(

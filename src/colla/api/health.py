@@ -8,8 +8,9 @@ import msgspec
 
 from colla.api.services import FaultToleranceInfo
 from colla.model.findings import Finding, Fix
+from colla.model.service_state import ServiceState
 
-SafetyLevel = Literal["safe", "partly_safe", "unconfirmed", "no_spare", "starting", "down", "inactive"]
+SafetyLevel = Literal["safe", "partly_safe", "unconfirmed", "no_spare", "changing", "down", "inactive"]
 UNSPECIFIC_CODES = ("no_spare", "spare_unconfirmed")
 """The codes of causes that say no more than the summary of a service's fault tolerance."""
 
@@ -21,13 +22,15 @@ class ServiceSafety(msgspec.Struct, frozen=True):
         level: A `safe` service would survive the failure of any one node with all its data. A `partly_safe`
             one would survive too, but may lose its latest writes, or needs a whole site or a public relay.
             One with `no_spare` would stop, and for an `unconfirmed` one that is not known. The others do not
-            serve.
+            serve: one that is `changing` is starting, restarting, updating, moving or restoring.
         text: The same as a short phrase, such as `No spare`.
+        state: What the service is doing, why, and since when.
     """
 
     service: str
     level: SafetyLevel
     text: str
+    state: ServiceState = ServiceState()
 
 
 class NodeDependency(msgspec.Struct, frozen=True):

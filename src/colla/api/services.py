@@ -11,6 +11,7 @@ from colla.model.failures import FailureCode
 from colla.model.findings import Finding
 from colla.model.service import SECRETS_MAX, SettingOrigins, Specification
 from colla.model.service_settings import SettingChange
+from colla.model.service_state import ServiceState
 
 
 class ReplicaLocationInfo(msgspec.Struct, frozen=True):
@@ -81,15 +82,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """A sentence about the latest deploy if its release phase is pending or has failed, and otherwise ""."""
     preferred_node: str = ""
     """The node to which it returns once that node is stable, or "" for none."""
-    is_starting: bool = False
-    """Whether it has neither served nor failed since its activation. It does not count as down then."""
-
-    @property
-    def status(self) -> str:
-        """`active`, `starting` or `inactive`."""
-        if self.is_starting:
-            return "starting"
-        return "active" if self.active else "inactive"
+    state: ServiceState = ServiceState()
+    """What it is doing, why, and since when."""
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):
@@ -178,7 +172,7 @@ class WhyResponse(msgspec.Struct, frozen=True):
     nodes: tuple[NodePlacementInfo, ...]
     history: tuple[str, ...]
     findings: tuple[Finding, ...] = ()
-    """For a stateful service: why its volume is not writable, and other warnings for its owner."""
+    """For a stateful service: the warnings about its volume."""
     failures: tuple[ReplicaFailureInfo, ...] = ()
     """For each node, the first and the last failure of the version that last failed there. Oldest first."""
     serving_versions: tuple[int, ...] = ()
@@ -189,6 +183,8 @@ class WhyResponse(msgspec.Struct, frozen=True):
     """The pairs of online nodes that cannot reach each other, by name."""
     fault_tolerance: FaultToleranceInfo | None = None
     """Whether the service would survive a node's failure. Set if it is running and advice was requested."""
+    state: ServiceState = ServiceState()
+    """What the service is doing, why, and since when."""
 
 
 class FailureForecastInfo(msgspec.Struct, frozen=True):
@@ -256,8 +252,7 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
         critical_nodes: The nodes without which the service would stop.
         uncertain_nodes: The nodes without which it might stop.
         forecasts: The forecast for the failure of each node that the service uses, by the node's name.
-        findings: What else threatens the service. The code `volume_unavailable` means that it cannot
-            respond now, although its program runs.
+        findings: What else threatens the service.
     """
 
     service: str

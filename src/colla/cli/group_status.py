@@ -38,7 +38,7 @@ async def status(context: CommandContext) -> None:
         report = await client.get_status()
         failures, health = await asyncio.gather(_find_recent_failures(client, report), client.get_health())
     health = msgspec.structs.replace(health, causes=(*health.causes, *failures))
-    down = [service.service for service in health.services if service.level == "down"]
+    down = [service.service for service in health.services if service.state.phase == "down"]
     if context.out.json:
         context.out.print_json(msgspec.structs.replace(report, health=health))
     else:
@@ -99,12 +99,19 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
     if health.services:
         urls = {service.name: service.url or "–" for service in report.services}
         rows = [
-            (service.service, service.text.lower(), "–", urls.get(service.service, ""))
-            if service.level in ("starting", "down", "inactive")
-            else (service.service, "running", service.text.lower(), urls.get(service.service, ""))
-            for service in health.services
+            (
+                safety.service,
+                safety.state.phase,
+                safety.text.lower() if safety.state.is_serving else "–",
+                urls.get(safety.service, ""),
+            )
+            for safety in health.services
         ]
         out.print_table(("SERVICE", "STATUS", "SAFETY", "URL"), rows)
+    for safety in health.services:
+        # The causes below explain the services that are down.
+        if safety.state.message and safety.state.phase != "down":
+            out.note(safety.state.describe(safety.service))
     for cause in health.causes:
         # Every group starts with one node, so that is nothing to warn about.
         is_expected = cause.status == "waiting" or cause.code == "single_node"

@@ -78,7 +78,7 @@ async def list_services(
         lambda item: (
             item.name,
             item.owner,
-            item.status,
+            _format_phase(item),
             _format_replica_count(item),
             item.specification.environment,
             str(item.version),
@@ -117,7 +117,7 @@ async def inspect_service(
             ("service", report.name),
             *(() if plain else (("id", report.id),)),
             ("owner", report.owner),
-            ("status", "in the trash" if report.purge_at_s else report.status),
+            ("status", "in the trash" if report.purge_at_s else _format_phase(report)),
             ("environment", report.specification.environment),
             ("version", str(report.version)),
             ("size", size) if plain else ("object", f"{shorten_id(report.object)} ({size})"),
@@ -528,6 +528,9 @@ async def explain_service(
         _show_why_plainly(context, report)
     else:
         _show_why(context, report)
+    if report.state.message and not context.out.json:
+        since = format_duration(max(0.0, time.time() - report.state.since_ms / 1000))
+        context.out.print_text(f"{report.state.describe(report.service)} (This began {since} ago.)")
     for finding in () if context.out.json else report.findings:
         context.out.print_text(str(finding))
     if (tolerance := report.fault_tolerance) is not None:
@@ -576,6 +579,11 @@ def _show_why_plainly(context: CommandContext, report: WhyResponse) -> None:
     )
     if report.history:
         context.out.print_text(f"Run `colla why {report.service} --verbose` to see recent decisions.", "dim")
+
+
+def _format_phase(service: ServiceInfo) -> str:
+    """Return the phase for `ls` and `inspect`, in which a settled service is `active` or `inactive`."""
+    return {"running": "active", "stopped": "inactive"}.get(service.state.phase, service.state.phase)
 
 
 def _format_running(report: WhyResponse, desired: str) -> str:

@@ -371,10 +371,10 @@ class Core:
         context = self.context
         self.keyring = SecretKeyring(context)
         self.key_deployments = KeyDeployments(context, self.catalog_editor, self.writes)
-        self.user = UserAgent(context)
+        self.volume_status = VolumeStatusCollector(context)
+        self.user = UserAgent(context, self.volume_status)
         self.executor = Executor(context, shares, self.keyring, lambda: self.volumes)
         self.moves = MoveRequester(context, self.catalog, self.user, self.executor)
-        self.volume_status = VolumeStatusCollector(context)
         self.dispatcher = Dispatcher(context, self.volume_status)
         masters = (self.dispatcher.master_of, self.executor.master_of)
         key_distributor = KeyDistributor(context, self.keyring, masters, self.user.look_for_master)

@@ -255,21 +255,19 @@ def _describe_upstream_error(failure: UpstreamError, show_details: bool) -> Gate
     name = failure.located.name
     details = tuple(failure.reasons) if show_details else ()
     why = f"For details, run: colla why {name}" if show_details else ""
+    state = failure.located.state
+    title = f"{name} is {state.phase if state.is_changing else 'temporarily unavailable'}"
+    cause = f" {state.describe(name)}" if show_details and state.message else ""
     match failure.kind:
         case "no_replica":
-            text = "No replica is running yet. One will start as soon as a node accepts the service."
-            if failure.located.notice:
-                text = failure.located.notice if show_details else "No replica is running at the moment."
-            is_starting = not (failure.located.stateful or failure.located.notice)
-            title = f"{name} is starting" if is_starting else f"{name} is temporarily unavailable"
-            return GatewayErrorPage(503, failure.kind, title, text, why, (), RETRY_AFTER_S)
+            text = "No replica is running at the moment."
+            return GatewayErrorPage(503, failure.kind, title, text + cause, why, (), RETRY_AFTER_S)
         case "replacement_late":
             text = "Your request has waited for a minute, but the service is not ready yet."
-            return GatewayErrorPage(503, failure.kind, f"{name} is starting", text, why, (), RETRY_AFTER_S)
+            return GatewayErrorPage(503, failure.kind, title, text + cause, why, (), RETRY_AFTER_S)
         case "too_many_waiting":
             text = "The service is not ready yet, and too many requests are already waiting for it."
-            title = f"{name} is starting"
-            return GatewayErrorPage(503, failure.kind, title, text, why, (), BUSY_RETRY_AFTER_S)
+            return GatewayErrorPage(503, failure.kind, title, text + cause, why, (), BUSY_RETRY_AFTER_S)
         case "all_failed":
             text = "The service's replicas could not be reached. The group is looking for a replacement."
             return GatewayErrorPage(

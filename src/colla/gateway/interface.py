@@ -19,6 +19,7 @@ from msgspec import Meta
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
 from colla.model.service import ContainerPort
+from colla.model.service_state import ServiceState
 from colla.platforms.local_sockets import reserve_address
 
 TunnelErrorCode = Literal[
@@ -131,8 +132,7 @@ class ResolvedService(msgspec.Struct, frozen=True):
     Attributes:
         active: False if the owner has deactivated the service.
         public: Whether anonymous callers may use the service.
-        notice: One sentence for the gateway's error page on why no replica runs, or "" if one does or the
-            reason is unknown.
+        state: What the service is doing, for the gateway's error page.
         raw_tcp: Whether the service speaks a TCP protocol other than HTTP.
         sticky: Whether each client should keep using the same replica, because the replicas are programs with
             their own in-memory state.
@@ -151,7 +151,7 @@ class ResolvedService(msgspec.Struct, frozen=True):
     desired_replicas: int = 1
     """The number of replicas that the owner requested."""
     public: bool = False
-    notice: str = ""
+    state: ServiceState = ServiceState()
     raw_tcp: bool = False
     allowed_origins: tuple[str, ...] = ()
     """The origins that may send cross-site requests, from the service's specification."""

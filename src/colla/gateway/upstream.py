@@ -615,7 +615,7 @@ class _HedgedRequest:
             if not self._request.replayable and any(attempt.sent for attempt in self._attempts):
                 kind = "interrupted"
             elif not any(attempt.phase is AttemptPhase.SENT for attempt in self._attempts):
-                # The only replica is down or is not primary. The service's notice says which.
+                # The only replica is down or is not primary. The service's state says which.
                 kind = "no_replica"
         return UpstreamError(kind, self._located, list(dict.fromkeys(map(_describe_failure, self._attempts))))
 

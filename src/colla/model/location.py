@@ -6,7 +6,7 @@ These values expire, and are never stored as records.
 from __future__ import annotations
 
 import enum
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -83,12 +83,16 @@ class ReplicaPhase(enum.StrEnum):
     FAILED = "failed"
 
 
+ReplicaIntent = Literal["", "deactivation", "replacement", "restore"]
+"""The planned change for which an executor stops a replica or holds it back, or "" if there is none."""
+
+
 class Replica(msgspec.Struct, frozen=True, array_like=True):
     """The state of one replica, as its executor reports it. `version` is the service version that it runs.
 
     `detail` is a status message for users, such as the reason for a failure, or "". `progress` grows while a
     replica that is not ready yet gets further, for example in fetching its files. `failure` is set in the
-    phase `failed`. `is_deactivated` means that it stops because its service was deactivated or removed.
+    phase `failed`.
     """
 
     id: ReplicaId
@@ -99,7 +103,7 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
     detail: str = ""
     progress: int = 0
     failure: FailureCode | None = None
-    is_deactivated: bool = False
+    intent: ReplicaIntent = ""
 
 
 class ReplicaLocation(msgspec.Struct, frozen=True, array_like=True):

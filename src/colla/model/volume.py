@@ -199,6 +199,20 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     is_storing: bool = True
 
 
+class CatchUp(msgspec.Struct, frozen=True, array_like=True):
+    """The progress of the standby on `node`, for which a volume's writes are waiting.
+
+    Attributes:
+        total_bytes: How much it lacked, or 0 while that has not been measured.
+        left_ms: The remaining time at the measured rate, or 0 if there is no recent measurement.
+    """
+
+    node: Annotated[NodeId, Meta(max_length=32)]
+    done_bytes: Count = 0
+    total_bytes: Count = 0
+    left_ms: Count = 0
+
+
 class VolumeStatus(msgspec.Struct, frozen=True):
     """The status of a service's volume, as reported by the online nodes.
 
@@ -216,6 +230,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         single_disk_warning: Says that new writes are acknowledged from one disk, or is "" if they are not.
         silent_nodes: The nodes that may have the volume or vote on it, but are offline or did not respond.
         excluded_branches: If they were requested, the branches on nodes that may not store the volume.
+        catch_up: The standby that will end `trouble` by catching up, as long as it advances.
     """
 
     service: ServiceId
@@ -231,6 +246,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     single_disk_warning: str = ""
     silent_nodes: tuple[NodeId, ...] = ()
     excluded_branches: tuple[tuple[NodeId, VolumeBranch], ...] = ()
+    catch_up: CatchUp | None = None
 
     @property
     def size_bytes(self) -> int:

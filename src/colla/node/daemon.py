@@ -356,7 +356,6 @@ class NodeDaemon:
             stack.push_async_callback(part.close)
 
     def _create_gateway(self, resolver: NodeResolver, tunnels: NodeTunnels) -> None:
-        resolver.describe_outage = self.monitoring.describe_outage
         dashboard = DashboardServer(ROUTES, self)
         self.gateway: GatewayListeners = GatewayListeners(
             resolver,

@@ -22,6 +22,7 @@ from colla.api.protocol import ApiError
 from colla.api.services import NodePlacementInfo, PortForwardResponse, WhyResponse
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.service import EGRESS_USE, Specification, VolumeSpec
+from colla.model.service_state import ServiceState
 
 RunColla = Callable[..., Result]
 
@@ -66,7 +67,10 @@ def test_status_shows_the_safety_of_each_service_and_each_cause(
     )
     health = HealthResponse(
         (warn_about_service("blog", "no_spare", "A cause.", Fix("explain_service")),),
-        (ServiceSafety("blog", "no_spare", "No spare"), ServiceSafety("shop", "inactive", "Stopped")),
+        (
+            ServiceSafety("blog", "no_spare", "No spare"),
+            ServiceSafety("shop", "inactive", "Stopped", ServiceState("stopped", is_serving=False)),
+        ),
         dependencies=(
             NodeDependency("alerts", ("vps",), "no alert would be sent"),
             NodeDependency("backups", ("vps",), "backups would stop"),
@@ -85,7 +89,7 @@ def test_status_shows_the_safety_of_each_service_and_each_cause(
 def test_starting_service_is_not_down_and_one_without_http_has_no_url(
     colla: RunColla, node: Any, samples: Any
 ) -> None:
-    service = samples.service("db", is_starting=True, url="")
+    service = samples.service("db", state=ServiceState("starting", is_serving=False), url="")
     node.respond("GET services", (service,))
     node.respond("GET services/db", service)
     for command in (("ls",), ("inspect", "db")):
@@ -101,7 +105,12 @@ def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
     down = GroupStatusResponse(samples.node, (), (samples.service("blog"),))
     outside = msgspec.structs.replace(samples.node, joined=False, join_error="The join token was used.")
     node.respond("GET status", down, GroupStatusResponse(outside, (), ()))
-    node.respond("GET health", HealthResponse(services=(ServiceSafety("blog", "down", "Down"),)))
+    node.respond(
+        "GET health",
+        HealthResponse(
+            services=(ServiceSafety("blog", "down", "Down", ServiceState("down", is_serving=False)),)
+        ),
+    )
     result = colla("status")
     assert (
         result.exit_code == 1

@@ -12,6 +12,7 @@ from waiting import eventually
 
 from colla.gateway import balancer
 from colla.gateway.upstream import UpstreamTimeouts
+from colla.model.service_state import ServiceState
 
 SHORT_TIMEOUTS = UpstreamTimeouts(total_s=0.6, response_s=1.2)
 
@@ -266,11 +267,11 @@ async def test_error_page_is_shown_after_two_seconds(access, group, fault, statu
 
 async def test_a_service_without_replicas_is_starting(open_access, group):
     access = await open_access(SHORT_TIMEOUTS)
-    group.locate_only(notice="No node offers containers.")
+    group.locate_only(state=ServiceState("down", "no_placement", "no node offers containers"))
     async with access.ask(headers={"Accept": "text/html"}) as answer:
         page = await answer.text()
         assert answer.status == 503 and answer.headers["Retry-After"] == "2"
-    assert "No node offers containers." in page and "colla why blog" in page
+    assert "blog is down: no node offers containers." in page and "colla why blog" in page
     starting = await group.add(responding_with("here"), located=False)
     group.fresh = group.with_replicas(starting)
     assert await _read(access) == "here"

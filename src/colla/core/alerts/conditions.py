@@ -10,7 +10,6 @@ that is missing.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import takewhile
 from typing import Literal
 
 import msgspec
@@ -25,17 +24,14 @@ from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import PresenceChange
 from colla.core.domains.registry import DomainRegistry, IssuedCertificate
 from colla.core.services.discovery import UserAgent
-from colla.core.services.fault_tolerance import GroupObservation
-from colla.core.services.outages import find_start_limit_s, has_majority, is_release_running
-from colla.model.availability import AvailabilitySpan
+from colla.core.services.outages import has_majority
+from colla.model.availability import CLOCK_SKEW_MS
 from colla.model.domains import GroupDomain, covers_host
 from colla.model.ids import MemberId, NodeId, ServiceId
-from colla.model.service import Service, unset_secrets_message
+from colla.model.service import Service
 from colla.model.volume import VolumeStatus, unsent_writes_warning
 
 NODES_NAMED_MAX = 4
-RECENT_INCIDENT_MS = 60_000
-"""A master reports a lasting outage only every 30 s, and a service in a crash loop is up at times."""
 UNATTENDED_SHARE = 0.75
 """The share of its lifetime from which a certificate is a cause if none of its gateways works.
 
@@ -45,35 +41,6 @@ OVERDUE_SHARE = 0.92
 """The share from which it is a cause in any case. The authority can put a renewal off until nine tenths."""
 HOUR_S = 3600
 DAY_S = 86400
-
-
-def find_incident_cause(timeline: Sequence[AvailabilitySpan], now_ms: int) -> str:
-    """Return the cause of the incident that is under way or has just ended at `now_ms` (Unix time), or ""."""
-    latest = next((span for span in reversed(timeline) if span.state == "down" and span.is_trusted), None)
-    if latest is None or now_ms - latest.end_ms >= RECENT_INCIDENT_MS:
-        return ""
-    return latest.description.removesuffix(".")
-
-
-def is_first_start_under_way(
-    context: Context, service: Service, observed: GroupObservation, timeline: Sequence[AvailabilitySpan]
-) -> bool:
-    """Return whether a node is starting the service, which has neither served nor failed since activation.
-
-    The node itself fails a start that makes no progress (`colla.core.services.deadlines`).
-    """
-    spans = takewhile(lambda span: span.state != "inactive", reversed(timeline))
-    if any(span.is_trusted and (span.state == "up" or span.failures) for span in spans):
-        return False
-    if service.volume_replicas and not (
-        service.id in observed.volumes and observed.volumes[service.id].primary
-    ):
-        return False
-    return is_release_running(context, service) or any(
-        readiness.service == service.id and readiness.has_replica
-        for report in observed.reports.values()
-        for readiness in report.services
-    )
 
 
 def find_single_disk_warning(volume: VolumeStatus | None) -> str | None:
@@ -154,12 +121,9 @@ class ConditionEvaluator:
         self._user = user
         self._problems = problems
         self._risks: dict[ServiceId, ServiceRisk] = {}
-        self._surveyed_s = self._evaluated_s = self._departed_s = self._reconnected_s = NEVER
+        self._surveyed_s = self._departed_s = self._reconnected_s = NEVER
         self._is_surveying = self._is_cut_off = False
         self._first_seen_s: dict[ServiceId, float] = {}
-        self._starting: dict[ServiceId, None] = {}
-        """The services that were started while this node was watching, and have not been ready yet."""
-        self._seen_ready: dict[ServiceId, None] = {}
         self._tolerant_s: dict[ServiceId, float] = {}
         """When each service was last found to tolerate a failure (boot clock)."""
 
@@ -182,22 +146,9 @@ class ConditionEvaluator:
         context = self._context
         config = self._config
         active = [service for service in context.catalog.services() if service.active and service.replicas]
-        was_watching = now.boot_s - self._evaluated_s <= 2 * config.check_interval_s
-        self._starting = {
-            service.id: None
-            for service in active
-            if (service.id in self._starting or (was_watching and service.id not in self._first_seen_s))
-            and not self._user.locations(service.id)
-        }
-        self._seen_ready = {
-            service.id: None
-            for service in active
-            if service.id in self._seen_ready or self._user.locations(service.id)
-        }
         self._first_seen_s = {
             service.id: self._first_seen_s.get(service.id, now.boot_s) for service in active
         }
-        self._evaluated_s = now.boot_s
         was_cut_off = self._is_cut_off
         self._is_cut_off = self._may_be_cut_off()
         if was_cut_off and not self._is_cut_off:
@@ -272,24 +223,19 @@ class ConditionEvaluator:
             return AlertCondition(key, cause, service.id, name, members, is_failing, hold_s, text)
 
         self._user.watch(service.id, now)
-        is_down = not self._user.locations(service.id) or bool(risk.volume_trouble)
-        reason = unset_secrets_message(service) if service.unset_secrets else risk.volume_trouble
-        reason = "; ".join(filter(None, (risk.incident, reason.removesuffix("."))))
+        state = self._user.get_state(service, now, risk.volume)
         advice = f"{self._describe_offline_nodes(service)}Run `colla why {name}` for details."
-        hold_s = config.slow_hold_s if service.id in self._starting else config.hold_s
-        is_starting = is_down and risk.is_starting and service.id not in self._seen_ready
-        starting_s = now.boot_s - self._first_seen_s[service.id]
-        if is_starting and not reason:
-            reason = f"it has been starting for {_format_period(starting_s)}"
-        is_failing = (
-            None if is_starting and starting_s < find_start_limit_s(self._context, service) else is_down
-        )
-        text = f"It cannot serve: {reason or 'no replica is ready'}. {advice}"
-        if risk.missed_nodes and (risk.volume_trouble or not risk.tolerance):
+        text = " ".join(filter(None, (f"It cannot serve: {state.message}.", state.advice, advice)))
+        # Whoever has just started a service sees that it fails, and gets time to correct that.
+        is_new = abs(state.since_ms - service.activated_ms) < CLOCK_SKEW_MS
+        hold_s = config.slow_hold_s if is_new else config.hold_s
+        if risk.missed_nodes and not risk.is_serving:
             hold_s = self._find_hold_s(risk.missed_nodes, now)
             text = risk.cause or text
-        yield make("down", is_failing, hold_s, text)
-        is_assessed = bool(risk.tolerance) and not is_down
+        # A planned change is no failure, but it is no recovery either until a replica serves.
+        is_decided = state.is_serving or state.phase == "down"
+        yield make("down", not state.is_serving if is_decided else None, hold_s, text)
+        is_assessed = bool(risk.tolerance) and state.is_serving
         hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
         is_covered = risk.tolerance == "intolerant" and self._is_due_to_departure(risk)
         is_intolerant = risk.tolerance != "tolerant" if is_assessed and not is_covered else None
@@ -311,7 +257,7 @@ class ConditionEvaluator:
         assessed = [
             (service, risk)
             for service, risk in risks
-            if risk.tolerance in ("tolerant", "intolerant") and not risk.volume_trouble
+            if risk.tolerance in ("tolerant", "intolerant") and risk.is_serving
         ]
         # Whoever was told of the failure must be told of its end.
         everyone = tuple(member.id for member in context.membership.members())

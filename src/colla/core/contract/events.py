@@ -15,7 +15,7 @@ from colla.model.failures import FailureCode
 from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.record import TOPIC_CATALOG
 from colla.model.runtimes import InstalledRuntimes
-from colla.model.volume import VolumeContents, VolumePosition
+from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
 
 
 class CoreEvent(msgspec.Struct, frozen=True, tag=True):
@@ -429,6 +429,18 @@ class VolumeTransferProgressed(CoreEvent, frozen=True):
     node: NodeId
 
 
+class CatchUpProgressed(CoreEvent, frozen=True):
+    """The standby on `node` has been sent `done_bytes` of the `total_bytes` that it lacked when it connected.
+
+    Only the volume's primary receives this event. The figures are for users, and extend no deadline.
+    """
+
+    service: ServiceId
+    node: NodeId
+    done_bytes: int
+    total_bytes: int
+
+
 class SegmentStored(CoreEvent, frozen=True):
     """The copy of a service's volume on `node` has all writes up to `position` on disk.
 
@@ -501,27 +513,25 @@ class ServiceRisk(msgspec.Struct, frozen=True):
     Attributes:
         tolerance: The result of `classify_tolerance`, or "" if the service could not be assessed.
         summary: The same as a sentence.
-        volume_trouble: Why its volume is not writable, or "".
+        volume: The status of its volume, if it has one.
         volume_warning: A sentence that says that its volume is nearly full, or "".
-        incident: The cause of its current or very recent incident, as a clause, or "".
-        is_starting: The result of `is_first_start_under_way`.
         single_disk_warning: Says that its volume acknowledges writes from one disk, or is "". It is None
             unless the volume is in `consistent` mode.
         cause: Sentences that say why it is down or has no spare, and what to do, or "". Services with the
             same cause have the same sentences.
         missed_nodes: The offline nodes that are that cause.
+        is_serving: Whether it served during the survey.
     """
 
     service: ServiceId
     tolerance: str = ""
     summary: str = ""
-    volume_trouble: str = ""
+    volume: VolumeStatus | None = None
     volume_warning: str = ""
-    incident: str = ""
-    is_starting: bool = False
     single_disk_warning: str | None = None
     cause: str = ""
     missed_nodes: tuple[NodeId, ...] = ()
+    is_serving: bool = True
 
 
 class ServicesSurveyed(EffectOutcome, frozen=True):

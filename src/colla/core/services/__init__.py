@@ -14,7 +14,8 @@
 - `node_selection`, `known_executors`: the master chooses the nodes, from what they last told it.
 - `replica_tracking`: the master learns from the executors' reports which replicas run.
 - `connectivity`, `deadlines`: how the master works around missing links and replicas that make no progress.
-- `outages`, `outage_state`: the master records when the service is up or down, and why.
+- `state`, `state_causes`: the service's one state, with a phase and a cause, which all other code only shows.
+- `outages`, `outage_state`: the master records when the service is up or down.
 - `executor`: a node accepts offers and orders from the service's master.
 - `replicas`: the life cycle of each local replica, within the limits of the node's owner.
 - `switchover`, `move_coordinator`: a user or a preferred node has the master move a replica.

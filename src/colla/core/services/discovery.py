@@ -38,14 +38,17 @@ from colla.core.services.messages import (
     StrandedQuery,
     StrandedResponse,
 )
-from colla.core.services.outages import is_release_running
 from colla.core.services.placement import PlacementVerdict
+from colla.core.services.state import ReportedState, VolumeStatusView, derive_state, is_release_running
 from colla.core.services.supervision import ReplicaSupervisor
 from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.location import ReplicaLocation, ReplicaPhase
 from colla.model.rendezvous import rank_nodes_by_hash
+from colla.model.service import Service
+from colla.model.service_state import ServiceState
+from colla.model.volume import VolumeStatus
 
 NO_LINES: tuple[PlacementReason, ...] = ()
 
@@ -99,6 +102,7 @@ class LocationServer:
             self.locations(mastership, now),
             authoritative=True,
             expects_replica=self._expects_replica(mastership, now),
+            state=mastership.state,
         )
 
     def _expects_replica(self, mastership: Mastership, now: Instant) -> bool:
@@ -137,7 +141,7 @@ class LocationServer:
                 self._supervisor.tracker.probe(node, now)
 
     def flush(self, now: Instant) -> None:
-        """Push changed replica locations to the nodes that subscribed to them.
+        """Push changed replica locations and states to the nodes that subscribed to them.
 
         This covers the services that this node schedules. It does nothing if `push_changes` is turned off.
         """
@@ -145,8 +149,12 @@ class LocationServer:
             return
         for service, mastership in self._masterships.mine.items():
             locations = self.locations(mastership, now)
-            if mastership.phase is not MastershipPhase.ACTING or mastership.published_locations == locations:
+            is_published = (
+                mastership.published_locations == locations and mastership.published_state == mastership.state
+            )
+            if mastership.phase is not MastershipPhase.ACTING or is_published:
                 continue
+            mastership.published_state = mastership.state
             mastership.published_locations = locations
             located = self._build_response(mastership, now)
             for (wanted, node), until_s in list(self._subscribers.items()):
@@ -321,6 +329,7 @@ class CachedLocations(msgspec.Struct):
     expects_replica: bool = False
     refreshed_s: float = -inf
     failure_refresh_s: float = -inf
+    report: ReportedState = msgspec.field(default_factory=ReportedState)
     stranded: dict[NodeId, ReplicaId | None] = {}
     """The executors that were queried directly, and the replica that each runs, if any."""
 
@@ -349,7 +358,8 @@ class UserAgent:
     It also fetches the master's explanation of a placement, for `colla why`.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, volumes: VolumeStatusView) -> None:
+        self._volumes = volumes
         self._context = context
         self._config = context.config.access
         self._known: dict[ServiceId, CachedLocations] = {}
@@ -380,6 +390,28 @@ class UserAgent:
         mastered = self._mastered_locations(service, known)
         return (
             direct or tuple(location for location in mastered if context.can_reach(location.node)) or mastered
+        )
+
+    def get_state(
+        self, service: Service, now: Instant, volume: VolumeStatus | None = None, *, ask: bool = False
+    ) -> ServiceState:
+        """Return the state of a service. As for `locations`, it must be watched.
+
+        Args:
+            volume: A status of its volume that the caller has just collected. The default is the cached one.
+            ask: Whether to refresh the cached status of its volume in the background.
+        """
+        known = self._known.get(service.id) or CachedLocations(now.boot_s)
+        if volume is None and service.active and service.volume_replicas:
+            volume = self._volumes.get_status(service, now, ask=ask, since_s=known.report.changed_s)
+        return derive_state(
+            self._context,
+            service,
+            known.report,
+            volume,
+            now,
+            has_replica=bool(self.locations(service.id)),
+            last_hosts=tuple(location.node for location in known.locations),
         )
 
     def _mastered_locations(self, service: ServiceId, known: CachedLocations) -> tuple[ReplicaLocation, ...]:
@@ -491,6 +523,7 @@ class UserAgent:
             if service in self._known and (existing is None or not existing.active):
                 self._known[service].locations = ()
                 self._known[service].stranded = {}
+                self._known[service].report = ReportedState()
 
     # Requests.
 
@@ -613,6 +646,7 @@ class UserAgent:
             return
         stale = now.boot_s - known.refreshed_s > 2 * self._config.refresh_interval_s
         if answer.authoritative:
+            known.report.update(answer.state, now)
             known.master = peer
             known.locations = answer.locations
             known.expects_replica = answer.expects_replica

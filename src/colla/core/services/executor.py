@@ -954,6 +954,8 @@ class Executor:
         """
         local = self._lifecycle.table.get(service)
         if local is not None and local.specification.volume is not None and not local.is_stopping:
+            if self._volumes().is_suspended(service, now):
+                local.intent = "restore"
             self._lifecycle.stop(local, drain_s, why, now)
             self._flush(now)
 
@@ -974,6 +976,7 @@ class Executor:
                 # executor has seen that.
                 self._lifecycle.enforce(now)
             if local.stage is ReplicaStage.AWAITING_PRIMARY and self._lifecycle.table.get(service) is local:
+                local.intent = "restore" if self._volumes().is_suspended(service, now) else ""
                 self._lifecycle.update_primary_wait(local, why)
             self._flush(now)
 

@@ -29,6 +29,7 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.runtimes import describe_missing_runtimes
 from colla.model.service import Service
+from colla.model.service_state import ServiceState
 from colla.model.volume import NO_POSITION, VolumeReplicaStatus, VolumeStatus
 
 PORTABLE_ENVIRONMENTS = ("static", "wasm")
@@ -92,6 +93,7 @@ class GroupObservation(msgspec.Struct, frozen=True):
         locations: For each active service, the nodes to which its master routes requests.
         domains: For each service, the domains in which it has a host name or a port.
         offline_causes: Why this node cannot reach each offline node, if it has looked into that.
+        states: The state of each active service.
     """
 
     reports: Mapping[NodeId, ReadinessReport]
@@ -99,6 +101,7 @@ class GroupObservation(msgspec.Struct, frozen=True):
     locations: Mapping[ServiceId, tuple[NodeId, ...]]
     domains: Mapping[ServiceId, tuple[DomainAccess, ...]] = {}
     offline_causes: Mapping[NodeId, OfflineCause] = {}
+    states: Mapping[ServiceId, ServiceState] = {}
 
 
 class ServiceForecast(msgspec.Struct, frozen=True):

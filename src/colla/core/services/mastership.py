@@ -48,6 +48,7 @@ from colla.core.services.messages import InventoryEntry, MasterResponse, MasterS
 from colla.core.services.outage_state import AvailabilityState
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, ReplicaLocation, ReplicaPhase, first_ballot
+from colla.model.service_state import ServiceState
 
 NO_NODE = NodeId(b"")
 UNCONFIRMED_EXPIRY_FACTOR = 1.5
@@ -133,6 +134,8 @@ class Mastership(msgspec.Struct):
     """Whether one of those was lost since, as opposed to not having acknowledged this master yet."""
     reported_missing: tuple[int, bool] = (0, False)
     """How many replicas were last reported as missing, and whether a failure was given as the reason."""
+    partial_view_s: float = -inf
+    """When a replica was last missing while this node lacked a majority, or a link to an online node."""
     trim_now: bool = False
     is_stuck: bool = False
     """Whether no replica has served for `missing_link_wait_s`, and another one had to be placed since."""
@@ -153,6 +156,7 @@ class Mastership(msgspec.Struct):
     # State while this node is master: what it has sent to other nodes.
     published_locations: tuple[ReplicaLocation, ...] | None = None
     """The locations that were last pushed to user agents."""
+    published_state: ServiceState | None = None
     secondaries: tuple[NodeId, ...] = ()
     published_replicas: tuple[Replica, ...] = ()
     """The replica list that secondaries receive in the current `revision`."""
@@ -183,6 +187,11 @@ class Mastership(msgspec.Struct):
     def master_state(self) -> MasterState | None:
         """The list of replicas and standbys that the service's elected scheduler last sent here, or None."""
         return self.known_master.master_state if self.known_master is not None else None
+
+    @property
+    def state(self) -> ServiceState | None:
+        """The service's state as this node has derived it as the master, or None if it has not yet."""
+        return self.availability.state if self.availability is not None else None
 
     def become_observer(self) -> None:
         """Abandon this node's candidacy to become the service's master, and go back to following others."""

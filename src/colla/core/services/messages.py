@@ -16,6 +16,7 @@ from colla.model.contribution import AgentKind
 from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
 from colla.model.location import Ballot, Replica, ReplicaLocation
 from colla.model.service import SECRETS_MAX
+from colla.model.service_state import ServiceState
 
 NO_REPLICA = ReplicaId(b"")
 DIGEST_BYTES = 8
@@ -520,6 +521,7 @@ class LocateResponse(PeerMessage, frozen=True, tag="loc!"):
         authoritative: Whether the sender is the master and has a complete view. Otherwise the receiver asks
             `master` next.
         expects_replica: Whether a new replica is on its way, so that requests should wait for it.
+        state: The service's state, if the sender is the master.
     """
 
     service: ServiceId
@@ -527,6 +529,7 @@ class LocateResponse(PeerMessage, frozen=True, tag="loc!"):
     locations: tuple[ReplicaLocation, ...]
     authoritative: bool
     expects_replica: bool = False
+    state: ServiceState | None = None
 
 
 class LocationFailed(PeerMessage, frozen=True, tag="loc-"):

@@ -37,13 +37,14 @@ from colla.core.services.placement import (
     rank_candidates,
     unfit_reason,
 )
+from colla.core.services.state import VolumeStatusView
 from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.ids import NodeId
 from colla.model.location import ReplicaPhase
 from colla.model.service import Service, held_back_message, unset_secrets_message
 
 
-class VolumeView(Protocol):
+class VolumeView(VolumeStatusView, Protocol):
     """The interface through which a scheduler finds the best nodes for a service with a volume.
 
     `rank_nodes` returns the nodes that store the volume, best first, or None while they are still being

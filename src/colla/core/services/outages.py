@@ -1,12 +1,13 @@
 """The master's record of when a service was up or down, and its explanation of missing replicas.
 
 A service is up while a ready replica runs on a node that responds. The supervisor calls `observe` at each
-reconciliation, and the node collects the resulting spans (`node/monitoring/history.py`).
+reconciliation, and the node collects the resulting spans (`node/monitoring/history.py`). An incident is the
+record of the phase `down`, which `state` derives.
 
-Invariants: time is recorded as up only until the last contact with a ready replica, and as down only once a
-cause is known. Everything else stays unknown, such as a first start, or a silence after which the same
-replica responds again. A master that may be cut off never claims the majority's view of an outage. Observing
-has no effects and uses no randomness.
+Invariants: time is recorded as up only until the last contact with a ready replica, and as down only in an
+outage that has reached the phase `down`. Everything else stays unknown, such as a planned change, or a
+silence after which the same replica responds again. A master that may be cut off never claims the majority's
+view of an outage.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ from msgspec.structs import replace
 
 from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
-from colla.core.contract.views import PresencePhase
 from colla.core.services.mastership import SERVING, Mastership, MastershipPhase, VacancyKind
 from colla.core.services.outage_state import AvailabilityState, OpenOutage
 from colla.core.services.placement import PlacementVerdict
-from colla.model.availability import CAUSE_CHARS_MAX, CLOCK_SKEW_MS, AvailabilitySpan
+from colla.core.services.state import OutageDiagnosis, VolumeStatusView, find_change
+from colla.core.services.state_causes import HandingOver, ReplicaFailed, StateCause
+from colla.model.availability import CAUSE_CHARS_MAX, AvailabilitySpan
 from colla.model.ids import NodeId
-from colla.model.location import Replica, ReplicaPhase
+from colla.model.location import Replica
 from colla.model.service import Service
 
 RECENT_SPANS_MAX = 16
@@ -40,10 +42,6 @@ SETTLE_S = 10.0
 """How long a master may need to notice a partition, or to learn of the other side's replicas after it."""
 HANDOVER_S = 30.0
 """How far back a new master vouches for a replica that kept serving while its predecessor was lost."""
-BLOCKED_AFTER_S = 5.0
-"""How long a service must be unable to start before that is a cause. Brief refusals are routine."""
-FIRST_WAIT_MS = 30_000
-"""For this long after an activation, it is routine that a replica waits for its volume or its keys."""
 NODES_NAMED_MAX = 2
 FAILURE_CODES = ("failed", "backing_off")
 
@@ -53,46 +51,12 @@ def has_majority(context: Context) -> bool:
     return 2 * len(context.presence.present()) > len(context.membership.nodes())
 
 
-def is_release_running(context: Context, service: Service) -> bool:
-    """Return whether an online node has been given the service's release command, and has not declined it."""
-    phase = service.release
-    return phase.state == "pending" and not phase.reason and context.presence.is_present(phase.node)
-
-
-def find_start_limit_s(context: Context, service: Service) -> float:
-    """Return for how long a first start may last. This ends waits that have no deadline of their own."""
-    specification = service.specification
-    release_s = specification.release_timeout_s if specification.release_command else 0.0
-    return release_s + context.config.supervision.preparing_timeout_s
-
-
-def is_starting(
-    context: Context, service: Service, timeline: Sequence[AvailabilitySpan], now_ms: int
-) -> bool:
-    """Return whether a service without a ready replica is still in its first start since its activation.
-
-    That start ends when the `timeline` shows it as up or down, so a service is never starting during an
-    incident. It also ends after `find_start_limit_s`, in case no observation reaches this node.
-    """
-    age_ms = now_ms - service.activated_ms
-    return (
-        service.active
-        and not service.unset_secrets
-        and bool(context.dispatchers_for(service.id))
-        and -CLOCK_SKEW_MS <= age_ms < 1000 * find_start_limit_s(context, service)
-        and not any(
-            span.is_trusted and span.state != "inactive" and span.end_ms > service.activated_ms
-            for span in timeline
-        )
-    )
-
-
 def find_blocking_failure(context: Context, mastership: Mastership, version: int) -> str:
     """Return the latest failure because of which a node refuses this version of the service, or ""."""
     refusing = [node for node, refusal in mastership.refusals.items() if refusal.code in FAILURE_CODES]
     for node, (replica, _) in reversed(mastership.failed.items()):
         if node in refusing and replica.version == version:
-            return _describe_failure(context, replica)
+            return ReplicaFailed(context.node_name(node), version, replica.detail).message
     # The failure may have been reported to an earlier master, but the refusal repeats its reason.
     return next((f"{context.node_name(node)}: {mastership.refusals[node].reason}" for node in refusing), "")
 
@@ -111,10 +75,6 @@ def describe_shortage(context: Context, mastership: Mastership, verdicts: Sequen
     return f"no node can take a replica ({'; '.join(sorted(reasons)[:NODES_NAMED_MAX])}{more})"
 
 
-def _describe_failure(context: Context, replica: Replica) -> str:
-    return f"it failed on {context.node_name(replica.node)}: {replica.detail or 'no reason was reported'}"
-
-
 @dataclass(frozen=True, slots=True)
 class OutageObserver:
     """Keeps `Mastership.availability` up to date.
@@ -127,6 +87,7 @@ class OutageObserver:
     context: Context
     suspect_at_s: Callable[[NodeId, Instant], float]
     explain_shortage: Callable[[Mastership, Instant], str]
+    volumes: VolumeStatusView
 
     def begin(self, mastership: Mastership, now: Instant) -> None:
         """Start observing as the new master, from the moment at which the previous master was lost."""
@@ -151,7 +112,7 @@ class OutageObserver:
             state.failure = replica
             state.new_failures += 1
 
-    def observe(self, mastership: Mastership, now: Instant) -> None:
+    def observe(self, mastership: Mastership, service: Service, now: Instant) -> None:
         """Record whether the service is up now, and if it is not, why."""
         state = mastership.availability
         if state is None or mastership.phase is not MastershipPhase.ACTING:
@@ -165,6 +126,7 @@ class OutageObserver:
         is_unchanged = serving and serving == state.serving and state.outage is None and state.spans
         if is_unchanged and passed_s < OBSERVE_INTERVAL_S:
             state.new_failures = 0
+            self._update_serving_state(mastership, service, state, now)
             return
         if abs(now.wall_s - state.observed.wall_s - passed_s) > CLOCK_STEP_S:
             state.verified_ms = now.wall_ms
@@ -177,8 +139,9 @@ class OutageObserver:
         state.observed = now
         if serving:
             self._observe_up(state, serving, self._to_contact_ms(max(suspect_s), now), now)
+            self._update_serving_state(mastership, service, state, now)
         else:
-            self._observe_down(mastership, state, now)
+            self._observe_down(mastership, service, state, now)
         state.new_failures = 0
         del state.spans[:-RECENT_SPANS_MAX]
 
@@ -216,40 +179,36 @@ class OutageObserver:
         state.verified_ms = end_ms
         state.previous_master = NodeId(b"")
 
-    def _observe_down(self, mastership: Mastership, state: AvailabilityState, now: Instant) -> None:
-        outage = state.outage = state.outage or self._open_outage(state, now)
-        outage.is_silent |= any(
-            reported.replica.phase in SERVING for reported in mastership.replicas.values()
-        )
-        if state.failure is not None and state.new_failures:
-            outage.failures += state.new_failures
-            reason = state.failure.detail
-            if not outage.first_cause:
-                outage.first_cause = _describe_failure(self.context, state.failure)
-                outage.first_reason = reason
-            is_same = reason == outage.first_reason
-            outage.latest_cause = "" if is_same else _describe_failure(self.context, state.failure)
-        if not outage.first_cause:
-            if any(self._may_still_serve(replica.node) for replica in state.serving):
-                outage.since_ms = outage.start_ms = now.wall_ms
-                return
-            outage.first_cause = self._explain_loss(mastership, state, outage)
-        service = self.context.catalog.service(mastership.service)
-        if not outage.first_cause and service is not None and self._is_on_its_way(mastership, service, now):
-            outage.checked_s = inf  # The time until it counts as blocked begins after that.
-        else:
-            outage.checked_s = min(outage.checked_s, now.boot_s)
-        if not outage.failures and now.boot_s - outage.checked_s >= BLOCKED_AFTER_S:
-            outage.checked_s = now.boot_s
-            blocker = self._explain_blocker(mastership, now)
-            outage.latest_cause = blocker if outage.first_cause and blocker else outage.latest_cause
-            outage.first_cause = outage.first_cause or blocker
-        self._record_outage(state, outage, now)
+    def _update_serving_state(
+        self, mastership: Mastership, service: Service, state: AvailabilityState, now: Instant
+    ) -> None:
+        cause = find_change(self.context, service, mastership, state, now)
+        state.state = cause.to_state(_find_phase_start_ms(state, cause, now), is_serving=True)
 
-    def _is_on_its_way(self, mastership: Mastership, service: Service, now: Instant) -> bool:
-        """Return whether the service's release command runs, or its first replica may still have to wait."""
-        is_new = abs(now.wall_ms - service.activated_ms) < FIRST_WAIT_MS
-        return is_release_running(self.context, service) or (is_new and bool(mastership.replicas))
+    def _observe_down(
+        self, mastership: Mastership, service: Service, state: AvailabilityState, now: Instant
+    ) -> None:
+        outage = state.outage = state.outage or self._open_outage(state, now)
+        outage.is_silent |= bool(mastership.ready_count())
+        outage.failures += state.new_failures
+        is_unexplained = outage.origin is None and not state.new_failures
+        if is_unexplained and any(self._may_still_serve(replica.node) for replica in state.serving):
+            outage.since_ms = outage.start_ms = now.wall_ms
+            return
+        shortage = "" if mastership.replicas else self.explain_shortage(mastership, now)
+        change = outage.origin
+        diagnosis = OutageDiagnosis(self.context, service, mastership, state, outage, self.volumes, now)
+        cause = diagnosis.find_cause(shortage)
+        since_ms = _find_phase_start_ms(state, cause, now)
+        if cause.phase == "down":
+            if not outage.first_cause and isinstance(change, HandingOver):
+                outage.first_cause = change.summary  # What follows is due to the absence of that node.
+            outage.first_cause = outage.first_cause or cause.summary
+            if cause.summary not in ("", outage.first_cause):
+                outage.latest_cause = cause.summary
+            since_ms = outage.since_ms
+        state.state = cause.to_state(since_ms, is_serving=cause.phase == "running", after=outage.first_cause)
+        self._record_outage(state, outage, now)
 
     def _open_outage(self, state: AvailabilityState, now: Instant) -> OpenOutage:
         """Return a new outage, or the previous one if the service is in a crash loop."""
@@ -272,7 +231,7 @@ class OutageObserver:
         ):
             previous.is_crash_loop = True
             return previous
-        return OpenOutage(state.verified_ms, state.verified_ms, now.boot_s, now.boot_s)
+        return OpenOutage(state.verified_ms, state.verified_ms, now.boot_s)
 
     def _is_with_majority(self, outage: OpenOutage, now: Instant) -> bool:
         """Return whether this node's view of an outage is that of most nodes.
@@ -327,54 +286,10 @@ class OutageObserver:
         context = self.context
         return context.presence.is_present(node) and (context.disk_full(node) or not context.can_reach(node))
 
-    def _explain_loss(self, mastership: Mastership, state: AvailabilityState, outage: OpenOutage) -> str:
-        """Return what happened to the replicas that served last, or "" if that is unknown or intended."""
-        # The news of a deactivation can reach an executor before it reaches the master.
-        outage.is_intended |= any(
-            reported.replica.is_deactivated for reported in mastership.replicas.values()
-        )
-        if outage.is_intended:
-            return ""
-        causes = [self._explain_lost_replica(mastership, replica) for replica in state.serving]
-        if causes:
-            return "; ".join(causes[:NODES_NAMED_MAX]) if all(causes) else ""
-        if not state.previous_master:
-            return ""
-        replaced = f"{self.context.node_name(state.previous_master)} was replaced as its master"
-        return f"no replica was running after {self._describe_departure(state.previous_master) or replaced}"
 
-    def _explain_lost_replica(self, mastership: Mastership, lost: Replica) -> str:
-        name = self.context.node_name(lost.node)
-        reported = mastership.replicas.get(lost.node)
-        if departure := self._describe_departure(lost.node):
-            return departure
-        if not self.context.is_allowed_node(lost.service, lost.node):
-            return f"{name} is no longer allowed to run it"
-        if reported is None or reported.replica.id != lost.id:
-            return f"its replica on {name} stopped"
-        replica = reported.replica
-        if replica.phase is ReplicaPhase.UNHEALTHY:
-            return f"it failed its health check on {name}: {replica.detail}".removesuffix(": ")
-        if replica.phase is not ReplicaPhase.STOPPING:
-            return ""
-        service = self.context.catalog.service(lost.service)
-        if service is not None and service.specification.version != replica.version:
-            return f"it was stopped on {name} to start version {service.specification.version}"
-        return f"it was stopped on {name}: {replica.detail}".removesuffix(": ")
-
-    def _describe_departure(self, node: NodeId) -> str:
-        if self.context.presence.is_present(node):
-            return ""
-        entry = self.context.presence.entry(node)
-        has_left = entry is not None and entry.phase is PresencePhase.LEFT
-        return f"{self.context.node_name(node)} {'shut down' if has_left else 'went offline'}"
-
-    def _explain_blocker(self, mastership: Mastership, now: Instant) -> str:
-        """Return what keeps a new replica from starting, or "" if one is on its way."""
-        for node, reported in mastership.replicas.items():
-            if reported.replica.phase is ReplicaPhase.PREPARING and reported.replica.detail:
-                return f"it is waiting on {self.context.node_name(node)}: {reported.replica.detail}"
-        return "" if mastership.replicas else self.explain_shortage(mastership, now)
+def _find_phase_start_ms(state: AvailabilityState, cause: StateCause, now: Instant) -> int:
+    before = state.state
+    return before.since_ms if before is not None and before.phase == cause.phase else now.wall_ms
 
 
 def _append(state: AvailabilityState, span: AvailabilitySpan) -> None:

@@ -93,7 +93,7 @@ from colla.model.contribution import (
 from colla.model.failures import FailureCode
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, random_id
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
-from colla.model.location import Replica, ReplicaPhase
+from colla.model.location import Replica, ReplicaIntent, ReplicaPhase
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.runtimes import InstalledRuntimes, describe_missing_runtimes
@@ -221,11 +221,13 @@ class LocalVolumes(Protocol):
     not be stored here, or "". `stored_volumes` lists the services whose data this node stores.
     `on_program_changed` reports that a local replica has changed state.
     `may_resume` returns whether this node may run the service again although it is draining.
+    `is_suspended` returns whether the program must stay stopped while its volume's contents are replaced.
     """
 
     def placement_refusal(self, service: ServiceId, now: Instant) -> str: ...
     def storage_refusal(self, service: Service, size_bytes: int) -> str: ...
     def may_resume(self, service: ServiceId, now: Instant) -> bool: ...
+    def is_suspended(self, service: ServiceId, now: Instant) -> bool: ...
     def stored_volumes(self) -> list[ServiceId]: ...
     def on_program_changed(self, service: ServiceId, now: Instant) -> None: ...
 
@@ -251,7 +253,7 @@ class LocalReplica(msgspec.Struct):
         reported_s: When that last happened.
         fetched_bytes: The most bytes of its files that a download has reported.
         materializing: Whether it was launched, and has not received all files of its volume yet.
-        is_deactivated: Whether it stops because its service was deactivated or removed.
+        intent: The planned change for which it stops or waits, if this node began that change.
     """
 
     id: ReplicaId
@@ -277,7 +279,7 @@ class LocalReplica(msgspec.Struct):
     reported_s: float = -inf
     fetched_bytes: int = 0
     materializing: bool = False
-    is_deactivated: bool = False
+    intent: ReplicaIntent = ""
     successor: tuple[NodeId, float] | None = None
     """The node to which the master is moving it, and until when (boot clock) that order holds."""
     renew_s: float = 0.0
@@ -390,7 +392,7 @@ class ReplicaTable:
             phase,
             detail,
             local.progress,
-            is_deactivated=local.is_deactivated,
+            intent=local.intent,
         )
 
 
@@ -728,6 +730,7 @@ class ReplicaLifecycle:
             ):
                 continue
             if self.holds(wanted.object) or local.stage in UNLAUNCHED or local.specification.volume is None:
+                local.intent = "replacement"
                 self.stop(local, self._config.drain_s, "replaced", now)
             elif wanted.object_bytes > self.capacity().disk_free_bytes:
                 self.stop(local, 0.0, "this node has no capacity for its new version", now)
@@ -824,7 +827,7 @@ class ReplicaLifecycle:
             refusal = check_owner_policy(owner, local.specification, self._member_name(local.specification))
             refusal = refusal or check_transfer(owner, service)
             if service is None or not service.active:
-                local.is_deactivated = True
+                local.intent = "deactivation"
                 why = "the service was removed" if service is None else "the service is not active"
                 self.stop(local, 0.0, why, now)
             elif not self._context.is_allowed_node(local.service, self._context.me):

@@ -50,7 +50,7 @@ from colla.core.services.messages import (
 )
 from colla.core.services.move_coordinator import MoveCoordinator
 from colla.core.services.node_selection import NodeSelector, VolumeView
-from colla.core.services.outages import OutageObserver, find_blocking_failure
+from colla.core.services.outages import OutageObserver, find_blocking_failure, has_majority
 from colla.core.services.placement import (
     ObservedReplica,
     ReconcileInput,
@@ -66,6 +66,10 @@ from colla.model.service import Service, held_back_message, unset_secrets_messag
 REPEATS_MAX = 3
 ROUTINE_WAIT_S = 15.0
 """The seconds for which the ordinary steps of a deploy do not count as missing replicas."""
+INVENTORY_WAIT_S = 5.0
+"""The seconds that a master needs to learn of the replicas on the nodes that it has just reached."""
+PARTIAL_VIEW_WAIT_S = 60.0
+"""For this many seconds, a master that may be cut off, and has seen no replica, reports none as missing."""
 
 
 class ReconcileDue(Timer, frozen=True):
@@ -75,6 +79,10 @@ class ReconcileDue(Timer, frozen=True):
     """
 
     epoch: int
+
+
+def _has_seen_replica(mastership: Mastership) -> bool:
+    return mastership.availability is not None and bool(mastership.availability.serving)
 
 
 class ReplicaSupervisor:
@@ -96,7 +104,9 @@ class ReplicaSupervisor:
         self._mine = masterships.mine
         self.executors = KnownExecutors(context)
         self.selector = NodeSelector(context, masterships, self.executors, volumes)
-        self._outages = OutageObserver(context, self.executors.suspect_at_s, self.selector.explain_shortage)
+        self._outages = OutageObserver(
+            context, self.executors.suspect_at_s, self.selector.explain_shortage, volumes
+        )
         self.tracker = ReplicaTracker(context, masterships, self.executors, self._outages)
         self.moves = MoveCoordinator(context, self.selector, self._offer)
         self._timer = DeadlineTimer(context.outbox, ReconcileDue)
@@ -169,7 +179,7 @@ class ReplicaSupervisor:
         mastership.wanted = service.replicas
         if mastership.phase is MastershipPhase.INVENTORY and not self._inventory_done(mastership, now):
             return
-        self._outages.observe(mastership, now)
+        self._outages.observe(mastership, service, now)
         self._expire(mastership, now)
         source = self.moves.advance(mastership, service, now)
         if service.unset_secrets:
@@ -366,13 +376,16 @@ class ReplicaSupervisor:
         if short_s is None:
             mastership.short_since_s = now.boot_s
         is_lost = mastership.ready_count() < min(mastership.reached, mastership.wanted)
-        mastership.needs_repair |= is_lost or decision.spares > 0
+        is_planned = mastership.state is not None and mastership.state.is_changing
+        is_known = self._is_shortage_known(mastership, now) and not is_planned
+        is_witnessed = _has_seen_replica(mastership) and not is_planned
+        mastership.needs_repair |= (is_lost and (is_known or is_witnessed)) or decision.spares > 0
         missing = decision.starts - started
         if missing <= 0:
             return
         self.executors.refresh_capacities(mastership, now)
         has_failed = bool(find_blocking_failure(self._context, mastership, service.specification.version))
-        if not has_failed and self._is_routine_wait(mastership, service, now):
+        if not has_failed and (not is_known or self._is_routine_wait(mastership, service, now)):
             return
         if not mastership.offers and mastership.reported_missing != (missing, has_failed):
             mastership.reported_missing = (missing, has_failed)
@@ -380,6 +393,19 @@ class ReplicaSupervisor:
             text = f"{missing} of {mastership.wanted} replicas are missing: {why}"
             mastership.add_history(self._config, text)
             outbox.notify("missing_replicas", text, service=mastership.service)
+
+    def _is_shortage_known(self, mastership: Mastership, now: Instant) -> bool:
+        """Return whether replicas are missing, and not just out of this node's reach.
+
+        A node that is starting or shutting down lacks links, and can be a master that sees no replica.
+        """
+        context = self._context
+        if not (has_majority(context) and all(map(context.can_reach, context.presence.present()))):
+            mastership.partial_view_s = now.boot_s
+        if now.boot_s - mastership.partial_view_s >= INVENTORY_WAIT_S:
+            return True
+        wait_s = ROUTINE_WAIT_S if _has_seen_replica(mastership) else PARTIAL_VIEW_WAIT_S
+        return now.boot_s - (mastership.short_since_s or now.boot_s) >= wait_s
 
     def _is_routine_wait(self, mastership: Mastership, service: Service, now: Instant) -> bool:
         """Return whether a missing replica only waits for a node to respond or to stop its predecessor."""

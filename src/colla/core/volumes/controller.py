@@ -36,6 +36,7 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import (
     CatalogChanged,
+    CatchUpProgressed,
     ContributionChanged,
     EffectOutcome,
     InternalEvent,
@@ -975,6 +976,11 @@ class VolumeSubsystem:
         why, until_s = controller.backoff
         return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else "")
 
+    def is_suspended(self, service: ServiceId, now: Instant) -> bool:
+        """Return whether this node keeps the service's program stopped to replace the volume's contents."""
+        controller = self.controllers.get(service)
+        return controller is not None and now.boot_s < controller.suspended_until_s
+
     def may_resume(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node may restart a program that it has recently stopped while it was draining.
 
@@ -1085,6 +1091,7 @@ class VolumeSubsystem:
             answer = replace(answer, is_storing=True, is_single_disk=primary_state.is_single_disk(now))
             answer = replace(answer, switch_blocker=primary_state.switch.blocker[:REASON_CHARS_MAX])
             answer = replace(answer, switch_fix=primary_state.switch.fix)
+            answer = replace(answer, catch_up=primary_state.describe_catch_up(now))
             for rival in (
                 query.primaries if quorum.is_eligible_voter(self._context, query.service, peer) else ()
             ):
@@ -1117,6 +1124,14 @@ class VolumeSubsystem:
             controller.primary_state.on_transfer_progressed(node, now)
             if node == self._context.me:
                 controller.captured_s = now.boot_s
+
+    @handles(CatchUpProgressed)
+    def on_catch_up_progressed(
+        self, service: ServiceId, node: NodeId, done_bytes: int, total_bytes: int, now: Instant
+    ) -> None:
+        controller = self.controllers.get(service)
+        if controller is not None and controller.primary_state is not None:
+            controller.primary_state.on_catch_up_progressed(node, done_bytes, total_bytes, now)
 
     @handles(VolumeContentsChanged)
     def on_contents_changed(self, service: ServiceId, contents: VolumeContents, now: Instant) -> None:

@@ -17,6 +17,7 @@ from colla.model.volume import (
     COUNT_MAX,
     NO_POSITION,
     NO_VOLUME_BALLOT,
+    CatchUp,
     Consistency,
     Count,
     ReasonText,
@@ -382,3 +383,5 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="vst!"):
     """What would remove `switch_blocker`, or None if it ends by itself."""
     former_replicas: Annotated[tuple[_Node, ...], Meta(max_length=FORMER_REPLICAS_MAX)] = ()
     """The nodes that the sender has seen in `available` configurations."""
+    catch_up: CatchUp | None = None
+    """The standby that the sender, as the primary, waits for before it acknowledges writes."""

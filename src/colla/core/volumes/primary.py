@@ -22,6 +22,7 @@ from colla.core.contract.effects import ReplicateToStandbys
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresencePhase
 from colla.core.volumes import mode_switch, placement, quorum
+from colla.core.volumes.catch_up import PAUSE_S_MAX, CatchUpMeter
 from colla.core.volumes.messages import (
     LISTED_MAX,
     NON_VOTERS_MAX,
@@ -36,7 +37,7 @@ from colla.core.volumes.status import no_quorum_message, too_few_disks_message
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
-from colla.model.volume import COUNT_MAX, Consistency, GateState, VolumePosition
+from colla.model.volume import COUNT_MAX, CatchUp, Consistency, GateState, VolumePosition
 
 
 class StandbyProgress(msgspec.Struct):
@@ -52,6 +53,7 @@ class StandbyProgress(msgspec.Struct):
         stored_segment: The last segment (batch of writes) on its disk, or -1 for none.
         missing_segment: A segment that it has lacked since `behind_since_s`, for measuring its lag.
         progress_s: When the stream to it began, or last got further.
+        has_advanced: Whether that stream has got further since it began.
         has_data: Whether it has a complete copy of the volume, however old.
     """
 
@@ -65,9 +67,11 @@ class StandbyProgress(msgspec.Struct):
     missing_segment: int = 0
     behind_since_s: float = inf
     progress_s: float = NEVER
+    has_advanced: bool = False
     has_data: bool = False
     lacks_keys: bool = False
     """Whether it cannot decrypt the service's secrets."""
+    catch_up: CatchUpMeter = msgspec.field(default_factory=CatchUpMeter)
 
 
 class PrimaryState:
@@ -101,6 +105,8 @@ class PrimaryState:
         )
         self._peers: dict[NodeId, StandbyProgress] = {}
         self._standbys: tuple[NodeId, ...] = ()
+        self._awaited_standby: NodeId | None = None
+        """The standby whose catching up would open the output gate."""
         self._in_sync: list[NodeId] = []
         """The standbys that were caught up when the last response was sent."""
         self._wake_window = (NEVER, NEVER)
@@ -191,6 +197,8 @@ class PrimaryState:
             )
         elif node in self._standbys:
             self.needs_replan |= self._peers[node].stored_segment < 0
+            if self._peers[node].stored_segment < 0:
+                self._peers[node].catch_up = CatchUpMeter()
             self._peers[node].stored_segment = number
             self._copied_segment = max(self._copied_segment, number)
             self.on_transfer_progressed(node, now)
@@ -201,10 +209,23 @@ class PrimaryState:
                 peer.missing_segment = self.last_segment
                 peer.behind_since_s = now.boot_s
 
+    def on_catch_up_progressed(self, node: NodeId, done_bytes: int, total_bytes: int, now: Instant) -> None:
+        """Record how much a standby has been sent of what it lacked."""
+        if node in self._peers:
+            self._peers[node].catch_up.record(done_bytes, total_bytes, now.boot_s)
+
+    def describe_catch_up(self, now: Instant) -> CatchUp | None:
+        """Return the progress of the standby for which the output gate is waiting, if it advances."""
+        node = self._awaited_standby
+        if node is None or node not in self._peers or not self._peers[node].has_advanced:
+            return None
+        return self._peers[node].catch_up.describe(node, now.boot_s)
+
     def on_transfer_progressed(self, node: NodeId, now: Instant) -> None:
         """Record that the stream to a standby has got further, so that it does not count as stalled."""
         if node in self._peers:
             self._peers[node].progress_s = now.boot_s
+            self._peers[node].has_advanced = True
 
     def on_write_acknowledged(self, answers: int, now: Instant) -> bool:
         """Count `answers` more responses that told clients that a write had succeeded.
@@ -327,8 +348,9 @@ class PrimaryState:
             if node in self._unannounced or node == moving_to != self._low_priority:
                 text = placement.describe_move(self._context, node, self._voter.contents.size_bytes)
                 self._context.outbox.notify("volume_moving", text, service=service, node=node)
-            if node not in self._standbys:
-                self.on_transfer_progressed(node, now)
+            if node not in self._standbys and node in self._peers:
+                self._peers[node].progress_s = now.boot_s
+                self._peers[node].has_advanced = False
         self._standbys = standbys
         self._low_priority = moving_to
         self._unannounced = [node for node in self._unannounced if node not in standbys]
@@ -738,6 +760,7 @@ class PrimaryState:
         self._is_being_placed &= is_new and not self.settled
         until_s = max(0.0, self._lease_start_s() + self._config.lease_s)
         closed = ""
+        self._awaited_standby = None
         if now.boot_s < until_s:
             self.leased_s = now.boot_s
         if now.boot_s >= until_s and not is_new:
@@ -749,14 +772,30 @@ class PrimaryState:
             ]
             closed = no_quorum_message(self._context, service, silent)
         elif not is_new and (shortage := self._explain_missing_disks(service, now)):
-            closed = shortage
+            self._awaited_standby = self._find_awaited_standby(now)
+            closed = shortage if self._awaited_standby is None else "its volume is waiting for a standby"
         elif self._is_being_placed:
             closed = "its volume replicas are being placed"
         elif self.confirmed < 0:
             closed = "its volume is being replicated to a quorum"
+            self._awaited_standby = self._find_awaited_standby(now)
         elif self._is_unverified_after_sleep(now):
             closed = "this node was suspended and is checking whether it is still primary"
         return GateState(self.ballot, self.confirmed, until_s, closed)
+
+    def _find_awaited_standby(self, now: Instant) -> NodeId | None:
+        """Return a standby that is catching up, if writes can be acknowledged once all of those have."""
+
+        def is_advancing(node: NodeId) -> bool:
+            peer = self._peers[node]
+            # Each new primary starts the stall timeout anew, so a transfer that never begins gets less time.
+            is_expected = peer.has_advanced or now.boot_s - peer.progress_s <= PAUSE_S_MAX
+            return is_expected and self._is_online(node) and not self._is_stalled(node, now)
+
+        active = list(filter(is_advancing, self._standbys))
+        if quorum.durable_segment(self.configuration, dict.fromkeys((self._context.me, *active), 0)) != 0:
+            return None
+        return next((node for node in active if self._peers[node].stored_segment < 0), None)
 
     def _explain_missing_disks(self, service: Service, now: Instant) -> str:
         """Return why too few nodes store new writes for `min_replicas` 2, or "" if enough do."""

@@ -131,11 +131,13 @@ def no_quorum_message(context: Context, service: Service, missing: Iterable[Node
     A crashed node cannot be distinguished from a network partition, so the message covers both cases.
     """
     hint = _manual_failover_hint(service)
-    names = format_node_names(
-        context, (node for node in missing if quorum.is_eligible_voter(context, service.id, node))
-    )
+    eligible = [node for node in missing if quorum.is_eligible_voter(context, service.id, node)]
+    names = format_node_names(context, eligible)
     if not names:
         return f"no quorum of its volume replicas is left in the group. To continue with the others, {hint}"
+    if all(map(context.presence.is_present, eligible)):
+        # The nodes are on, and may only be slow or restarting. A forced failover could lose their writes.
+        return f"too few of its volume replicas respond (silent, but not known to be offline: {names})"
     return (
         f"no quorum of its volume replicas is online (missing: {names}). Switch the missing nodes on. If "
         f"they are only unreachable, they may still be running the service. To continue without them, {hint}"
@@ -326,14 +328,19 @@ class VolumeStatusCollector:
             node for node, answer in answers.items() if answer.resumable and self._context.can_reach(node)
         ]
 
-    def unavailable_reason(self, service: Service, now: Instant, *, ask: bool) -> str:
-        """Return, as text for users, why the service's volume cannot be written, based on its cached status.
+    def get_status(
+        self, service: Service, now: Instant, *, ask: bool, since_s: float = NEVER
+    ) -> VolumeStatus | None:
+        """Return the cached status of the service's volume, or None if there is no recent one.
 
-        The result is "" if it can be written, and also if no recent status is cached. If `ask` is true, an
-        old or missing status is refreshed in the background.
+        Args:
+            ask: Whether to refresh an old or missing status in the background.
+            since_s: A status from before this time (boot clock) does not count.
         """
         answers = self._answers(service.id, now, ask=ask)
-        return "" if answers is None else self._build_status(service.id, answers).trouble
+        if answers is None or self._cache[service.id][0] < since_s:
+            return None
+        return self._build_status(service.id, answers)
 
     def is_blocked(self, service: Service, now: Instant) -> bool:
         """Return whether the volume waits for a missing node or for a person.
@@ -520,6 +527,7 @@ class VolumeStatusCollector:
             voter_sets=tuple((voter_set.voters, voter_set.witness) for voter_set in required),
             min_replicas=min_replicas,
             single_disk_warning=single_disk,
+            catch_up=primary_response.catch_up if problem else None,
         )
 
 

@@ -22,9 +22,7 @@ from msgspec.structs import replace
 from colla.api.health import UNSPECIFIC_CODES
 from colla.core.alerts.conditions import (
     classify_tolerance,
-    find_incident_cause,
     find_single_disk_warning,
-    is_first_start_under_way,
 )
 from colla.core.contract.context import Context
 from colla.core.contract.effects import DeliverAlert, SurveyServices
@@ -41,7 +39,7 @@ from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_ris
 from colla.node.monitoring.connectivity import NAMED_MAX
 from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
 from colla.node.monitoring.service import MonitoringService
-from colla.node.runner import CoreRunner, now
+from colla.node.runner import CoreRunner
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -73,15 +71,16 @@ def _add_causes(
     found: dict[ServiceId, ServiceAtRisk],
 ) -> tuple[ServiceRisk, ...]:
     """Return `risks` with the sentences that `colla status` has for their causes."""
-    troubles = {at.name: risk.volume_trouble for risk in risks if (at := found.get(risk.service))}
+    states = {at.name: observed.states[service] for service, at in found.items() if at.cause.offline}
     texts: dict[str, str] = {}
     for cause in group_by_cause(context, observed, found.values()):
         first = cause.services[0]
         sentences = [str(cause)]
         if len(cause.services) > NAMED_MAX:
             sentences.append(f"Affected: {', '.join(cause.services)}.")
-        if troubles.get(first):  # It says how to continue if the nodes are lost for good.
-            sentences.append(f"For {first}, {troubles[first]}.")
+        # The state may say how to continue if the nodes are lost for good.
+        if first in states and states[first].phase == "down":
+            sentences.append(states[first].describe(first))
         if cause.code not in UNSPECIFIC_CODES:
             texts |= dict.fromkeys(cause.services, " ".join(sentences))
     return tuple(
@@ -139,22 +138,17 @@ class AlertService:
         for service in (listed for listed in core.catalog.services() if listed.active):
             report = reports.get(core.display_name(service))
             volume = observed.volumes.get(service.id)
-            trouble = volume.trouble if volume else ""
-            timeline = self._node.monitoring.history.get_timeline(service.id)
-            incident = find_incident_cause(timeline, now().wall_ms)
+            is_serving = observed.states[service.id].is_serving if service.id in observed.states else False
             if report is None or (service.volume_replicas and volume is None):
-                is_starting = is_first_start_under_way(core.context, service, observed, timeline)
-                risks.append(ServiceRisk(service.id, "", "", trouble, "", incident, is_starting))
+                risks.append(ServiceRisk(service.id, volume=volume, is_serving=is_serving))
                 continue
             tolerance = classify_tolerance(
                 (forecast.outcome, forecast.blocked_by) for forecast in report.forecasts.values()
             )
             fullness = " ".join(str(finding) for finding in report.findings if finding.code in FULLNESS_CODES)
             single_disk = find_single_disk_warning(volume)
-            summary = report.summary
-            risks.append(
-                ServiceRisk(service.id, tolerance, summary, trouble, fullness, incident, False, single_disk)
-            )
+            risk = ServiceRisk(service.id, tolerance, report.summary, volume, fullness, single_disk)
+            risks.append(replace(risk, is_serving=is_serving))
         return _add_causes(risks, core.context, observed, list_risks(core, observed, reports.values()))
 
     async def inspect_periodically(self) -> None:

@@ -16,6 +16,7 @@ from colla.api.health import HealthResponse, SafetyLevel, ServiceSafety
 from colla.api.services import FaultToleranceInfo
 from colla.core.services.fault_tolerance import OFFLINE_CAUSES
 from colla.model.findings import Finding
+from colla.model.service_state import ServicePhase, ServiceState
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
 from colla.node.api.routes import ApiCall, RouteTable
@@ -29,7 +30,6 @@ CAUSE_CODES: Final = ("secrets_missing", "owner_left")
 """The findings that already say why a service is down. They come before the others of their status."""
 SYMPTOM_CODES: Final = (
     "replicas_missing",
-    "volume_unavailable",
     "single_disk",
     "guarantee_pending",
     "site_needed",
@@ -64,10 +64,8 @@ SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
     "unknown": ("unconfirmed", "Spare not confirmed"),
     "stops": ("no_spare", "No spare"),
     "single_disk": ("no_spare", "No spare, and only one disk"),
-    "starting": ("starting", "Starting"),
-    "down": ("down", "Down"),
-    "inactive": ("inactive", "Stopped"),
 }
+IDLE_LEVELS: Final[dict[ServicePhase, SafetyLevel]] = {"down": "down", "stopped": "inactive"}
 
 routes = RouteTable()
 
@@ -83,17 +81,12 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     findings = [*own, *(finding for report in reports for finding in report.findings)]
     explained = [finding.service for finding in findings if finding.code in CAUSE_CODES]
     risks = {risk.name: risk for risk in list_risks(core, observed, reports).values()}
-    states = {service.name: "unknown" if service.active else "inactive" for service in services}
-    states |= {report.service: _classify(report) for report in reports}
-    states |= {name: "down" for name, risk in risks.items() if risk.effect == "down"}
-    reported = [report.service for report in reports]
-    states |= {
-        service.name: "starting"
+    unexplained = [risk for name, risk in risks.items() if name not in explained]
+    states = {service.hex(): state for service, state in observed.states.items()}
+    by_name = {report.service: report for report in reports}
+    safeties = [
+        _assess_safety(service.name, states.get(service.id, service.state), by_name.get(service.name))
         for service in services
-        if service.is_starting and service.name not in reported
-    }
-    unexplained = [
-        risk for name, risk in risks.items() if name not in explained and states.get(name) != "starting"
     ]
     shown = [finding for finding in findings if not is_redundant(finding, risks.get(finding.service))]
     causes = group_by_cause(core.context, observed, unexplained)
@@ -107,7 +100,7 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     here = core.node_name(core.identity.node)
     return HealthResponse(
         tuple(_localize(cause, here) for cause in causes),
-        tuple(ServiceSafety(name, *SAFETY_TEXTS[state]) for name, state in sorted(states.items())),
+        tuple(safeties),
         reports,
         list_dependencies(call.node),
     )
@@ -119,6 +112,12 @@ def is_redundant(finding: Finding, risk: ServiceAtRisk | None) -> bool:
     if risk is None or (risk.effect == "unknown" and finding.code == "single_disk"):
         return finding.code in DETAIL_CODES
     return finding.code in (*DETAIL_CODES, *SYMPTOM_CODES)
+
+
+def _assess_safety(name: str, state: ServiceState, report: FaultToleranceInfo | None) -> ServiceSafety:
+    if not state.is_serving:
+        return ServiceSafety(name, IDLE_LEVELS.get(state.phase, "changing"), state.phase.capitalize(), state)
+    return ServiceSafety(name, *SAFETY_TEXTS[_classify(report) if report else "unknown"], state)
 
 
 def _classify(report: FaultToleranceInfo) -> str:

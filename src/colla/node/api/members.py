@@ -185,12 +185,13 @@ def _list_service_warnings(services: tuple[ServiceInfo, ...], *, alone: bool) ->
     for service in services:
         name = service.name
         running = len(service.locations)
+        wanted = 1 if alone else service.desired_replicas
         if service.active and service.secrets_missing:
             fix = Fix("set_secrets", value=" ".join(service.secrets_missing))
             warnings.append(
                 warn_about_service(name, "secrets_missing", f"{name} is waiting for secrets.", fix)
             )
-        elif service.status == "active" and running < (1 if alone else service.desired_replicas):
+        elif service.active and not service.state.is_changing and running < wanted:
             noun = "replica is ready" if service.desired_replicas == 1 else "replicas are ready"
             text = f"{name}: {running} of {service.desired_replicas} {noun}."
             warnings.append(warn_about_service(name, "replicas_missing", text, Fix("explain_service")))

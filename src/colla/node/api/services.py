@@ -40,7 +40,6 @@ from colla.core.services.catalog import may_change
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
-from colla.core.services.outages import is_starting
 from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.requests import (
     CreateService,
@@ -108,7 +107,7 @@ from colla.node.api.volumes import snapshot_before_change
 from colla.node.ingress.single_sign_on import generate_oidc_secrets
 from colla.node.ingress.token_lookup import find_sign_in_page
 from colla.node.monitoring.connectivity import check_network, explain_isolation
-from colla.node.monitoring.fault_tolerance import assess_fault_tolerance, check_availability
+from colla.node.monitoring.fault_tolerance import assess_fault_tolerance
 from colla.node.runner import now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.service import purge_at_s
@@ -121,6 +120,8 @@ PLACEMENT_CHECK_NODES_MAX: Final = 32
 """The placement check is skipped in groups with more executors than this."""
 EXECUTOR_WAIT_S = 3.0
 """How long the placement check waits for an executor. A node that just started knows of no online nodes."""
+VOLUME_STATUS_WAIT_S: Final = 0.3
+"""How long a description of a service waits for the nodes that store its volume."""
 EXECUTOR_POLL_S = 0.05
 """How often the placement check looks for an executor while it waits."""
 
@@ -134,6 +135,15 @@ async def _refresh_locations(call: ApiContext, service: Service) -> None:
     if service.active:
         with contextlib.suppress(CollaError):
             await call.submit(LocateService(service.id))
+
+
+async def _refresh_volume_status(call: ApiContext, service: Service) -> None:
+    """Ask about an active service's volume unless its status is cached. Its state depends on that."""
+    if not (service.active and service.volume_replicas):
+        return
+    if call.core.volume_status.get_status(service, now(), ask=False) is None:
+        with contextlib.suppress(CollaError, TimeoutError):  # The master's word about the service remains.
+            await asyncio.wait_for(call.submit(DescribeVolume(service.id)), VOLUME_STATUS_WAIT_S)
 
 
 @routes.get("services")
@@ -153,6 +163,7 @@ async def list_services(call: ApiContext) -> tuple[ServiceInfo, ...]:
         # Look up the locations of services that this node does not watch yet.
         if service.active and not core.user.is_watching(service.id):
             await _refresh_locations(call, service)
+    await asyncio.gather(*(_refresh_volume_status(call, service) for service in core.catalog.services()))
     reports = [
         _describe_service(call.node, service) for service in core.catalog.services() if not service.trashed_ms
     ]
@@ -173,7 +184,6 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         ReplicaLocationInfo(item.replica.hex(), item.node.hex(), core.node_name(item.node))
         for item in core.user.locations(service.id)
     )
-    timeline = node.monitoring.history.get_timeline(service.id)
     serves_http = has_home_page(specification.unsigned)
     return ServiceInfo(
         id=service.id.hex(),
@@ -202,7 +212,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         has_guarded_release=service.release.is_guarded,
         release_notice=service.release.notice,
         preferred_node=core.node_name(service.preferred_node) if service.preferred_node else "",
-        is_starting=not locations and is_starting(core.context, service, timeline, now().wall_ms),
+        state=core.user.get_state(service, now(), ask=True),
     )
 
 
@@ -239,6 +249,7 @@ def _parse_runs_on(call: ApiContext, selectors: tuple[str, ...]) -> AllowedNodes
 async def _get_service(call: ApiCall[None]) -> ServiceInfo:
     """Get a service with its current replica locations."""
     await _refresh_locations(call, call.resolve_service())
+    await _refresh_volume_status(call, call.resolve_service())
     return _describe_service(call.node, call.resolve_service())
 
 
@@ -253,6 +264,8 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
             f"Run `colla start {call.core.display_name(service)}` to start it.",
         )
     core = call.core
+    if not core.user.is_watching(service.id):
+        await _refresh_locations(call, service)
     status: VolumeStatus | None = (
         await call.submit(DescribeVolume(service.id)) if service.volume_replicas else None
     )
@@ -261,13 +274,7 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     except CollaError as error:
         if error.code != "no_master":
             raise
-        text = "The service has no master at the moment."
-        if unlinked := core.presence.unlinked_from(core.identity.node):
-            names = ", ".join(sorted(map(core.node_name, unlinked)))
-            text = f"This node reaches no master of the service, and it has no link to {names}."
-        isolation = explain_isolation(core, call.node.links)
-        hint = str(isolation or "Try again in a few seconds. `colla status` shows which nodes are online.")
-        raise CollaError(error.code, text, hint) from error
+        raise _make_no_master_error(call, service, status) from error
     lines = tuple(
         NodePlacementInfo(
             core.node_name(NodeId(line.node)),
@@ -279,7 +286,8 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         )
         for line in found.lines
     )
-    if status is not None and status.trouble:
+    state = core.user.get_state(service, now(), status)
+    if state.phase == "down" and status is not None:
         lines = tuple(map(_mark_blocked, lines))
     tolerance = None
     advice: tuple[Finding, ...] = ()
@@ -307,7 +315,21 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
             (core.node_name(node), core.node_name(other)) for node, other in core.presence.missing_links()
         ),
         fault_tolerance=tolerance,
+        state=state,
     )
+
+
+def _make_no_master_error(call: ApiCall[Any], service: Service, status: VolumeStatus | None) -> CollaError:
+    core = call.core
+    text = "The service has no master at the moment."
+    if unlinked := core.presence.unlinked_from(core.identity.node):
+        names = ", ".join(sorted(map(core.node_name, unlinked)))
+        text = f"This node reaches no master of the service, and it has no link to {names}."
+    if (state := core.user.get_state(service, now(), status)).message:
+        text += f" {state.describe(core.display_name(service))}"
+    isolation = explain_isolation(core, call.node.links)
+    hint = str(isolation or "Try again in a few seconds. `colla status` shows which nodes are online.")
+    return CollaError("no_master", text, hint)
 
 
 def _mark_blocked(line: NodePlacementInfo) -> NodePlacementInfo:
@@ -320,7 +342,7 @@ def _mark_blocked(line: NodePlacementInfo) -> NodePlacementInfo:
 async def _check_volume(call: ApiCall[Any], service: Service, status: VolumeStatus) -> tuple[Finding, ...]:
     name = call.core.display_name(service)
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
-    return (*check_availability(name, status), *check_capture(name, capture), *status.findings)
+    return (*check_capture(name, capture), *status.findings)
 
 
 def _list_task_failures(call: ApiCall[Any]) -> list[Finding]:

@@ -99,8 +99,6 @@ class NodeResolver:
         self._core_client = core_client
         self._lookups: dict[ServiceId, asyncio.Future[object]] = {}
         self._rtt_cache: dict[NodeId, float] = {}
-        self.describe_outage: Callable[[ServiceId], str] = lambda service: ""
-        """Returns a sentence that says why a service is down, or ""."""
 
     def locate(self, host_name: str) -> ResolvedService | None:
         """Return the service that a host name refers to, with its cached replica locations, at once.
@@ -181,14 +179,7 @@ class NodeResolver:
         """
         self._core().user.report_failure(service, replica, now())
         if (known := self._core().catalog.service(service)) is not None:
-            self._describe_volume_error(known, refresh=True)
-
-    def _describe_volume_error(self, service: Service, *, refresh: bool) -> str:
-        """Return why a service's volume is unavailable, or "". `refresh` queries the volume replicas."""
-        if service.specification.volume is None or not service.active:
-            return ""
-        volume_error = self._core().volume_status.unavailable_reason(service, now(), ask=refresh)
-        return f"{volume_error[0].upper()}{volume_error[1:]}." if volume_error else ""
+            self._core().user.get_state(known, now(), ask=True)
 
     def list_services(self) -> Sequence[ListedService]:
         """Return all services of the group with their cached replica counts."""
@@ -242,8 +233,7 @@ class NodeResolver:
             base_url=service.specification.base_url,
             request_timeout_s=service.specification.request_timeout_s,
             stateful=service.specification.volume is not None,
-            notice=self._describe_volume_error(service, refresh=not locations)
-            or ("" if locations else self.describe_outage(service.id)),
+            state=core.user.get_state(service, now(), ask=not locations),
         )
 
     def _estimate_rtt_s(self, node: NodeId) -> float:

@@ -47,7 +47,6 @@ RiskCode = Literal[
     "node_unfit",
     "spare_unconfirmed",
     "no_spare",
-    "volume_unavailable",
     "service_down",
 ]
 RISK_CODES: Final = get_args(RiskCode)
@@ -118,14 +117,16 @@ def find_risk(
     forecasts: Iterable[FailureForecastInfo],
 ) -> ServiceAtRisk | None:
     """Return why the active service `name` is down or has no spare, or None if it survives `forecasts`."""
-    volume = observed.volumes.get(service.id)
     explain = (Fix("explain_service"),)
-    trouble = volume.trouble if volume else ""
-    if trouble or not observed.locations.get(service.id):
-        if offline := list_missed_nodes(context, observed, service, ""):
+    state = observed.states.get(service.id)
+    if state is not None and state.phase == "down":
+        # While the group is getting the service back by itself, nobody needs to look after the offline nodes.
+        if not state.is_progressing and (offline := list_missed_nodes(context, observed, service, "")):
             return ServiceAtRisk(name, "down", RiskCause("nodes_offline", offline=offline))
-        cause = RiskCause("volume_unavailable" if trouble else "service_down", fixes=explain, reason=trouble)
+        cause = RiskCause("service_down", hint=state.advice, fixes=explain, reason=state.message)
         return ServiceAtRisk(name, "down", cause)
+    if state is None or not state.is_serving:
+        return None
     failing = [forecast for forecast in forecasts if forecast.outcome != "survives"]
     if (worst := min(failing, key=lambda forecast: forecast.outcome != "stops", default=None)) is None:
         return None

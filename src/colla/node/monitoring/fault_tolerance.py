@@ -292,12 +292,14 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
         asyncio.gather(*map(local.replica_rpc.fetch_readiness, asked)),
         asyncio.gather(*(describe(service) for service in active if service.volume_replicas)),
     )
+    statuses = {volume.service: volume for volume in volumes if volume is not None}
     return GroupObservation(
         {node: report for node, report in zip(asked, reports, strict=True) if report is not None},
-        {volume.service: volume for volume in volumes if volume is not None},
+        statuses,
         locations,
         _observe_domains(core),
         diagnose_offline_nodes(core, local.links),
+        {service.id: core.user.get_state(service, now(), statuses.get(service.id)) for service in active},
     )
 
 
@@ -385,16 +387,8 @@ async def _describe_tolerance(
     )
 
 
-def check_availability(name: str, volume: VolumeStatus) -> list[Finding]:
-    """Return a problem if the volume of the service `name` is not writable, so that requests wait or fail."""
-    if not volume.trouble:
-        return []
-    text = f"{name}: {volume.trouble}."
-    return [Finding("problem", "volume_unavailable", text, fixes=(Fix("show_nodes"),), service=name)]
-
-
 async def _check_volume(local: ObservingNode, service: Service, volume: VolumeStatus) -> list[Finding]:
-    """Return why writes wait, are refused soon, or may be on one disk against the owner's settings."""
+    """Return why writes are refused soon, or may be on one disk against the owner's settings."""
     name = local.core.display_name(service)
     by_code = {finding.code: finding for finding in volume.findings}
     capture = await fetch_capture_report(local.snapshot_service, service.id, volume.primary)
@@ -404,7 +398,7 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     if has_standby or "guarantee_pending" in by_code:
         codes += ["single_disk", "guarantee_pending"]
     shown = [by_code[code] for code in codes if code in by_code]
-    return [*check_availability(name, volume), *over_limit, *shown]
+    return [*over_limit, *shown]
 
 
 def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:

@@ -32,7 +32,15 @@ from msgspec.structs import replace
 from colla.core.contract.time import Instant
 from colla.core.node import Core
 from colla.core.services.outages import CLOCK_STEP_S, has_majority
-from colla.model.availability import CLOCK_SKEW_MS, SPANS_MAX, AvailabilitySpan, erase_period, merge_span
+from colla.core.services.state import find_masterless_cause
+from colla.model.availability import (
+    CLOCK_SKEW_MS,
+    SPANS_MAX,
+    Availability,
+    AvailabilitySpan,
+    erase_period,
+    merge_span,
+)
 from colla.model.contribution import AgentKind
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
@@ -56,7 +64,6 @@ PULL_ATTEMPTS_MAX: Final = 3
 PUSH_SPANS_MAX: Final = 256
 RECENT_MS: Final = 3_600_000
 """A pull always transfers the spans of this much recent time, and older ones only if they differ."""
-NO_EXECUTOR_CAUSE: Final = "no node that may run it was online"
 
 Timeline = Annotated[list[AvailabilitySpan], Meta(max_length=SPANS_MAX)]
 
@@ -172,14 +179,10 @@ class AvailabilityHistory:
         self, service: Service, since: Instant, now: Instant
     ) -> AvailabilitySpan | None:
         context = self._core().context
-        span = AvailabilitySpan(since.wall_ms, now.wall_ms, "inactive", has_majority(context))
-        if not service.active:
-            return span
-        if context.dispatchers_for(service.id) or context.executors_for(service.id):
+        if (cause := find_masterless_cause(context, service)) is None:
             return None
-        if any(context.may_run(node, service.id, stranded=True) for node in context.presence.present()):
-            return None  # A node with a full disk announces no agents, but its replicas keep serving.
-        return replace(span, state="down", cause=NO_EXECUTOR_CAUSE)
+        state: Availability = "down" if cause.phase == "down" else "inactive"
+        return AvailabilitySpan(since.wall_ms, now.wall_ms, state, has_majority(context), cause.summary)
 
     def _may_contribute(self, node: NodeId) -> bool:
         role = self._core().membership.role_of(node)

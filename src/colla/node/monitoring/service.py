@@ -29,7 +29,7 @@ from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import ServiceId
 from colla.node.install.upgrades.start_check import is_start_check
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.monitoring.history import PUSH_S, AvailabilityHistory
+from colla.node.monitoring.history import AvailabilityHistory
 from colla.node.monitoring.usage import READ_USAGE, SERVICES_MAX, UsageSampler
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.runner import CoreClient, now
@@ -109,16 +109,6 @@ class MonitoringService:
         if self._is_started:
             await self.history.save()
             await self.sampler.save()
-
-    def describe_outage(self, service: ServiceId) -> str:
-        """Return a sentence that says why the service is down, or "" if no current incident is known."""
-        now_ms = now().wall_ms
-        for span in [listed for listed in self.history.get_timeline(service) if listed.start_ms <= now_ms][
-            -1:
-        ]:
-            if span.state == "down" and now_ms - span.end_ms < 2000 * PUSH_S:
-                return f"No replica is running: {span.description.removesuffix('.')}."
-        return ""
 
     # Metrics.
 

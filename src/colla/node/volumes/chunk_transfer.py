@@ -128,7 +128,7 @@ class ChunkTransfer:
         self.fetch_failed = False
         """Whether a sender could not deliver a chunk, so the next first segment must not name any."""
         # The primary's state.
-        self.on_served: dict[NodeId, Callable[[], None]] = {}
+        self.on_served: dict[NodeId, Callable[[int], None]] = {}
         """For each standby, what to call when it has fetched chunks, which is progress of its segment."""
         self._queues: dict[NodeId, PrecopyQueue] = {}
         self._served_bytes: Counter[NodeId] = Counter()
@@ -451,7 +451,7 @@ class ChunkTransfer:
         await channel.wait_closed()
         self._choose_upstream(node, served_bytes)
         if served_bytes and node in self.on_served:
-            self.on_served[node]()
+            self.on_served[node](served_bytes)
 
 
 def _split_into_chunks(data: bytes) -> list[VolumeChunk]:

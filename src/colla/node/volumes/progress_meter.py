@@ -39,3 +39,30 @@ class ProgressMeter:
     def reset(self) -> None:
         """Forget all attempts, because the operation has succeeded and the next one begins."""
         self._steps = self._steps_max = 0
+
+
+class ByteCounter:
+    """Counts the bytes of one transfer, and calls `report` with those that are done and their total."""
+
+    def __init__(
+        self, report: Callable[[int, int], None], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._report = report
+        self._clock = clock
+        self._done_bytes = 0
+        self._total_bytes = 0
+        self._reported_s = -inf
+
+    def begin(self, total_bytes: int) -> None:
+        """Count from zero. A total of 0 ends the reports."""
+        self._done_bytes = 0
+        self._total_bytes = total_bytes
+        self._reported_s = -inf
+        self.add(0)
+
+    def add(self, size_bytes: int) -> None:
+        """Count bytes that were sent."""
+        self._done_bytes += size_bytes
+        if self._total_bytes and self._clock() - self._reported_s >= REPORT_INTERVAL_S:
+            self._reported_s = self._clock()
+            self._report(self._done_bytes, self._total_bytes)

@@ -16,18 +16,19 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import islice
 
 from colla.capture.protocol import CaptureFrameDecoder, MalformedMessageError, VolumeInventory
-from colla.core.contract.events import SegmentStored, VolumeTransferProgressed
+from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes import wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
-from colla.node.volumes.progress_meter import ProgressMeter
-from colla.node.volumes.store import ChunkWrite, PlannedChange, VolumeVersion, diff_inventories
+from colla.node.volumes.progress_meter import ByteCounter, ProgressMeter
+from colla.node.volumes.store import ChunkWrite, PageSpan, PlannedChange, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
 from colla.node.volumes.wire import ReplicationChannel
 
@@ -35,6 +36,8 @@ log = logging.getLogger(__name__)
 
 IN_FLIGHT_MAX = 16
 """The limit on unacknowledged segments per standby. Later writes are merged into one segment."""
+MEASURED_CHANGES_MAX = 4096
+"""How many changes are measured in one step on the store's thread, so that writes need not wait long."""
 RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
@@ -64,7 +67,16 @@ class ReplicationSender:
         self._sent: deque[VolumeVersion] = deque()
         """The last acknowledged version and all versions sent since. They are pinned."""
         self._meter = _make_meter(volume_replica, node)
+        self._catch_up = ByteCounter(self._report_catch_up)
         self._pause_s = RETRY_FIRST_S
+
+    def _report_catch_up(self, done_bytes: int, total_bytes: int) -> None:
+        service = self._volume_replica.service
+        self._volume_replica.context.post(CatchUpProgressed(service, self._node, done_bytes, total_bytes))
+
+    def _on_chunks_served(self, size_bytes: int) -> None:
+        self._meter.advance()
+        self._catch_up.add(size_bytes)
 
     async def run(self) -> None:
         """Bring the standby's copy of the volume up to date, and keep sending it new writes.
@@ -73,7 +85,7 @@ class ReplicationSender:
         primary ends, which a local disk failure also causes.
         """
         volume_replica = self._volume_replica
-        self._transfer.on_served[self._node] = self._meter.advance
+        self._transfer.on_served[self._node] = self._on_chunks_served
         try:
             while volume_replica.ballot == self._ballot:
                 try:
@@ -93,7 +105,7 @@ class ReplicationSender:
                 await asyncio.sleep(self._pause_s)
                 self._pause_s = min(2 * self._pause_s, RETRY_MAX_S)
         finally:
-            if self._transfer.on_served.get(self._node) == self._meter.advance:
+            if self._transfer.on_served.get(self._node) == self._on_chunks_served:
                 del self._transfer.on_served[self._node]
             self._unpin(len(self._sent))
 
@@ -120,6 +132,7 @@ class ReplicationSender:
             base and self._pin(base),
             self._pin(self._volume_replica.head),
             self._meter.advance,
+            self._catch_up,
         )
 
         async def precopy() -> None:
@@ -171,6 +184,7 @@ class ReplicationSender:
             self._unpin(indexes[-1])
             caught_up.set()
             self._meter.reset()
+            self._catch_up.begin(0)
             self._pause_s = RETRY_FIRST_S
             volume_replica.context.post(SegmentStored(volume_replica.service, self._node, position))
             volume_replica.notify_waiters()
@@ -206,25 +220,33 @@ async def send_first_segment(
     base: VolumeVersion | None,
     head: VolumeVersion,
     on_progress: Callable[[], None],
+    counter: ByteCounter | None = None,
 ) -> None:
     """Send the segment that turns the receiver's state into `head`, which the caller has pinned.
 
     `base` is a pinned version that equals the receiver's state, or None to compare the two block by block.
+    `counter` is given the size of the segment's data, and the part of it that is not sent as chunks.
     """
-    name_chunks = not receiver.inline_first
     await channel.send(wire.TransferStart(compare=base is None))
+    make_plan: Callable[[], Iterator[PlannedChange]]
     if base is not None:
-        await _send_segment(
-            volume_replica,
-            channel,
-            base.number,
-            head,
-            volume_replica.store.plan_changes(base.number, head.number),
-            on_progress,
-            name_chunks,
-        )
-        return
-    wanted = await volume_replica.build_inventory(head, invalidate_corrupt=False, on_progress=on_progress)
+        make_plan = partial(volume_replica.store.plan_changes, base.number, head.number)
+    else:
+        wanted = await volume_replica.build_inventory(head, invalidate_corrupt=False, on_progress=on_progress)
+        remote = await _receive_inventory(volume_replica, channel, on_progress)
+        make_plan = partial(diff_inventories, remote, wanted)
+    if counter is not None:
+        counter.begin(await _measure_plan(volume_replica, make_plan(), on_progress))
+    base_number = 0 if base is None else base.number
+    name_chunks = not receiver.inline_first
+    await _send_segment(
+        volume_replica, channel, base_number, head, make_plan(), on_progress, name_chunks, counter
+    )
+
+
+async def _receive_inventory(
+    volume_replica: VolumeReplica, channel: ReplicationChannel, on_progress: Callable[[], None]
+) -> VolumeInventory:
     remote = VolumeInventory()
     frames = CaptureFrameDecoder()
 
@@ -233,9 +255,24 @@ async def send_first_segment(
 
     while not await volume_replica.run(partial(is_last_part, await channel.receive(wire.InventoryPart))):
         on_progress()
-    await _send_segment(
-        volume_replica, channel, 0, head, diff_inventories(remote, wanted), on_progress, name_chunks
-    )
+    return remote
+
+
+def _count_data_bytes(changes: Iterable[PlannedChange | ChunkWrite]) -> int:
+    return sum(change.size_bytes for change in changes if isinstance(change, PageSpan))
+
+
+async def _measure_plan(
+    volume_replica: VolumeReplica, plan: Iterator[PlannedChange], on_progress: Callable[[], None]
+) -> int:
+    """Return how many bytes of file data `plan` names, without reading that data."""
+    total_bytes = 0
+    while True:
+        changes = await volume_replica.run(lambda: list(islice(plan, MEASURED_CHANGES_MAX)))
+        total_bytes += _count_data_bytes(changes)
+        if len(changes) < MEASURED_CHANGES_MAX:
+            return total_bytes
+        on_progress()
 
 
 async def _send_segment(
@@ -246,6 +283,7 @@ async def _send_segment(
     plan: Iterator[PlannedChange],
     on_progress: Callable[[], None],
     name_chunks: bool,
+    counter: ByteCounter | None = None,
 ) -> None:
     batches = wire.PlanBatches[PlannedChange | ChunkWrite](
         wire.name_chunks(volume_replica.store, base, head.number, plan) if name_chunks else plan
@@ -254,10 +292,13 @@ async def _send_segment(
         packed = await volume_replica.run(
             lambda: wire.encode_part(volume_replica.store, base, head.number, tuple(batches.current()))
         )
+        data_bytes = _count_data_bytes(batches.current())
         batches.advance()
         end = wire.SegmentEnd(head.position.number, head.totals.digest) if batches.exhausted else None
         await channel.send(wire.SegmentPart(*packed, end, _committed_segment(volume_replica)))
         on_progress()
+        if counter is not None:
+            counter.add(data_bytes)
 
 
 # -- receiving -----------------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ from colla.core.services.messages import (
     PlacementExplanation,
     StrandedResponse,
 )
+from colla.core.volumes.status import VolumeStatusCollector
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
@@ -69,7 +70,7 @@ class UserAgentHarness:
             own=cast(Any, None),
             partners=cast(Any, None),
         )
-        self.agent = UserAgent(context)
+        self.agent = UserAgent(context, VolumeStatusCollector(context))
         self.handlers = build_dispatch_table([self.agent])
 
     def deliver(self, *about: Any) -> None:

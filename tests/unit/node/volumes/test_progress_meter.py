@@ -14,7 +14,12 @@ from colla.capture import materialize
 from colla.capture.file_tree import BLOCK_BYTES, FileTree, VolumeScope
 from colla.capture.protocol import FileEntry, VolumeInventory
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
-from colla.core.contract.events import ReplicaMaterialized, ReplicaProgressed, VolumeTransferProgressed
+from colla.core.contract.events import (
+    CatchUpProgressed,
+    ReplicaMaterialized,
+    ReplicaProgressed,
+    VolumeTransferProgressed,
+)
 from colla.node.volumes import progress_meter, wire
 
 
@@ -48,6 +53,23 @@ async def test_replicating_fetching_and_materializing_report_progress(
         program = await c.launch()
         assert c.events.count(ReplicaProgressed(program.replica)) >= 4
         await eventually(lambda: ReplicaMaterialized(program.replica) in c.events)
+
+
+@pytest.mark.parametrize("size_bytes", [3 * wire.PART_BYTES, wire.INLINE_BYTES_MAX + 8 * wire.PART_BYTES])
+async def test_catch_up_of_a_standby_is_measured_in_bytes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size_bytes: int
+) -> None:
+    """The larger file is sent partly in the stream, and partly as chunks that the standby fetches."""
+    monkeypatch.setattr(progress_meter, "REPORT_INTERVAL_S", 0.0)
+    async with three_hosts(tmp_path) as (a, b, c):
+        await a.become_primary(c)
+        await (await a.launch()).commit(*file(b"photo", randbytes(size_bytes)))
+        await a.feed(c, b)
+        await a.wait_replicated_to(b)
+        reports = [event for event in a.events_of(CatchUpProgressed) if event.node == b.node]
+        assert {report.total_bytes for report in reports} == {size_bytes}
+        done = [report.done_bytes for report in reports]
+        assert done == sorted(done) and done[0] == 0 and size_bytes / 2 < done[-1] <= size_bytes
 
 
 def test_scan_of_one_large_file_reports_progress_that_the_node_accepts(

@@ -4,7 +4,7 @@ import { encode, request, serviceUrl, session } from './api.js'
 import { AppIcon, ServiceIcon } from './app-icon.js'
 import { Card, ErrorNotice, isUp, listOrEmpty, serviceHref, usePoll } from './components.js'
 import { SiteDiagram } from './site-diagram.js'
-import { formatTime, texts } from './texts.js'
+import { capitalize, formatTime, texts, toSentence } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 import { Trash } from './volume.js'
@@ -14,9 +14,10 @@ const labels = texts.overview
 const ACTIVITY_SHOWN = 6
 const ROW_TILES = 6
 const UPGRADE_CODES = ['upgrade_offered', 'upgrade_failed', 'upgrade_stalled']
-/** The states of an app with their CSS classes, in the order in which they claim the headline. */
-const STATES = {
-  down: 'bad', unavailable: 'bad', secrets: 'warn', starting: 'busy', running: 'good', stopped: '',
+/** The phases of an app with their CSS classes, in the order in which they claim the headline. */
+const PHASES = {
+  down: 'bad', restoring: 'busy', moving: 'busy', updating: 'busy', restarting: 'busy', starting: 'busy',
+  running: 'good', stopped: '',
 }
 /** The same for the safety of a running app: its `SafetyLevel`, or `checking` until the node reports one. */
 const SAFETIES = { no_spare: 'warn', unconfirmed: 'warn', checking: '', partly_safe: 'warn', safe: 'good' }
@@ -34,10 +35,8 @@ const Glyph = ({ name }) =>
 function describeApp(service, health) {
   const [report, assessed] = [health?.fault_tolerance, health?.services]
     .map(all => all?.find(one => one.service === service.name))
-  const state = !service.active ? 'stopped'
-    : service.locations.length ? report && assessed.level === 'down' ? 'unavailable' : 'running'
-    : service.secrets_missing.length ? 'secrets' : service.is_starting ? 'starting' : 'down'
-  if (state !== 'running') return { service, report, state }
+  const state = service.state.phase
+  if (!service.state.is_serving) return { service, report, state }
   const [safety, verdict] = assessed?.level in SAFETIES
     ? [assessed.level, assessed.text] : ['checking', labels.checking]
   return { service, report, state, safety, verdict }
@@ -49,8 +48,13 @@ function assessHealth(apps) {
     .map(key => [key, apps.filter(app => app[field] === key).map(app => app.service.name)])
     .find(([, names]) => names.length)
   if (!apps.length) return ['', labels.ready, session.readOnly ? labels.noApps : labels.addFirst]
-  const [state, names] = findWorst(STATES, 'state')
-  if (state !== 'running') return [STATES[state], ...labels.headlines[state](names)]
+  const [state, names] = findWorst(PHASES, 'state')
+  if (state !== 'running') {
+    const { message } = apps.find(app => app.state === state).service.state
+    // The notice below the headline explains an app that is down.
+    const cause = names.length === 1 && message && state !== 'down' ? capitalize(toSentence(message)) : ''
+    return [PHASES[state], labels.headline(state, names), cause]
+  }
   const [safety, concerned] = findWorst(SAFETIES, 'safety')
   return ['good', labels.running(names, names.length === apps.length),
     labels.details[safety](concerned, names.length)]
@@ -107,7 +111,7 @@ export function Overview({ status, activity, trash, refresh }) {
 
 /** One app. The whole tile opens it, or its page if there is nothing to open. */
 function AppTile({ service, report, state, safety, verdict, select }) {
-  const { name } = service, url = state === 'running' && serviceUrl(service), tone = SAFETIES[safety] || ''
+  const { name } = service, url = service.state.is_serving && serviceUrl(service), tone = SAFETIES[safety] || ''
   const [needed] = tone === 'warn' && report ? [...report.critical_nodes, ...report.uncertain_nodes] : []
   const safetyLine = html`${tone && html`<${Glyph} name=${tone} />`}${verdict}`
   return html`<li class=${`app ${state}`}>
@@ -115,8 +119,8 @@ function AppTile({ service, report, state, safety, verdict, select }) {
     ${url ? html`<a class="name" href=${url} target="_blank" rel="noopener" aria-label=${labels.open(name)}
         title=${name}><span>${name}</span><${Glyph} name="open" /></a>`
       : html`<a class="name" href=${serviceHref(name)} title=${name}><span>${name}</span></a>`}
-    <span class=${`state ${STATES[state]}`}>
-      <i class=${`dot ${STATES[state]}`} />${labels.states[state]}</span>
+    <span class=${`state ${PHASES[state]}`}>
+      <i class=${`dot ${PHASES[state]}`} />${texts.phase(state)}</span>
     ${needed ? html`<button type="button" class="safety warn" title=${texts.forecast.openFor(needed)}
         onClick=${() => select(needed)}>${safetyLine}</button>`
       : html`<span class=${`safety ${tone}`}>${safetyLine}</span>`}

@@ -71,7 +71,7 @@ function Problems({ service, nodes, status, refresh }) {
   const button = (label, action) =>
     html`<button type="button" disabled=${busy} onClick=${() => run(action)}>${label}</button>`
   const needsSecrets = service.secrets_missing.length > 0
-  const isDegraded = service.active && !service.is_starting && !needsSecrets
+  const isDegraded = service.active && !service.state.is_progressing && !needsSecrets
     && nodes.length < service.desired_replicas
   const hasFewNodes = status.nodes.filter(isUp).length <= service.desired_replicas
   const isSuspended = status.node.contribution.paused || status.node.contribution.draining

@@ -5,18 +5,25 @@ import { ServiceIcon } from './app-icon.js'
 import { listOrEmpty, runningNodes, serviceHref, usePoll } from './components.js'
 import { hasVolume, SERVICE_TABS } from './panels.js'
 import { Tabs } from './tabs.js'
-import { formatTime, texts } from './texts.js'
+import { capitalize, formatTime, texts, toSentence } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 
 const labels = texts.service
 
 function describeState(service) {
-  const nodes = runningNodes(service)
-  return !service.active ? ['', labels.stopped]
-    : nodes.length ? ['good', labels.running(nodes)]
-    : service.is_starting ? ['', labels.starting]
-    : service.secrets_missing.length ? ['warn', labels.waitingForSecrets]
-    : ['bad', labels.down]
+  const { phase } = service.state
+  if (phase === 'running') return ['good', labels.running(runningNodes(service))]
+  if (phase === 'down') return ['bad', labels.down]
+  return ['', phase === 'stopped' ? labels.stopped : texts.phase(phase)]
+}
+
+/** The cause of the service's phase and the advice, in the node's own words. */
+function StateCause({ state }) {
+  if (!state.message) return null
+  return html`<p class="service-cause" role="status">
+    ${capitalize(toSentence(state.message))} ${state.advice}${' '}
+    <span class="muted">${labels.since(formatTime(state.since_ms / 1000))}</span>
+  </p>`
 }
 
 function describeBackup({ interval_s, last_backup_s, running_on, error, findings } = {}) {
@@ -38,8 +45,7 @@ export function ServiceView({ name, tab, status, events, refresh }) {
   }
   const [safety, report] = [health?.services, health?.fault_tolerance]
     .map(all => all?.find(one => one.service === name))
-  const isBlocked = report && safety.level === 'down'
-  const [severity, headline] = isBlocked ? ['bad', labels.unavailable] : describeState(service)
+  const [severity, headline] = describeState(service)
   const [backupSeverity, backup] = describeBackup(listOrEmpty(schedules).find(one => one.service === name))
   const url = service.locations.length > 0 && serviceUrl(service)
   return html`
@@ -48,8 +54,9 @@ export function ServiceView({ name, tab, status, events, refresh }) {
       <h1 aria-live="polite" aria-atomic="true">${name} <em class=${severity}>${headline}</em></h1>
       ${url && html`<a class="button primary" href=${url} target="_blank" rel="noopener">${labels.open}</a>`}
     </div>
+    <${StateCause} state=${service.state} />
     <p class="service-safety">
-      ${report && !isBlocked && html`<a href=${serviceHref(name)}>
+      ${report && service.state.is_serving && safety.state.is_serving && html`<a href=${serviceHref(name)}>
         <i class=${`dot ${safety.level === 'safe' ? 'good' : 'warn'}`} />${safety.text}</a>`}
       ${Array.isArray(schedules) && html`<a href=${serviceHref(name, 'backups')}>
         <i class=${`dot ${backupSeverity}`} />${backup}</a>`}

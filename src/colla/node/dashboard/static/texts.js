@@ -107,18 +107,14 @@ export const texts = {
     paused: 'paused',
     draining: 'draining',
   },
+  phase: phase => capitalize(phase) + (['running', 'down', 'stopped'].includes(phase) ? '' : '…'),
   overview: {
     apps: 'Apps',
     ready: 'Your group is ready.',
     noApps: 'It has no apps yet.',
     addFirst: 'Pick your first app.',
-    headlines: {
-      down: names => [`${theseApps(names, 'is', 'are')} down.`, ''],
-      unavailable: names => [`${theseApps(names, 'is', 'are')} unavailable.`, 'Changes cannot be saved.'],
-      secrets: names => [`${theseApps(names, 'cannot', 'cannot')} start.`, 'A required secret is not set.'],
-      starting: names => [`${theseApps(names, 'is', 'are')} starting…`, ''],
-      stopped: () => ['No app is running.', ''],
-    },
+    headline: (phase, names) => phase === 'stopped' ? 'No app is running.'
+      : `${theseApps(names, 'is', 'are')} ${phase}${phase === 'down' ? '.' : '…'}`,
     running: (names, isAll) =>
       isAll && names.length > 1 ? 'All apps are running.' : `${theseApps(names, 'is', 'are')} running.`,
     details: {
@@ -130,10 +126,6 @@ export const texts = {
     },
     summary: (apps, online, nodes) => `${apps ? `${count(apps, 'app')} · ` : ''}`
       + `${online < nodes ? `${online} of ` : ''}${count(nodes, 'node')} online`,
-    states: {
-      running: 'Running', starting: 'Starting…', stopped: 'Stopped', down: 'Down', secrets: 'Needs a secret',
-      unavailable: 'Unavailable',
-    },
     checking: 'Checking…',
     open: app => `Open ${app}`,
     manage: 'Manage',
@@ -175,11 +167,9 @@ export const texts = {
   },
   service: {
     running: nodes => `Running on ${list(nodes)}.`,
-    unavailable: 'Unavailable, because its volume cannot store writes.',
-    starting: 'Starting…',
     down: 'Not running.',
     stopped: 'Stopped.',
-    waitingForSecrets: 'Waiting for secrets.',
+    since: time => `Since ${time}.`,
     notFound: service => `There is no service named ${service}.`,
     toOverview: 'Back to the overview',
     open: 'Open',

@@ -36,9 +36,9 @@ export function Volume({ service, status, risks, refresh }) {
       ${volume instanceof Error ? html`<${ErrorNotice} error=${volume} />` : texts.loading}
     <//>`
   }
-  // A first start has no standbys yet, and the page already shows `risks`.
+  // A start or a change passes through states that need no warning, and the page already shows `risks`.
   const findings = volume.findings
-    .filter(({ code }) => !service.is_starting && !risks.some(risk => risk.code === code))
+    .filter(({ code }) => !service.state.is_progressing && !risks.some(risk => risk.code === code))
   return html`<${VolumeReplicas} ...${{ service, volume, findings, status, refresh }} />`
 }
 
@@ -68,7 +68,7 @@ function VolumeReplicas({ service, volume, findings, status, refresh }) {
   const formatMessage = text => capitalize(toSentence(text))
   return html`<${Card} title=${labels.title}>
     <${ErrorNotice} error=${error} />
-    ${volume.error && !service.is_starting && html`<div class="notice bad">
+    ${volume.error && !service.state.is_progressing && html`<div class="notice bad">
       <b>${formatMessage(volume.error)}</b>
       ${!session.readOnly && !(service.can_modify && newest && offlineVoters.length)
         && html`<div class="buttons">
