@@ -60,5 +60,5 @@ def test_malformed_transition_is_reported(tool: ModuleType, line: str) -> None:
 def test_every_table_has_a_diagram(tool: ModuleType) -> None:
     texts = [path.read_text("utf-8") for path in sorted(tool.CORE.rglob("*.py"))]
     titles = [what for text in texts for what in re.findall(r"ransitions of (.+):$", text, re.MULTILINE)]
-    assert [machine.what for machine in tool.find_state_machines()] == titles
+    assert [machine.what for machine in tool.find_state_machines()] == [*titles, tool.VOLUME_ROLES]
     assert "one replica" in titles and "one session with one peer" in titles

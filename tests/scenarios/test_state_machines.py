@@ -12,23 +12,26 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from pathlib import Path
 
 import pytest
+from volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import Effect
 from colla.core.contract.events import CoreEvent
 from colla.core.contract.views import ElectionKind
 from colla.core.node import Core
 from colla.core.objects.requests import PlaceObject
-from colla.core.services.requests import SetSecrets
+from colla.core.services.requests import SetAllowedNodes, SetSecrets
+from colla.core.volumes.requests import SuspendProgram
 from colla.model.ids import ObjectId, digest
-from colla.model.service import SecretText, VolumeSpec
+from colla.model.service import AllowedNodes, SecretText, VolumeSpec
 from lab.chaos import generate_chaos_scenario
+from sim import scenario_actions as acts
 from sim.group import SimGroup
 from sim.host import HostObserver, SimHost
 from sim.network import NetworkProfile
 from sim.scenario_actions import ScenarioContext
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
-from diagrams import NO_STATE, StateMachine, find_state_machines
+from diagrams import NO_STATE, VOLUME_ROLES, StateMachine, find_state_machines, format_role
 
 States = Mapping[Hashable, str]
 SEEDS = range(2)
@@ -89,6 +92,11 @@ def _questions(core: Core) -> States:
     return {own.id: "asked" for own in replicas if own.keys_requested_s is not None and not own.is_stopping}
 
 
+def _volume_roles(core: Core) -> States:
+    controllers = core.volumes.controllers
+    return {service: format_role(type(controller.role)) for service, controller in controllers.items()}
+
+
 PROBES: dict[str, Callable[[Core], States]] = {
     "one requested object": _keeping,
     "one placement of an object's copies": _placings,
@@ -99,6 +107,7 @@ PROBES: dict[str, Callable[[Core], States]] = {
     "one replica": _replicas,
     "one session with one peer": _sessions,
     "one offer": _offers,
+    VOLUME_ROLES: _volume_roles,
 }
 """Table title -> function that reads the states on one node.
 
@@ -156,6 +165,25 @@ class TransitionChecker(HostObserver):
             self._states[host.name, name] = after
 
 
+def run_volume_through_its_roles(watcher: TransitionChecker) -> None:
+    """Suspend a stateful service, partition it, move it, and disallow a node."""
+    wiki = SimulatedWiki("available")
+    group = wiki.group
+    group.observers.append(watcher)
+    group.call(wiki.primary, SuspendProgram(wiki.service, 2.0))
+    group.run(5.0)
+    wiki.apply(acts.Partition(at_s=0, side=(wiki.primary.name,)))
+    group.run(15.0)
+    wiki.recover()
+    drained = wiki.primary
+    draining = acts.ContributionOverrides(draining=True)
+    wiki.apply(acts.ChangeContribution(at_s=0, node=drained.name, contribution=draining))
+    group.run(10.0)
+    others = tuple(host.node.hex() for host in group.hosts if host is not drained)
+    group.call(group[0], SetAllowedNodes(wiki.service, AllowedNodes(nodes=others)))
+    group.run(5.0)
+
+
 @pytest.fixture(scope="module")
 def watcher() -> TransitionChecker:
     """Return a checker that has observed chaotic runs with both election methods."""
@@ -201,6 +229,7 @@ def watcher() -> TransitionChecker:
         group.run(25.0)
         group.deploy("wiki", 1, volume=VolumeSpec())
         group.run(5.0)
+    run_volume_through_its_roles(watcher)
     return watcher
 
 

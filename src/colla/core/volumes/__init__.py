@@ -2,6 +2,7 @@
 
 See docs/explanation/primary-election.md.
 
+- `roles`: the roles that a node has for a volume, and their transitions. Start here.
 - `quorum`: the quorum, lease and fencing rules, as small pure functions.
 - `branches`: comparing diverged histories, and choosing the one that survives.
 - `placement`: choosing the nodes that store and vote on a volume.

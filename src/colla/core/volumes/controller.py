@@ -1,5 +1,9 @@
 """Ties the primary lease to the running program, and deletes volume data that are no longer needed.
 
+`roles` names the roles that a node can have for a volume and lists their transitions, so read it first.
+`VolumeController` does the work of each role. Only `_change_role` changes it, and only `_step_down` ends a
+term as primary.
+
 A node runs for primary when a master has placed the program on it. It also runs without a program if it must
 bootstrap a new volume or has seen no primary for a long time, so that the volumes of stopped services are
 repaired too. A primary without a program hands over to a node that has one. A primary that is leaving, or
@@ -76,6 +80,24 @@ from colla.core.volumes.messages import (
 )
 from colla.core.volumes.primary import PrimaryState
 from colla.core.volumes.requests import HandOverVolumes, SuspendProgram
+from colla.core.volumes.roles import (
+    Candidate,
+    Deposed,
+    Elected,
+    ElectionRole,
+    HandingOver,
+    PrimaryRole,
+    Retired,
+    RoleTrigger,
+    Serving,
+    Standby,
+    Suspended,
+    TakingOver,
+    VolumeRole,
+    check_transition,
+    is_suspended,
+    is_writing,
+)
 from colla.core.volumes.status import eligible_online_nodes, list_announced_primaries
 from colla.core.volumes.voter import ENTRY_PREFIX, ExclusionPhase, StoredVoterState, VolumeVoter
 from colla.model.errors import DECODE_ERRORS, CollaError
@@ -92,6 +114,7 @@ from colla.model.volume import (
 
 LEAVING_REASON = "this node is shutting down"
 SUPERSEDED_REASON = "another node became primary"
+SUSPENDED_REASON = "its volume is being replaced"
 NOT_PRIMARY = RequestRefusal(
     "no_primary", "This node is not the primary of that service.", "Try again in a few seconds."
 )
@@ -129,7 +152,7 @@ class LocalPrograms(Protocol):
 
 
 class VolumeController:
-    """Manages this node's role for one service's replicated volume: standby, candidate or primary.
+    """Manages this node's role for one service's replicated volume. `roles` describes the roles.
 
     It ties the local program to that role, so that the program runs only while this node is the primary.
     Event handlers only record changes, and `advance` then performs whatever is due.
@@ -149,38 +172,39 @@ class VolumeController:
         self._programs = subsystem.programs
         self.service = service
         self.voter = VolumeVoter(context, service, stored, self.advance, now)
-        self.election: PrimaryElection | None = None
-        self.primary_state: PrimaryState | None = None
+        self.role: VolumeRole = Standby()
         self.gate = GateState()
         self.timer = DeadlineTimer(context.outbox, partial(VolumeCheckDue, service))
-        self._quiet_since_s = self._next_prefetch_s = now.boot_s
-        self._final_writes_until_s = NEVER
-        """Until when (boot clock) a program that lost the lease may log its last writes for a branch."""
+        # The remaining attributes outlive a role. Their times are on the boot clock.
+        self._quiet_since_s = now.boot_s
+        """When this node last made way for others. It waits before it runs again without a program."""
+        self._next_prefetch_s = now.boot_s
+        self._next_lineage_query_s = NEVER
         self._pending_prepare: tuple[NodeId, Prepare] | None = None
-        self._successor_seen_s = self._program_seen_s = NEVER
         self._successor: NodeId | None = None
         """The node that was waiting to take over when this node last stepped down."""
-        self._idle_since_s = self._drained_since_s = inf
-        """In a handover, since when (boot clock) the primary has had no program, and no writes to send."""
         self.backoff = ("", NEVER)
-        """Why this node should not host the program, and until when (boot clock) others should try."""
-        self.taking_over_s = self._stopping_since_s = inf
-        """The boot clock times of the last progress in taking over, and since when the program has been
-        stopping. Each is infinite in all other states.
-        """
-        self.captured_s = NEVER
-        """The boot clock time at which the capture of a large batch of writes last got further."""
+        """Why this node should not host the program, and until when others should try."""
+        self._stopping_since_s = inf
+        """Since when the program has been stopping, or infinity if it is not."""
+        self._captured_s = NEVER
+        """When the capture of a large batch of writes last got further."""
         self.drained_s = NEVER
-        """The boot clock time at which the program last ran here while this node was draining."""
-        self.suspended_until_s = NEVER
-        self.suspend_requests: list[int] = []
+        """When the program last ran here while this node was draining."""
+        self._suspend_requests: list[int] = []
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
         self.disk_stall = ""
         """The message for users while the disk of the volume replica has stalled, and otherwise ""."""
         self._has_reported_unsent = False
-        self._next_lineage_query_s = NEVER
-        self._outranked_since_s = inf
-        """Since when (boot clock) another node has announced a higher ballot than this primary's."""
+
+    @property
+    def primary_state(self) -> PrimaryState | None:
+        """The state of this node's term as primary, or None if its role is not one of the primary's."""
+        return self.role.state if isinstance(self.role, PrimaryRole) else None
+
+    @property
+    def _program(self) -> ProgramPhase:
+        return self._programs.program_phase(self.service)
 
     def hosted_service(self) -> Service | None:
         """Return the service if it has a volume that this node may store or vote on.
@@ -197,10 +221,57 @@ class VolumeController:
         would vote only for itself.
         """
         status = self.voter.status(self._subsystem.awake_s, now)
-        return replace(status, bound_to=self._context.me) if self._is_writing(now) else status
+        return replace(status, bound_to=self._context.me) if is_writing(self.role, now) else status
 
-    def _is_writing(self, now: Instant) -> bool:
-        return self.primary_state is not None or now.boot_s < self._final_writes_until_s
+    # Changing the role.
+
+    def _change_role(self, trigger: RoleTrigger, role: VolumeRole) -> None:
+        check_transition(self.role, trigger, role)
+        self.role = role
+
+    def _step_down(self, state: PrimaryState, trigger: RoleTrigger, why: str, now: Instant) -> None:
+        """End this node's term as primary. `why` is the reason for users.
+
+        The program is stopped, and the responses that the gate holds are discarded. Only for a reelection do
+        both wait behind the closed gate.
+        """
+        is_lost = trigger is not RoleTrigger.REELECTION_NEEDED
+        stops_program = is_lost and self._program in LAUNCHED
+        role: VolumeRole = Standby()
+        if stops_program and not state.configuration.consistent:
+            # Fencing now would lose the program's last writes, which belong in a branch.
+            role = Deposed(now.boot_s + self._config.abandon_after_s)
+        elif trigger is RoleTrigger.VOLUME_WITHDRAWN and self._is_disallowed:
+            # The other nodes accept no more writes from this one, so the last ones can only be kept here.
+            role = Deposed(now.boot_s + self._config.stall_timeout_s)
+        self._set_gate(replace(self.gate, closed=why, lost=is_lost))
+        state.step_down(now)
+        self._successor = state.successor
+        self._change_role(trigger, role)
+        if isinstance(role, Standby):
+            self.voter.fence()
+        if stops_program:
+            self._programs.stop_program(self.service, why, now)
+
+    def _give_up(self, trigger: RoleTrigger, why: str, now: Instant) -> None:
+        """End any election or term as primary, and stop a launched program. `why` is the reason for users."""
+        if isinstance(self.role, PrimaryRole):
+            self._step_down(self.role.state, trigger, why, now)
+            return
+        if isinstance(self.role, ElectionRole):
+            self._change_role(trigger, Standby())
+        self._stop_leftover_program(why, now)
+
+    def _stop_leftover_program(self, why: str, now: Instant) -> None:
+        """Stop a program that an earlier term as primary has launched, and discard its held responses."""
+        if self._program in LAUNCHED:
+            self._set_gate(replace(self.gate, closed=why, lost=True))
+            self._programs.stop_program(self.service, why, now)
+
+    def _set_gate(self, gate: GateState) -> None:
+        if gate != self.gate:
+            self.gate = gate
+            self._context.outbox.put(SetOutputGate(self.service, gate))
 
     # Messages from other nodes.
 
@@ -210,42 +281,44 @@ class VolumeController:
         Any work that has become due is then performed. This node may step down if the message shows that
         another node has been elected.
         """
+        role = self.role
         match message:
             case Prepare():
                 self._on_prepare(peer, message, now)
             case Promise():
-                if self.election is not None:
-                    self.election.on_promise(peer, message, now)
+                if isinstance(role, ElectionRole):
+                    role.election.on_promise(peer, message, now)
             case LeaseRenew():
                 self._on_lease_renew(message, now)
             case LeaseAck():
-                if self.primary_state is not None:
-                    self.primary_state.on_lease_ack(peer, message, now)
-                    if message.lacks_keys and peer in self.primary_state.configuration.data_nodes:
+                if isinstance(role, PrimaryRole):
+                    role.state.on_lease_ack(peer, message, now)
+                    if message.lacks_keys and peer in role.state.configuration.data_nodes:
                         self._subsystem.send_keys(self.service, peer)
             case Nack():
-                if self.primary_state is not None and self.primary_state.ballot == message.ballot:
-                    self._on_nack(message, now)
+                if isinstance(role, PrimaryRole) and role.state.ballot == message.ballot:
+                    self._on_nack(role.state, message, now)
             case StepDown():
                 self.voter.on_step_down(message.ballot)
-                if self.election is not None:
-                    self.election.advance_now(now)
+                if isinstance(role, ElectionRole):
+                    role.election.advance_now(now)
             case _:
                 assert_never(message)
         self.advance(now)
 
     def _on_prepare(self, peer: NodeId, prepare: Prepare, now: Instant) -> None:
-        if self.primary_state is not None:
-            self.primary_state.add_peer(peer, now)
+        if isinstance(self.role, PrimaryRole):
+            state = self.role.state
+            state.add_peer(peer, now)
             if (
                 prepare.urgent
-                and self.primary_state.successor in (None, peer)
+                and state.successor in (None, peer)
                 and self._is_willing_to_hand_over(peer, now)
             ):
-                self.primary_state.needs_replan |= self.primary_state.successor is None
-                self.primary_state.successor = peer
-                self._successor_seen_s = now.boot_s
-        elif prepare.ballot is not None and not self._is_writing(now):
+                state.needs_replan |= state.successor is None
+                state.successor = peer
+                state.successor_seen_s = now.boot_s
+        elif prepare.ballot is not None and not is_writing(self.role, now):
             self.voter.on_prepare(prepare.ballot, now)
         if not self.voter.surveyed or (prepare.ballot == self.voter.state.promised and self.voter.busy):
             self._pending_prepare = (peer, prepare)
@@ -259,41 +332,27 @@ class VolumeController:
         )
 
     def _on_lease_renew(self, renewal: LeaseRenew, now: Instant) -> None:
+        role = self.role
         if self.voter.reject_if_fenced(renewal.ballot_range.ballot):
-            if self.primary_state is not None:
-                self.primary_state.add_peer(renewal.ballot_range.ballot.node, now)
+            if isinstance(role, PrimaryRole):
+                role.state.add_peer(renewal.ballot_range.ballot.node, now)
             return
-        if (
-            self.primary_state is not None
-            or self._programs.program_phase(self.service) is ProgramPhase.RUNNING
-        ):
-            self.relinquish(SUPERSEDED_REASON, now)
-        if not self._is_writing(now):
+        if isinstance(role, PrimaryRole):
+            self._step_down(role.state, RoleTrigger.SUPERSEDED, SUPERSEDED_REASON, now)
+        elif self._program is ProgramPhase.RUNNING:
+            self._stop_leftover_program(SUPERSEDED_REASON, now)
+        if not is_writing(self.role, now):
             self.voter.on_lease_renew(renewal, now)
 
-    def _on_nack(self, nack: Nack, now: Instant) -> None:
+    def _on_nack(self, state: PrimaryState, nack: Nack, now: Instant) -> None:
         if nack.superseded:
-            self.relinquish(SUPERSEDED_REASON, now)
+            self._step_down(state, RoleTrigger.SUPERSEDED, SUPERSEDED_REASON, now)
         else:
             # The higher ballot never won. The program waits behind its closed gate while this node runs for a
             # still higher one.
-            self._step_down(ELECTING_REASON, now, lost=False)
+            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING_REASON, now)
 
-    # Stepping down.
-
-    def relinquish(self, why: str, now: Instant) -> None:
-        """Give up being the volume's primary, and stop the local program. `why` is the reason for users.
-
-        Responses to clients that were being held until their writes were replicated are discarded. Nothing
-        happens if this node is not the primary and has not launched the program.
-        """
-        launched = self._programs.program_phase(self.service) in LAUNCHED
-        if launched and self.primary_state is not None and not self.primary_state.configuration.consistent:
-            self._final_writes_until_s = now.boot_s + self._config.abandon_after_s
-        if launched or self.primary_state is not None:
-            self._step_down(why, now, lost=True)
-        if launched:
-            self._programs.stop_program(self.service, why, now)
+    # Local events and requests.
 
     def yield_to_announced_primary(self, now: Instant) -> None:
         """Stop serving an `available` volume if another node has long announced a higher ballot for it.
@@ -301,110 +360,78 @@ class VolumeController:
         This is the last resort when no node reaches both primaries. The delay leaves time for such a node to
         compare their data. The local data stay as they are, and are compared when a link exists.
         """
+        if not isinstance(self.role, PrimaryRole):
+            return
+        state = self.role.state
         service = self.hosted_service()
-        state = self.primary_state
         is_outranked = (
             service is not None
-            and state is not None
             and not state.configuration.consistent
             and any(ballot > state.ballot for ballot in list_announced_primaries(self._context, service))
         )
-        self._outranked_since_s = min(self._outranked_since_s, now.boot_s) if is_outranked else inf
-        if now.boot_s - self._outranked_since_s >= self._config.abandon_after_s:
-            self.relinquish(SUPERSEDED_REASON, now)
+        state.outranked_since_s = min(state.outranked_since_s, now.boot_s) if is_outranked else inf
+        if now.boot_s - state.outranked_since_s >= self._config.abandon_after_s:
+            self._step_down(state, RoleTrigger.SUPERSEDED, SUPERSEDED_REASON, now)
 
-    def _step_down(self, why: str, now: Instant, *, lost: bool) -> None:
-        self._set_gate(replace(self.gate, closed=why, lost=lost))
-        if self.primary_state is not None:
-            self.primary_state.step_down(now)
-            self._successor = self.primary_state.successor
-            self.primary_state = None
-            self.suspended_until_s = NEVER
-            self._idle_since_s = self._drained_since_s = inf
-            if not self._is_writing(now):
-                self.voter.fence()
+    def on_transfer_progressed(self, node: NodeId, now: Instant) -> None:
+        """Postpone the deadlines that wait for a transfer of the volume's data to `node`."""
+        role = self.role
+        if isinstance(role, Elected | TakingOver) and role.progress_s < inf:
+            role.progress_s = now.boot_s
+        if isinstance(role, PrimaryRole):
+            role.state.on_transfer_progressed(node, now)
+            if node == self._context.me:
+                self._captured_s = now.boot_s
 
-    def _set_gate(self, gate: GateState) -> None:
-        if gate != self.gate:
-            self.gate = gate
-            self._context.outbox.put(SetOutputGate(self.service, gate))
-
-    def _is_willing_to_hand_over(self, successor: NodeId, now: Instant) -> bool:
-        if now.boot_s < self.suspended_until_s:
-            return False
-        idle = self._programs.program_phase(self.service) in (ProgramPhase.NONE, ProgramPhase.STOPPING)
-        missing_links = partial(count_missing_links, self._context, self.service)
-        to_hub = missing_links(self._context.me) > 0 and missing_links(successor) == 0
-        is_ordered = self._programs.is_moving_to(self.service, successor, now)
-        return idle or to_hub or is_ordered or self._context.own.contribution.draining
-
-    def _may_block_successor(self, service: Service, primary_state: PrimaryState, now: Instant) -> bool:
-        """Return whether this primary has long had no program, while a node that could run it cannot ask
-        for a handover.
-        """
-        if self._programs.program_phase(self.service) is not ProgramPhase.NONE:
-            self._program_seen_s = now.boot_s
-        idle_s = now.boot_s - max(self._program_seen_s, primary_state.began_s, self.suspended_until_s)
-        if idle_s < self._config.abandon_after_s or not service.active or not primary_state.is_accepted:
-            return False
-        if primary_state.is_sending(now):
-            return False
-        unlinked = self._context.presence.unlinked_from(self._context.me)
-        candidates = (placement.describe_candidate(self._context, service, node) for node in unlinked)
-        return any(candidate is not None and candidate.can_run for candidate in candidates)
-
-    def _advance_handover(self, primary_state: PrimaryState, now: Instant) -> None:
-        """Advance a planned handover: stop the program, replicate its writes, reconfigure, and step down."""
-        config = self._config
-        program = self._programs.program_phase(self.service)
-        if primary_state.successor is not None and (
-            now.boot_s - self._successor_seen_s > config.lease_s
-            or not self._is_willing_to_hand_over(primary_state.successor, now)
-        ):
-            primary_state.successor = None
-        if program is not ProgramPhase.NONE or not (primary_state.successor or self._context.own.leaving):
-            self._idle_since_s = self._drained_since_s = inf
-            if (
-                primary_state.successor is not None
-                and primary_state.is_caught_up(primary_state.successor, now)
-                and primary_state.is_accepted
-            ):
-                self._programs.stop_program(
-                    self.service,
-                    f"it is moving to {self._context.node_name(primary_state.successor)}",
-                    now,
-                    self._context.config.supervision.drain_s,
-                )
-            return
-        if primary_state.is_sending(now) and not self._context.own.must_hurry:
-            self._idle_since_s = self._drained_since_s = inf
-            return
-        self._idle_since_s = min(self._idle_since_s, now.boot_s)
-        is_sent = primary_state.confirmed == primary_state.last_segment and not self.voter.has_unsent_writes
-        handed = primary_state.settled or (
-            primary_state.is_configuration_committed and not self._context.own.leaving
-        )
-        # Nobody can be elected under a configuration that no quorum accepts, and only this primary can
-        # roll it back. So it does not step down on a timeout then, unless the node is shutting down anyway.
-        overdue = now.boot_s - self._idle_since_s >= config.lease_s and (
-            primary_state.is_accepted or self._context.own.leaving
-        )
-        if (handed and is_sent) or overdue:
-            self._drained_since_s = min(self._drained_since_s, now.boot_s)
-        if now.boot_s + TIMER_SLACK_S >= self._drained_since_s + config.linger_s:
-            self._step_down("it has moved to another node", now, lost=True)
-        else:
-            self.timer.set(self._drained_since_s + config.linger_s, now)
-
-    def _track_last_writes(self, primary_state: PrimaryState, now: Instant) -> None:
-        """Keep on disk how much of a stopped program's writes has been sent, in case this node stops next."""
+    def on_storage_failed(self, why: str, corrupted: bool, now: Instant) -> None:
+        """Stop using the local volume replica, as `VolumeSubsystem.on_volume_replica_failed` describes."""
         voter = self.voter
-        sent = primary_state.sent_segment
-        if self._programs.program_phase(self.service) is ProgramPhase.STOPPING:
-            if sent != voter.state.sent_segment:
-                voter.store(replace(voter.state, sent_segment=sent), now)
-        elif voter.state.sent_segment is not None and sent >= primary_state.last_segment:
-            voter.store(replace(voter.state, sent_segment=None), now)
+        if corrupted:
+            voter.raise_watermarks([VoterWatermark(self._context.me, NO_POSITION, voter.contents.position)])
+            voter.store(voter.state, now)
+        else:
+            voter.record_failure(why, now)
+        self._give_up(RoleTrigger.STORAGE_FAILED, why, now)
+        voter.fence()
+        self.advance(now)
+
+    def on_node_appeared(self, now: Instant) -> None:
+        """Make the next vote requests or lease renewals due at once, so that the new node gets them."""
+        if isinstance(self.role, PrimaryRole):
+            self.role.state.advance_now(now)
+        elif isinstance(self.role, ElectionRole):
+            self.role.election.advance_now(now)
+
+    def on_resumed(self) -> None:
+        """Drop the votes from before a sleep, and do not count the sleep as a stalled takeover."""
+        if isinstance(self.role, ElectionRole):
+            self._change_role(RoleTrigger.NODE_RESUMED, Standby())
+        elif isinstance(self.role, TakingOver):
+            self.role.progress_s = inf
+
+    def suspend_program(self, request_id: int, seconds: float, now: Instant) -> None:
+        """Keep the program stopped for `seconds` from now, and answer the request once it has exited.
+
+        Raises:
+            CollaError: `no_primary` if this node is not the primary.
+        """
+        role = self.role
+        if not isinstance(role, PrimaryRole):
+            raise CollaError(NOT_PRIMARY.code, NOT_PRIMARY.message, NOT_PRIMARY.hint)
+        until_s = now.boot_s + seconds
+        role.state.needed_until_s = until_s
+        if isinstance(role, Suspended | HandingOver):
+            role.suspended_until_s = until_s
+        elif seconds > 0:
+            self._change_role(RoleTrigger.SUSPENSION_REQUESTED, Suspended(role.state, until_s))
+        if seconds > 0 and self._program in LAUNCHED:
+            self._suspend_requests.append(request_id)
+            self._programs.stop_program(self.service, SUSPENDED_REASON, now)
+        else:
+            self._context.outbox.put(Respond(request_id, None))
+        self.advance(now)
+
+    # Queries about a shutdown.
 
     def is_sending_last_writes(self, now: Instant) -> bool:
         """Return whether a program has stopped here, and its last writes are on their way to other nodes."""
@@ -418,7 +445,7 @@ class VolumeController:
         voter = self.voter
         if self.primary_state is not None and self._context.own.must_hurry:
             # The last writes of a program that has not finished stopping are not even stored yet.
-            is_unsent = voter.has_unsent_writes or self._programs.program_phase(self.service) in LAUNCHED
+            is_unsent = voter.has_unsent_writes or self._program in LAUNCHED
         else:
             is_unsent = voter.has_unsent_writes and self.primary_state is None
         return is_unsent or any(
@@ -453,7 +480,7 @@ class VolumeController:
         kept = (configuration.previous or configuration.voter_set).voters
         return any(candidate.willing and candidate.node not in kept for candidate in candidates)
 
-    # Reconciliation.
+    # The work of every role.
 
     def advance(self, now: Instant) -> None:
         """Do whatever is due for this volume, and set the timer for the next check.
@@ -466,8 +493,10 @@ class VolumeController:
             return
         voter = self.voter
         service = self.hosted_service()
-        if self._programs.program_phase(self.service) not in LAUNCHED:
-            self._final_writes_until_s = NEVER
+        if isinstance(self.role, Deposed) and (
+            self._program not in LAUNCHED or now.boot_s >= self.role.until_s
+        ):
+            self._change_role(RoleTrigger.FINAL_WRITES_ENDED, Standby())
         if service is None:
             self._retire_volume(now)
         else:
@@ -476,17 +505,17 @@ class VolumeController:
             voter.fenced
             or voter.replicating
             or voter.busy
-            or self._is_writing(now)
+            or is_writing(self.role, now)
             or voter.recent_failure(now)
         ):
             voter.fence()
         if self._pending_prepare is not None and voter.surveyed and not voter.busy:
             self._send_promise(*self._pending_prepare, now)
             self._pending_prepare = None
-        if self.suspend_requests and self._programs.program_phase(self.service) not in LAUNCHED:
-            for request in self.suspend_requests:
+        if self._suspend_requests and self._program not in LAUNCHED:
+            for request in self._suspend_requests:
                 self._context.outbox.put(Respond(request, None if self.primary_state else NOT_PRIMARY))
-            self.suspend_requests = []
+            self._suspend_requests = []
         self._report_unsent_writes()
         self._delete_if_expired(now)
         is_active = service is not None or self._must_compare
@@ -503,26 +532,113 @@ class VolumeController:
         self._has_reported_unsent = is_unsent
 
     def _reconcile(self, service: Service, now: Instant) -> None:
+        """Apply what has changed to the role, and then do the work of the resulting role."""
         voter = self.voter
-        me = self._context.me
         if voter.state.trashed_ms:
             voter.store(replace(voter.state, trashed_ms=0), now)
-        if self.primary_state is not None and self.primary_state.ballot.epoch != service.origin.epoch:
-            if service.origin.bootstrap_node == me:
-                self._step_down(ELECTING_REASON, now, lost=False)
-            else:
-                self.relinquish(
-                    f"a failover to {self._context.node_name(service.origin.bootstrap_node)} was forced", now
-                )
+        if isinstance(self.role, PrimaryRole) and self.role.state.ballot.epoch != service.origin.epoch:
+            self._obey_forced_failover(service, self.role.state, now)
         if self.disk_stall:
             self._avoid_stalled_disk(service, now)
         if self._context.own.leaving or voter.recent_failure(now):
             self._programs.stop_program(self.service, voter.recent_failure(now) or LEAVING_REASON, now)
-        self._check_deadlines(service, now)
-        if self.primary_state is not None:
-            self._advance_primary(service, self.primary_state, now)
-        if self._is_writing(now):
+        self._track_stopping_program(service, now)
+        self._update_role(now)
+        if isinstance(self.role, Elected | TakingOver):
+            self._check_takeover(self.role, now)
+        if isinstance(self.role, PrimaryRole):
+            self._advance_primary(service, self.role, now)
+        # A primary that has just stepped down goes on as a standby.
+        if isinstance(self.role, Standby | ElectionRole):
+            self._follow_primary(service, now)
+            self._run_election(service, now)
+
+    def _update_role(self, now: Instant) -> None:
+        """Make the transitions that follow from the state of the election, the program or the clock."""
+        is_waiting = self._program is ProgramPhase.WAITING
+        match self.role:
+            case Retired():
+                self._change_role(RoleTrigger.VOLUME_RETURNED, Standby())
+            case Candidate(election) if election.result is not None:
+                self._change_role(RoleTrigger.ELECTION_WON, Elected(election, election.result))
+            case Elected(election) if election.result is None:
+                self._change_role(RoleTrigger.BALLOT_LOST, Candidate(election))
+            case TakingOver(state) if not is_waiting:
+                self._change_role(RoleTrigger.NO_PROGRAM_WAITS, Serving(state))
+            case Serving(state) | HandingOver(state) if is_waiting and not is_suspended(self.role, now):
+                self._change_role(RoleTrigger.PROGRAM_WAITS, TakingOver(state))
+            case Suspended(state) if not is_suspended(self.role, now):
+                self._change_role(
+                    RoleTrigger.SUSPENSION_ENDED, TakingOver(state) if is_waiting else Serving(state)
+                )
+            case _:
+                pass  # The role still fits.
+
+    def _obey_forced_failover(self, service: Service, state: PrimaryState, now: Instant) -> None:
+        target = service.origin.bootstrap_node
+        if target == self._context.me:
+            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING_REASON, now)
+        else:
+            why = f"a failover to {self._context.node_name(target)} was forced"
+            self._step_down(state, RoleTrigger.SUPERSEDED, why, now)
+
+    def _avoid_stalled_disk(self, service: Service, now: Instant) -> None:
+        """Treat a stalled disk as failed, unless the service would have nowhere else to go."""
+        if not isinstance(self.role, PrimaryRole):
+            if self._program is not ProgramPhase.RUNNING:
+                self.voter.record_failure(self.disk_stall, now)
+        elif self.role.state.has_ready_standby(service, now):
+            self.voter.record_failure(self.disk_stall, now)
+            self._step_down(self.role.state, RoleTrigger.DISK_STALLED, self.disk_stall, now)
+            # If the node's own state is on that disk too, the master would never hear of the stop.
+            self._context.outbox.persist(then=self._on_silence_ended, silences=True)
+
+    def _on_silence_ended(self, outcome: EffectOutcome, now: Instant) -> None:
+        """Wait for nodes with newer data, as after a sleep, because the links to them may have been lost."""
+        self._subsystem.awake_s = now.boot_s
+
+    def _track_stopping_program(self, service: Service, now: Instant) -> None:
+        """Note when the program was drained or began to stop, and step down if it does not stop."""
+        program = self._program
+        if not (self._context.own.contribution.draining and service.active):
+            self.drained_s = NEVER
+        elif program is ProgramPhase.RUNNING or (self.drained_s > NEVER and self.is_sending_last_writes(now)):
+            self.drained_s = now.boot_s
+        stopping = program is ProgramPhase.STOPPING
+        self._stopping_since_s = min(self._stopping_since_s, now.boot_s) if stopping else inf
+        if isinstance(self.role, PrimaryRole) and self._is_stop_overdue(service, now):
+            self._step_down(
+                self.role.state, RoleTrigger.STOP_OVERDUE, "its program did not stop in time", now
+            )
+
+    def _is_stop_overdue(self, service: Service, now: Instant) -> bool:
+        limit_s = stop_deadline_s(self._context.config.supervision, service.specification)
+        overdue_s = now.boot_s - self._stopping_since_s - limit_s
+        # The extension is limited, because a program that cannot be stopped may write forever.
+        is_capturing = now.boot_s - self._captured_s < self._config.abandon_after_s
+        return overdue_s >= (2 * self._config.stall_timeout_s if is_capturing else 0)
+
+    def _check_takeover(self, role: Elected | TakingOver, now: Instant) -> None:
+        """Make way for another node if taking over has made no progress."""
+        config = self._config
+        # Another node would lack the required standby too.
+        lacks_standby = isinstance(role, TakingOver) and not (
+            role.state.has_standby or role.state.configuration.required_disks == 1
+        )
+        role.progress_s = inf if lacks_standby else min(role.progress_s, now.boot_s)
+        if now.boot_s - role.progress_s < config.stall_timeout_s:
             return
+        why = f"taking over its volume made no progress for {config.stall_timeout_s:.0f} s"
+        self._quiet_since_s = now.boot_s
+        self.backoff = (why, now.boot_s + config.disk_failure_backoff_s)
+        self._give_up(RoleTrigger.TAKEOVER_STALLED, why, now)
+        self._programs.stop_program(self.service, why, now)
+        self.voter.fence()  # This interrupts the storage operation that hangs.
+
+    # Standby, candidate and elected.
+
+    def _follow_primary(self, service: Service, now: Instant) -> None:
+        voter = self.voter
         promised = voter.state.promised
         if promised.epoch == service.origin.epoch and quorum.is_eligible_voter(
             self._context, self.service, promised.node
@@ -536,139 +652,101 @@ class VolumeController:
                 self._programs.prefetch(service, promised.node, now)
         elif voter.replicating:
             voter.fence()
-        self._run_election(service, now)
 
-    def _avoid_stalled_disk(self, service: Service, now: Instant) -> None:
-        """Treat a stalled disk as failed, unless the service would have nowhere else to go."""
-        if self.primary_state is None:
-            if self._programs.program_phase(self.service) is not ProgramPhase.RUNNING:
-                self.voter.record_failure(self.disk_stall, now)
-        elif self.primary_state.has_ready_standby(service, now):
-            self.voter.record_failure(self.disk_stall, now)
-            self.relinquish(self.disk_stall, now)
-            # If the node's own state is on that disk too, the master would never hear of the stop.
-            self._context.outbox.persist(then=self._on_silence_ended, silences=True)
-
-    def _on_silence_ended(self, outcome: EffectOutcome, now: Instant) -> None:
-        """Wait for nodes with newer data, as after a sleep, because the links to them may have been lost."""
-        self._subsystem.awake_s = now.boot_s
-
-    def _check_deadlines(self, service: Service, now: Instant) -> None:
-        """Make way for another node if taking over or stopping the program has made no progress."""
-        program = self._programs.program_phase(self.service)
-        config = self._config
-        if not (self._context.own.contribution.draining and service.active):
-            self.drained_s = NEVER
-        elif program is ProgramPhase.RUNNING or (self.drained_s > NEVER and self.is_sending_last_writes(now)):
-            self.drained_s = now.boot_s
-        stopping = program is ProgramPhase.STOPPING
-        self._stopping_since_s = min(self._stopping_since_s, now.boot_s) if stopping else inf
-        if self.primary_state is not None and self._is_stop_overdue(service, now):
-            self.relinquish("its program did not stop in time", now)
-        taking_over = (self.election is not None and self.election.result is not None) or (
-            self.primary_state is not None
-            and program is ProgramPhase.WAITING
-            and now.boot_s >= self.suspended_until_s
-            and (self.primary_state.has_standby or self.primary_state.configuration.required_disks == 1)
-        )
-        self.taking_over_s = min(self.taking_over_s, now.boot_s) if taking_over else inf
-        if now.boot_s - self.taking_over_s >= config.stall_timeout_s:
-            why = f"taking over its volume made no progress for {config.stall_timeout_s:.0f} s"
-            self.election = None
-            self.taking_over_s = inf
-            self._quiet_since_s = now.boot_s
-            self.backoff = (why, now.boot_s + config.disk_failure_backoff_s)
-            self.relinquish(why, now)
-            self._programs.stop_program(self.service, why, now)
-            if not self._is_writing(now):
-                self.voter.fence()  # This interrupts the storage operation that hangs.
-
-    def _is_stop_overdue(self, service: Service, now: Instant) -> bool:
-        limit_s = stop_deadline_s(self._context.config.supervision, service.specification)
-        overdue_s = now.boot_s - self._stopping_since_s - limit_s
-        # The extension is limited, because a program that cannot be stopped may write forever.
-        is_capturing = now.boot_s - self.captured_s < self._config.abandon_after_s
-        return overdue_s >= (2 * self._config.stall_timeout_s if is_capturing else 0)
-
-    def _should_campaign(self, service: Service, program: ProgramPhase, now: Instant) -> bool:
+    def _find_reason_to_campaign(self, service: Service, now: Instant) -> RoleTrigger | None:
+        """Return why this node should begin or continue an election, or None if it should not."""
         voter = self.voter
         me = self._context.me
+        program = self._program
         if self._is_stop_overdue(service, now):
-            return False
+            return None
         if self._context.own.leaving or voter.recent_failure(now) or program is ProgramPhase.UNKNOWN:
-            return False
-        if program in (ProgramPhase.WAITING, ProgramPhase.RUNNING) or (
-            self.election and self.election.result
-        ):
-            return True
+            return None
+        if isinstance(self.role, Elected):
+            return RoleTrigger.ELECTION_WON
+        if program in (ProgramPhase.WAITING, ProgramPhase.RUNNING):
+            return RoleTrigger.PROGRAM_NEEDS_PRIMARY
         configuration = voter.state.configuration
         if quorum.may_bootstrap(service.origin, me) and (
             configuration is None or configuration.ballot.epoch < service.origin.epoch
         ):
-            return True
+            return RoleTrigger.VOLUME_IS_NEW
         if configuration is None or me not in configuration.data_nodes:
-            return False
-        quiet_since_s = now.boot_s - max(voter.primary_seen_s, self._quiet_since_s, self._subsystem.awake_s)
-        return (
-            quiet_since_s
-            >= self._config.voter_timeout_s
-            + self._config.reconcile_interval_s * configuration.data_nodes.index(me)
-        )
+            return None
+        quiet_s = now.boot_s - max(voter.primary_seen_s, self._quiet_since_s, self._subsystem.awake_s)
+        stagger_s = self._config.reconcile_interval_s * configuration.data_nodes.index(me)
+        return RoleTrigger.PRIMARY_IS_SILENT if quiet_s >= self._config.voter_timeout_s + stagger_s else None
 
     def _run_election(self, service: Service, now: Instant) -> None:
-        program = self._programs.program_phase(self.service)
+        reason = self._find_reason_to_campaign(service, now)
+        if reason is None:
+            if isinstance(self.role, ElectionRole):
+                self._change_role(RoleTrigger.ELECTION_UNWANTED, Standby())
+            return
+        if isinstance(self.role, ElectionRole):
+            election = self.role.election
+        else:
+            election = PrimaryElection(self._context, self.voter, self._subsystem.awake_s, now)
+            self._change_role(reason, Candidate(election))
+        runs = self._program is ProgramPhase.RUNNING
+        election.advance(service, now, urgent=runs or self._program is ProgramPhase.WAITING, runs=runs)
+        self._update_role(now)
+        match self.role:
+            case Elected() if election.is_primary:
+                self._become_primary(service, self.role, now)
+            case Elected():
+                self._advance_elected(service, self.role, now)
+            case _:
+                self._advance_candidate(election, now)
+
+    def _advance_candidate(self, election: PrimaryElection, now: Instant) -> None:
+        """Keep waiting for votes, unless another node should get its turn."""
         config = self._config
-        if not self._should_campaign(service, program, now):
-            self.election = None
-            return
-        election = self.election = self.election or PrimaryElection(
-            self._context, self.voter, self._subsystem.awake_s, now
-        )
-        runs = program is ProgramPhase.RUNNING
-        election.advance(service, now, urgent=runs or program is ProgramPhase.WAITING, runs=runs)
-        if election.result is not None and election.is_primary:
-            self.primary_state = PrimaryState(self._context, self.voter, election.result.configuration, now)
-            self.election = None
-            self._advance_primary(service, self.primary_state, now)
-            return
+        runs = self._program is ProgramPhase.RUNNING
         self.timer.set(election.next_s, now)
-        grant = election.result
-        if (
-            grant
-            and not self.voter.busy
-            and self._evict_if_over_quota(service, grant.configuration, grant.status.contents.size_bytes, now)
-        ):
-            self.election = None
-            self._quiet_since_s = now.boot_s
-            return
-        if election.result is not None and (
-            program not in LAUNCHED or (runs and election.continues_own_state(election.result))
-        ):
-            if not election.continues_own_state(election.result):
-                # Responses of an exited program may still be waiting for segment numbers that will now mean
-                # other writes.
-                self._set_gate(replace(self.gate, lost=True))
-            election.apply_result(election.result, now)
-        elif election.result is not None:
-            self.relinquish(SUPERSEDED_REASON, now)
-        elif (
-            election.failures >= FETCHES_MAX or now.boot_s - election.last_blocked_s > config.abandon_after_s
-        ):
+        if election.failures >= FETCHES_MAX or now.boot_s - election.last_blocked_s > config.abandon_after_s:
             why = (
                 election.wait_reason
                 if election.failures
                 else "the volume's voters did not elect this node as primary"
             )
-            self.relinquish(why, now)
+            self._give_up(RoleTrigger.ELECTION_FAILED, why, now)
             self._programs.stop_program(self.service, why, now)
-            self.election = None
             self._quiet_since_s = now.boot_s
             self.backoff = (why, now.boot_s + config.lease_s)
         elif runs and now.boot_s - election.began_s > 2 * config.abandon_after_s:
-            self.relinquish(election.wait_reason, now)
+            self._stop_leftover_program(election.wait_reason, now)
         elif runs:
             self._set_gate(replace(self.gate, closed=election.wait_reason))
         self._programs.update_primary_wait(self.service, election.wait_reason, now)
+
+    def _advance_elected(self, service: Service, role: Elected, now: Instant) -> None:
+        """Fetch the data that the election chose and make them writable, once no other program uses them."""
+        election = role.election
+        result = role.result
+        program = self._program
+        self.timer.set(election.next_s, now)
+        size_bytes = result.status.contents.size_bytes
+        if not self.voter.busy and self._evict_if_over_quota(service, result.configuration, size_bytes, now):
+            self._change_role(RoleTrigger.OVER_QUOTA, Standby())
+            self._quiet_since_s = now.boot_s
+            return
+        is_own_state = election.continues_own_state(result)
+        if program not in LAUNCHED or (program is ProgramPhase.RUNNING and is_own_state):
+            if not is_own_state:
+                # Responses of an exited program may still be waiting for segment numbers that will now mean
+                # other writes.
+                self._set_gate(replace(self.gate, lost=True))
+            election.apply_result(result, now)
+        else:
+            self._stop_leftover_program(SUPERSEDED_REASON, now)
+        self._programs.update_primary_wait(self.service, election.wait_reason, now)
+
+    def _become_primary(self, service: Service, elected: Elected, now: Instant) -> None:
+        state = PrimaryState(self._context, self.voter, elected.result.configuration, now)
+        role = TakingOver(state, elected.progress_s)
+        self._change_role(RoleTrigger.STORAGE_WRITABLE, role)
+        self._advance_primary(service, role, now)
 
     def _evict_if_over_quota(
         self, service: Service, configuration: VolumeConfiguration, size_bytes: int, now: Instant
@@ -691,42 +769,123 @@ class VolumeController:
             self._programs.stop_program(self.service, why, now)
         return bool(why)
 
-    def _advance_primary(self, service: Service, primary_state: PrimaryState, now: Instant) -> None:
-        config = self._config
-        program = self._programs.program_phase(self.service)
+    # The primary's roles.
+
+    def _advance_primary(self, service: Service, role: PrimaryRole, now: Instant) -> None:
+        """Renew the lease and update the gate. Then step down, or launch or hand over the program."""
+        state = role.state
+        program = self._program
+        has_program = program is not ProgramPhase.NONE
         unwilling = partial(self._subsystem.storage_refusal, service, self.voter.contents.size_bytes)
-        next_renewal_s = primary_state.advance(
-            service, unwilling, self._context.own.leaving, program is not ProgramPhase.NONE, now
-        )
+        next_renewal_s = state.advance(service, unwilling, self._context.own.leaving, has_program, now)
         self.timer.set(next_renewal_s, now)
-        gate = primary_state.compute_gate(service, now)
+        gate = state.compute_gate(service, now)
         self._set_gate(replace(gate, closed=self.disk_stall) if self.disk_stall else gate)
-        self._track_last_writes(primary_state, now)
+        self._track_last_writes(state, now)
         closed = self.gate.closed_reason(now.boot_s)
-        if now.boot_s - primary_state.leased_s > config.abandon_after_s:
-            self.relinquish(closed, now)
-            return
-        if (
-            primary_state.has_become_consistent
-            and now.boot_s >= self.suspended_until_s
-            and program is not ProgramPhase.STOPPING
-            and not self.is_sending_last_writes(now)
-        ):
-            self._step_down(ELECTING_REASON, now, lost=False)
-            return
-        if self._may_block_successor(service, primary_state, now):
-            self._step_down("it is waiting for a node that can run it", now, lost=True)
+        if has_program:
+            state.needed_until_s = max(state.needed_until_s, now.boot_s)
+        if now.boot_s - state.leased_s > self._config.abandon_after_s:
+            self._step_down(state, RoleTrigger.LEASE_LOST, closed, now)
+        elif state.has_become_consistent and self._may_interrupt_term(now):
+            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING_REASON, now)
+        elif self._may_block_successor(service, state, now):
+            why = "it is waiting for a node that can run it"
+            self._step_down(state, RoleTrigger.SUCCESSOR_UNREACHABLE, why, now)
             self._quiet_since_s = now.boot_s
+        else:
+            if has_program:
+                self._evict_if_over_quota(service, state.configuration, self.voter.contents.size_bytes, now)
+            if program is ProgramPhase.WAITING:
+                # An empty reason launches the program.
+                why = SUSPENDED_REASON if is_suspended(role, now) else closed
+                self._programs.update_primary_wait(self.service, why, now)
+            self._plan_handover(role, now)
+            if isinstance(self.role, HandingOver):
+                self._advance_handover(self.role, now)
+
+    def _may_interrupt_term(self, now: Instant) -> bool:
+        """Return whether a reelection now would cut off neither a restore nor a program's last writes."""
+        return not (
+            is_suspended(self.role, now)
+            or self._program is ProgramPhase.STOPPING
+            or self.is_sending_last_writes(now)
+        )
+
+    def _track_last_writes(self, primary_state: PrimaryState, now: Instant) -> None:
+        """Keep on disk how much of a stopped program's writes has been sent, in case this node stops next."""
+        voter = self.voter
+        sent = primary_state.sent_segment
+        if self._program is ProgramPhase.STOPPING:
+            if sent != voter.state.sent_segment:
+                voter.store(replace(voter.state, sent_segment=sent), now)
+        elif voter.state.sent_segment is not None and sent >= primary_state.last_segment:
+            voter.store(replace(voter.state, sent_segment=None), now)
+
+    def _is_willing_to_hand_over(self, successor: NodeId, now: Instant) -> bool:
+        if is_suspended(self.role, now):
+            return False
+        idle = self._program in (ProgramPhase.NONE, ProgramPhase.STOPPING)
+        missing_links = partial(count_missing_links, self._context, self.service)
+        to_hub = missing_links(self._context.me) > 0 and missing_links(successor) == 0
+        is_ordered = self._programs.is_moving_to(self.service, successor, now)
+        return idle or to_hub or is_ordered or self._context.own.contribution.draining
+
+    def _may_block_successor(self, service: Service, state: PrimaryState, now: Instant) -> bool:
+        """Return whether this primary has long had no program, while a node that could run it cannot ask
+        for a handover.
+        """
+        idle_s = now.boot_s - state.needed_until_s
+        if idle_s < self._config.abandon_after_s or not service.active or not state.is_accepted:
+            return False
+        if state.is_sending(now):
+            return False
+        unlinked = self._context.presence.unlinked_from(self._context.me)
+        candidates = (placement.describe_candidate(self._context, service, node) for node in unlinked)
+        return any(candidate is not None and candidate.can_run for candidate in candidates)
+
+    def _plan_handover(self, role: PrimaryRole, now: Instant) -> None:
+        """Stop the program for a successor that has caught up, and begin or cancel the handover."""
+        state = role.state
+        if state.successor is not None and (
+            now.boot_s - state.successor_seen_s > self._config.lease_s
+            or not self._is_willing_to_hand_over(state.successor, now)
+        ):
+            state.successor = None
+        if self._program is ProgramPhase.NONE and (state.successor or self._context.own.leaving):
+            if not isinstance(role, HandingOver):
+                suspended_until_s = role.suspended_until_s if isinstance(role, Suspended) else NEVER
+                self._change_role(RoleTrigger.READY_TO_HAND_OVER, HandingOver(state, suspended_until_s))
             return
-        if program is not ProgramPhase.NONE:
-            self._evict_if_over_quota(
-                service, primary_state.configuration, self.voter.contents.size_bytes, now
-            )
-        if program is ProgramPhase.WAITING:
-            if now.boot_s < self.suspended_until_s:
-                closed = "its volume is being replaced"
-            self._programs.update_primary_wait(self.service, closed, now)
-        self._advance_handover(primary_state, now)
+        if isinstance(role, HandingOver):
+            resumed = Suspended(state, role.suspended_until_s) if is_suspended(role, now) else Serving(state)
+            self._change_role(RoleTrigger.HANDOVER_CANCELED, resumed)
+        if state.successor is not None and state.is_caught_up(state.successor, now) and state.is_accepted:
+            why = f"it is moving to {self._context.node_name(state.successor)}"
+            self._programs.stop_program(self.service, why, now, self._context.config.supervision.drain_s)
+
+    def _advance_handover(self, role: HandingOver, now: Instant) -> None:
+        """Wait for the last writes to be replicated and for the reconfiguration, and then step down."""
+        config = self._config
+        own = self._context.own
+        state = role.state
+        if state.is_sending(now) and not own.must_hurry:
+            role.idle_since_s = role.done_since_s = inf
+            return
+        role.idle_since_s = min(role.idle_since_s, now.boot_s)
+        is_sent = state.confirmed == state.last_segment and not self.voter.has_unsent_writes
+        handed = state.settled or (state.is_configuration_committed and not own.leaving)
+        # Nobody can be elected under a configuration that no quorum accepts, and only this primary can
+        # roll it back. So it does not step down on a timeout then, unless the node is shutting down anyway.
+        overdue = now.boot_s - role.idle_since_s >= config.lease_s and (state.is_accepted or own.leaving)
+        if (handed and is_sent) or overdue:
+            role.done_since_s = min(role.done_since_s, now.boot_s)
+        if now.boot_s + TIMER_SLACK_S >= role.done_since_s + config.linger_s:
+            self._step_down(state, RoleTrigger.HANDOVER_FINISHED, "it has moved to another node", now)
+        else:
+            self.timer.set(role.done_since_s + config.linger_s, now)
+
+    # Retiring and deleting.
 
     def _retire_volume(self, now: Instant) -> None:
         """Stop serving the volume, and start its retention period unless the cause is a full disk.
@@ -740,12 +899,12 @@ class VolumeController:
             if context.own.disk_full
             else "this node no longer has a volume replica"
         )
-        self.election = None
-        if self._is_disallowed and self.primary_state is not None:
-            # The other nodes accept no more writes from this one, so the last ones can only be kept here.
-            self._final_writes_until_s = now.boot_s + self._config.stall_timeout_s
-            voter.store(replace(voter.state, sent_segment=self.primary_state.sent_segment), now)
-        self.relinquish(why, now)
+        if self._is_disallowed and isinstance(self.role, PrimaryRole):
+            # No later write of this node reaches another one.
+            voter.store(replace(voter.state, sent_segment=self.role.state.sent_segment), now)
+        self._give_up(RoleTrigger.VOLUME_WITHDRAWN, why, now)
+        if isinstance(self.role, Standby):
+            self._change_role(RoleTrigger.VOLUME_WITHDRAWN, Retired())
         self._programs.stop_program(self.service, why, now)
         if voter.replicating:
             voter.fence()
@@ -767,7 +926,9 @@ class VolumeController:
         If the local copy is not ready for that, a later response is used.
         """
         voter = self.voter
-        is_ready = voter.fenced and not (voter.busy or voter.recent_failure(now) or self._is_writing(now))
+        is_ready = voter.fenced and not (
+            voter.busy or voter.recent_failure(now) or is_writing(self.role, now)
+        )
         if self._must_compare and is_ready and not self._context.own.disk_full:
             voter.compare_after_exclusion(lineage, now)
 
@@ -814,7 +975,7 @@ class VolumeController:
             not 0 < self.deleted_ms <= now.wall_ms
             or not voter.fenced
             or voter.busy
-            or self.election
+            or isinstance(self.role, ElectionRole)
             or voter.recent_failure(now)
         ):
             return
@@ -1117,13 +1278,8 @@ class VolumeSubsystem:
 
     @handles(VolumeTransferProgressed)
     def on_transfer_progressed(self, service: ServiceId, node: NodeId, now: Instant) -> None:
-        controller = self.controllers.get(service)
-        if controller is not None and controller.taking_over_s < inf:
-            controller.taking_over_s = now.boot_s
-        if controller is not None and controller.primary_state is not None:
-            controller.primary_state.on_transfer_progressed(node, now)
-            if node == self._context.me:
-                controller.captured_s = now.boot_s
+        if (controller := self.controllers.get(service)) is not None:
+            controller.on_transfer_progressed(node, now)
 
     @handles(CatchUpProgressed)
     def on_catch_up_progressed(
@@ -1147,19 +1303,8 @@ class VolumeSubsystem:
         records how far they had reached, so that its vote does not count until it has caught up again.
         Otherwise the copy is not used for a backoff period.
         """
-        controller = self.controllers.get(service)
-        if controller is None:
-            return
-        voter = controller.voter
-        controller.election = None
-        if corrupted:
-            voter.raise_watermarks([VoterWatermark(self._context.me, NO_POSITION, voter.contents.position)])
-            voter.store(voter.state, now)
-        else:
-            voter.record_failure(why, now)
-        controller.relinquish(why, now)
-        voter.fence()
-        controller.advance(now)
+        if (controller := self.controllers.get(service)) is not None:
+            controller.on_storage_failed(why, corrupted, now)
 
     @handles(VolumeDiskStallChanged)
     def on_disk_stall_changed(self, service: ServiceId, is_stalled: bool, now: Instant) -> None:
@@ -1217,15 +1362,9 @@ class VolumeSubsystem:
             CollaError: `no_primary` if this node is not the primary.
         """
         controller = self.controllers.get(request.service)
-        if controller is None or controller.primary_state is None:
+        if controller is None:
             raise CollaError(NOT_PRIMARY.code, NOT_PRIMARY.message, NOT_PRIMARY.hint)
-        controller.suspended_until_s = now.boot_s + request.seconds
-        if request.seconds > 0 and self.programs.program_phase(request.service) in LAUNCHED:
-            controller.suspend_requests.append(request_id)
-            self.programs.stop_program(request.service, "its volume is being replaced", now)
-        else:
-            self._context.outbox.put(Respond(request_id, None))
-        controller.advance(now)
+        controller.suspend_program(request_id, request.seconds, now)
 
     @handles(HandOverVolumes)
     def on_hand_over(self, request_id: int, request: HandOverVolumes, now: Instant) -> list[InternalEvent]:
@@ -1263,10 +1402,9 @@ class VolumeSubsystem:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        for controller in self.controllers.values():
-            busy = controller.primary_state or controller.election
-            if busy is not None and any(change.appeared for change in changes):
-                busy.advance_now(now)
+        if any(change.appeared for change in changes):
+            for controller in self.controllers.values():
+                controller.on_node_appeared(now)
         self.reconcile_all(now)
 
     @handles(NodeResumed)
@@ -1277,8 +1415,7 @@ class VolumeSubsystem:
         if left := own.must_hurry:
             own.leaving = own.must_hurry = False
         for controller in self.controllers.values():
-            controller.election = None
-            controller.taking_over_s = inf
+            controller.on_resumed()
         self.reconcile_all(now)
         return [ContributionChanged()] if left else []
 

@@ -124,6 +124,12 @@ class PrimaryState:
         """When each node last refused a move, as for lack of room. It is asked again after `site_wait_s`."""
         self.successor: NodeId | None = None
         """The node that will become primary next, and therefore needs a volume replica."""
+        self.successor_seen_s = NEVER
+        """When the successor last asked for a handover."""
+        self.needed_until_s = now.boot_s
+        """When this primary last had a program, or the end of its last suspension if that is later."""
+        self.outranked_since_s = inf
+        """Since when another node has announced a higher ballot; infinite if none does."""
         self.settled = False
         """Whether the configuration matches the desired placement."""
         self._is_being_placed = not self.last_segment
