@@ -42,6 +42,7 @@ from colla.core.records.topic import WALL_MS_MAX
 from colla.core.services.discovery import LocateService
 from colla.core.services.executor import Executor
 from colla.core.services.requests import CreateService, TransferService
+from colla.core.volumes.requests import SuspendProgram
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
@@ -961,3 +962,16 @@ def test_certificate_that_no_gateway_renews_is_reported() -> None:
     expect(group, "Resolved: The certificates of club.example are renewed again")
     obtain(group[2], 84)  # Its gateway is online, and yet has not renewed it.
     expect(group, "Alert: The certificates of club.example are not being renewed")
+
+
+def test_restore_is_no_alert() -> None:
+    group = start_group(3)
+    wiki = group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent"))
+    group.run(20.0)
+    subscribe(group, group[0])
+    (primary,) = group.get_serving_hosts(wiki)
+    primary.submit(SuspendProgram(wiki, 100.0))
+    expect_silence(group, 90.0)
+    assert not group.count_serving(wiki)
+    expect_silence(group, 40.0)
+    assert group.count_serving(wiki)

@@ -14,6 +14,7 @@ from colla.core.services.discovery import LocateService
 from colla.core.services.requests import ModifyService
 from colla.core.services.switchover import MoveService
 from colla.core.volumes.requests import SuspendProgram
+from colla.core.volumes.status import no_quorum_message
 from colla.model.service import VolumeSpec
 from colla.model.service_state import ServiceState
 from sim import scenario_actions as acts
@@ -177,6 +178,19 @@ def test_restart_of_a_standby_reports_no_missing_replica(links_after_s: float) -
     group.run(25.0)
     notices = [notice for host in group.hosts for at_s, notice in host.notices if at_s > began_s]
     assert [notice.text for notice in notices if notice.kind in ("missing_replicas", "repaired")] == []
+
+
+def test_nodes_that_are_only_silent_need_not_be_switched_on() -> None:
+    wiki = SimulatedWiki("consistent")
+    primary, *standbys = wiki.clients.rank_hosts()
+    context = primary.core.context
+    service = primary.core.catalog.service(wiki.service)
+    nodes = [host.node for host in standbys]
+    text = no_quorum_message(context, service, nodes)
+    assert standbys[0].name in text and "Switch" not in text and "--force" not in text
+    wiki.group.crash(*standbys)
+    wiki.group.run(30.0)
+    assert "Switch the missing nodes on" in no_quorum_message(context, service, nodes)
 
 
 def lose_primary_while_a_standby_lags() -> tuple[SimulatedWiki, SimHost]:

@@ -277,6 +277,14 @@ async def test_a_service_without_replicas_is_starting(open_access, group):
     assert await _read(access) == "here"
 
 
+async def test_error_page_names_the_change_that_is_under_way(open_access, group):
+    access = await open_access(SHORT_TIMEOUTS)
+    group.locate_only(state=ServiceState("restoring", "any_reason", "it is busy", "Wait.", is_serving=False))
+    async with access.ask(headers={"Accept": "text/html"}) as answer:
+        page = await answer.text()
+    assert "<h1>blog is restoring</h1>" in page and "it is busy. Wait." in page
+
+
 async def test_slow_program_is_awaited_while_its_node_is_online(open_access, group):
     access = await open_access(UpstreamTimeouts(total_s=0.4, response_s=5.0))
     release = asyncio.Event()
