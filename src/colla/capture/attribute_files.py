@@ -65,7 +65,7 @@ class PathAttributes:
     Attributes:
         xattrs: The names and values of its `user.*` extended attributes, sorted by name.
         mtime_ns: The modification time of a directory or symlink.
-        link: The first path of the hard link group to which a file belongs, or empty bytes.
+        link: The path that stands for the hard link group to which a file belongs, or empty bytes.
         notes: The sorted keys of `NOTES` that apply to it.
     """
 

@@ -17,6 +17,7 @@ import dataclasses
 import itertools
 import os
 import stat
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
@@ -70,7 +71,10 @@ class AttributeTracker:
         self._report: str | None = None
         self._inodes: dict[bytes, int] = {}
         self._groups: dict[int, set[bytes]] = {}
-        self._changed_groups: set[int] = set()
+        self._changed_groups: dict[int, set[bytes]] = {}
+        """The groups that may have changed, each with the paths that have been observed since its update."""
+        self._leaders: dict[int, bytes] = {}
+        """The `link` in the records of each group."""
         self._link_counts: dict[int, int] = {}
         self._incomplete_groups: dict[int, None] = {}
         self._due_directories: set[bytes] = set()
@@ -178,12 +182,12 @@ class AttributeTracker:
     def _set_inode(self, path: bytes, linked: os.stat_result | None) -> None:
         if (old := self._inodes.pop(path, None)) is not None:
             self._groups[old].remove(path)
-            self._changed_groups.add(old)
+            self._changed_groups.setdefault(old, set()).discard(path)
         if linked is not None:
             self._inodes[path] = linked.st_ino
             self._link_counts[linked.st_ino] = linked.st_nlink
             self._groups.setdefault(linked.st_ino, set()).add(path)
-            self._changed_groups.add(linked.st_ino)
+            self._changed_groups.setdefault(linked.st_ino, set()).add(path)
 
     def note_unreadable(self, path: bytes) -> None:
         """Record that `path` cannot be captured. The next successful `observe` removes the note."""
@@ -253,27 +257,40 @@ class AttributeTracker:
         paths.clear()
 
     def _update_groups(self) -> None:
-        for inode in self._changed_groups:
+        for inode, observed in self._changed_groups.items():
             paths = self._groups[inode]
+            before = (self._leaders.get(inode), inode in self._incomplete_groups)
             self._incomplete_groups.pop(inode, None)
             if is_incomplete := 0 < len(paths) < self._link_counts[inode]:
                 self._incomplete_groups[inode] = None
-            first = min(paths) if len(paths) > 1 else b""
-            for path in paths:
+            leader = self._leaders[inode] = self._choose_leader(inode)
+            for path in observed if before == (leader, is_incomplete) else paths:
                 notes = {*self._get(path).notes} - {"link"} | {*self._lost.get(path, NO_ATTRIBUTES).notes}
                 self._update(
-                    path, link=first, notes=tuple(sorted(notes | {"link"} if is_incomplete else notes))
+                    path, link=leader, notes=tuple(sorted(notes | {"link"} if is_incomplete else notes))
                 )
             if not paths:
-                del self._groups[inode], self._link_counts[inode]
+                del self._groups[inode], self._link_counts[inode], self._leaders[inode]
         self._changed_groups.clear()
+
+    def _choose_leader(self, inode: int) -> bytes:
+        """Return the path that the records of a group name, or empty bytes if it has only one.
+
+        A new leader changes all of them. A leader therefore stays while it exists, and its successor is chosen
+        by hash, so that deleting the paths in any usual order seldom hits it.
+        """
+        paths = self._groups[inode]
+        if len(paths) < 2:
+            return b""
+        leader = self._leaders.get(inode) or self._get(min(paths)).link
+        return leader if leader in paths else min(paths, key=lambda path: (zlib.crc32(path), path))
 
     def _recheck_groups(self) -> None:
         for inode in list(itertools.islice(self._incomplete_groups, RECHECKED_GROUPS_MAX)):
             with contextlib.suppress(PermissionError):
                 if (found := self._tree.stat(min(self._groups[inode]))) and found.st_ino == inode:
                     self._link_counts[inode] = found.st_nlink
-            self._changed_groups.add(inode)
+            self._changed_groups.setdefault(inode, set())
         self._update_groups()
 
     @property

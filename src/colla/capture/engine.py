@@ -370,14 +370,11 @@ class CaptureEngine(abc.ABC):
             raise PermissionError
         if entry is not None and entry.kind == FILE and self._can_skip_sqlite_file(entry):
             entry = None
-        # The file may have been written through this path and have other hard links.
-        inodes = {known.stamp[0] if known and known.stamp else 0, found.st_ino if found else 0}
-        others = [
-            (name, suspicion)
-            for inode in inodes
-            for name in self._ledger.paths_by_inode.get(inode, ())
-            if name != path
-        ]
+        inode = found.st_ino if found else 0
+        links = self._list_affected_links(inode, path, suspicion, is_unlinked=False)
+        if known and known.stamp and known.stamp[0] != inode:
+            links += self._list_affected_links(known.stamp[0], path, suspicion, is_unlinked=True)
+        others = [(link, suspicion) for link in links]
         if known is not None and (entry is None or entry.kind != known.entry.kind):
             self._drop(path)
             known = None
@@ -398,6 +395,18 @@ class CaptureEngine(abc.ABC):
         return others + (
             self._scan_directory(path) if entry.kind == DIRECTORY and suspicion >= SUSPECT else []
         )
+
+    @abc.abstractmethod
+    def _list_affected_links(
+        self, inode: int, path: bytes, suspicion: int, *, is_unlinked: bool
+    ) -> list[bytes]:
+        """Return the other names of a file that must be compared because of a change at `path`.
+
+        The results of one scan must grow only in proportion to the number of names.
+
+        Args:
+            is_unlinked: Whether `path` is no longer a name of `inode`.
+        """
 
     @abc.abstractmethod
     def _sync_file(

@@ -417,8 +417,8 @@ class CaptureLedger:
     def __init__(self) -> None:
         self.entries: dict[bytes, LedgerEntry] = {}
         self.children: dict[bytes, set[bytes]] = {}
-        self.paths_by_inode: dict[int, tuple[bytes, ...]] = {}
-        """The paths (hard links) of each inode."""
+        self.paths_by_inode: dict[int, list[bytes]] = {}
+        """The paths (hard links) of each inode, in the order in which they got their entries."""
         self.size_bytes = self.listed_bytes = 0
         self.long_files: set[bytes] = set()
         """The files whose holes do not all count toward the size limit, although `size_bytes` has them."""
@@ -443,10 +443,12 @@ class CaptureLedger:
 
     def find_followed(self, inode: int) -> LedgerEntry | None:
         """Return a followed entry that this inode had at the last consistency point, under any path."""
-        entries = (self.entries[path] for path in self.paths_by_inode.get(inode, ()))
-        return next(
-            (entry for entry in entries if entry.delta and entry.batch < self._batch), self.earlier.get(inode)
-        )
+        for path in self.paths_by_inode.get(inode, ()):
+            if (known := self.entries[path]).batch == self._batch:
+                break
+            if known.delta:
+                return known
+        return self.earlier.get(inode)
 
     def put(self, ledger_entry: LedgerEntry) -> None:
         """Record the metadata and hashes that the node now has for one file path, replacing any
@@ -462,8 +464,7 @@ class CaptureLedger:
         if ledger_entry.entry.size > DENSE_BYTES:
             self.long_files.add(path)
         if ledger_entry.stamp is not None:
-            inode = ledger_entry.stamp[0]
-            self.paths_by_inode[inode] = (*self.paths_by_inode.get(inode, ()), path)
+            self.paths_by_inode.setdefault(ledger_entry.stamp[0], []).append(path)
             if not ledger_entry.verified:
                 self.unverified[path] = ledger_entry
                 self.has_recent_stamps = True
@@ -515,7 +516,7 @@ class CaptureLedger:
                 self.earlier[old.stamp[0]] = old
             if old.verified:
                 self.replaced[old.stamp] = old
-            names = self.paths_by_inode.pop(old.stamp[0])
-            if len(names) > 1:
-                at = names.index(path)
-                self.paths_by_inode[old.stamp[0]] = names[:at] + names[at + 1 :]
+            names = self.paths_by_inode[old.stamp[0]]
+            names.remove(path)
+            if not names:
+                del self.paths_by_inode[old.stamp[0]]

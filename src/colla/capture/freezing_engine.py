@@ -65,6 +65,8 @@ class FreezingEngine(CaptureEngine):
         self._listed_ns = 0
         """When `_open_inodes` was read, in nanoseconds of `time.time_ns()`."""
         self._is_precopying = False
+        self._linked: dict[int, int] = {}
+        """The suspicion level with which the current scan has queued all hard links of an inode."""
         self._copied: list[LedgerEntry] = []
         """The files of the open batch that the node was told to copy from their earlier paths."""
 
@@ -142,6 +144,25 @@ class FreezingEngine(CaptureEngine):
         with self._tree.open(path, os.O_DIRECTORY) as directory:
             self._watcher.add(path, directory)
         return super()._scan_directory(path)
+
+    def _scan_dirty(self) -> None:
+        self._linked.clear()
+        super()._scan_dirty()
+
+    def capture_background_path(self, path: bytes, suspicion: int) -> bool:
+        """Send the changes of one background path, like `CaptureEngine.capture_background_path`."""
+        self._linked.clear()
+        return super().capture_background_path(path, suspicion)
+
+    def _list_affected_links(
+        self, inode: int, path: bytes, suspicion: int, *, is_unlinked: bool
+    ) -> list[bytes]:
+        # inotify reports only the name through which a file was written.
+        if self._linked.get(inode, 0) >= suspicion:
+            return []
+        if others := [name for name in self._ledger.paths_by_inode.get(inode, ()) if name != path]:
+            self._linked[inode] = suspicion
+        return others
 
     def _sync_file(
         self, entry: FileEntry, found: os.stat_result, known: LedgerEntry | None, suspicion: int

@@ -288,6 +288,14 @@ class TrackedEngine(CaptureEngine):
         known.delta = known.delta or UNCHANGED
         return known.delta == UNCHANGED
 
+    def _list_affected_links(
+        self, inode: int, path: bytes, suspicion: int, *, is_unlinked: bool
+    ) -> list[bytes]:
+        # `_take` has marked all names of a file that has changed. Here the attributes only need the new link
+        # count, which any name provides, and the first name of a file that has got its second.
+        others = [name for name in self._ledger.paths_by_inode.get(inode, ())[:3] if name != path]
+        return others[:1] if is_unlinked or len(others) == 1 else []
+
     def _follow_if_unchanged(self, known: LedgerEntry, found: os.stat_result) -> None:
         if known.delta is None and not known.racy and known.stamp == make_stamp(found):
             known.delta = UNCHANGED
