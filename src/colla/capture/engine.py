@@ -59,6 +59,9 @@ from .protocol import (
 from .stat_cache import StampVerifier
 
 DIRTY_PATHS_MAX: Final = 100_000
+SQLITE_MODE_OFFSET: Final = 19
+SQLITE_WAL_MODE: Final = b"\2"
+"""The byte at that offset in the header of a database that has a WAL."""
 FAILED_BATCHES_MAX: Final = 5
 """How many consecutive batches may end without a consistency point before barriers fail."""
 
@@ -368,7 +371,7 @@ class CaptureEngine(abc.ABC):
         known = self._ledger.entries.get(path)
         if entry is not None and not is_valid_path(path):
             raise PermissionError
-        if entry is not None and entry.kind == FILE and self._can_skip_sqlite_file(entry):
+        if found and entry and entry.kind == FILE and self._can_skip_sqlite_file(path, found):
             entry = None
         inode = found.st_ino if found else 0
         links = self._list_affected_links(inode, path, suspicion, is_unlinked=False)
@@ -474,8 +477,17 @@ class CaptureEngine(abc.ABC):
     def _begin_read(self, entry: FileEntry, found: os.stat_result, file: int) -> LedgerEntry:
         """Return the ledger's entry, without hashes, for an open file that is about to be read in full."""
 
-    def _can_skip_sqlite_file(self, entry: FileEntry) -> bool:
-        """Return whether `entry` is a SQLite `-shm` file or an empty WAL, which even a reader creates."""
-        path = strip_sqlite_suffix(entry.path)
-        is_transient = entry.path.endswith(b"-shm") or (entry.path.endswith(b"-wal") and not entry.size)
-        return is_transient and path != entry.path and bool(self._tree.read_sqlite_header(path))
+    def _can_skip_sqlite_file(self, path: bytes, found: os.stat_result) -> bool:
+        """Return whether a file is a database's WAL index or empty WAL, which even a reader creates."""
+        if path.endswith(b"-shm"):
+            is_transient = self._is_wal_index(path, found)
+        else:
+            is_transient = path.endswith(b"-wal") and not found.st_size
+        database = strip_sqlite_suffix(path)
+        if not is_transient or database == path:
+            return False
+        return self._tree.read_sqlite_header(database).startswith(SQLITE_WAL_MODE, SQLITE_MODE_OFFSET)
+
+    @abc.abstractmethod
+    def _is_wal_index(self, path: bytes, found: os.stat_result) -> bool:
+        """Return whether a regular file that is named like one is SQLite's WAL index (see `wal_index`)."""

@@ -37,6 +37,7 @@ from .file_tree import (
 )
 from .inotify import ANY_INODE, MAPPED, InotifyWatcher, probe_mmap_updates_ctime
 from .protocol import CaptureMessage, FileCopy, FileEntry
+from .wal_index import resembles_wal_index
 
 PRECOPY_GROWTH_BYTES_MIN: Final = 4 << 20
 """A file that is still being written is read only during the freeze, unless it has grown by this much."""
@@ -153,6 +154,10 @@ class FreezingEngine(CaptureEngine):
         """Send the changes of one background path, like `CaptureEngine.capture_background_path`."""
         self._linked.clear()
         return super().capture_background_path(path, suspicion)
+
+    def _is_wal_index(self, path: bytes, found: os.stat_result) -> bool:
+        with self._tree.open(path) as file:
+            return resembles_wal_index(file)
 
     def _list_affected_links(
         self, inode: int, path: bytes, suspicion: int, *, is_unlinked: bool

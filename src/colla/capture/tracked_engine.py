@@ -128,6 +128,7 @@ class TrackedEngine(CaptureEngine):
         self._mapped: set[int] = set()
         """The inodes that the server has reported as mapped since the last consistency point."""
         self._still_mapped: set[int] = set()
+        self._wal_indexes: set[int] = set()
         self._refusal = ""
         """The last limit that made a system call fail."""
         self._refused_s = 0.0
@@ -261,6 +262,7 @@ class TrackedEngine(CaptureEngine):
         changes = self._tracker.take(command, self.bytes_max)
         self._still_mapped = changes.mapped
         self._mapped |= changes.mapped
+        self._wal_indexes = changes.wal_indexes
         for refusal in changes.refusals:
             self._refusal = refusal
             self._refused_s = time.monotonic()
@@ -287,6 +289,9 @@ class TrackedEngine(CaptureEngine):
         known = self._ledger.entries[path]
         known.delta = known.delta or UNCHANGED
         return known.delta == UNCHANGED
+
+    def _is_wal_index(self, path: bytes, found: os.stat_result) -> bool:
+        return found.st_ino in self._wal_indexes
 
     def _list_affected_links(
         self, inode: int, path: bytes, suspicion: int, *, is_unlinked: bool

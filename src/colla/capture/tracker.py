@@ -83,12 +83,14 @@ class TrackedChanges(NamedTuple):
         deltas: The fields of a `FileDelta` for each inode whose content or metadata has changed.
         mapped: The inodes that were written through a mapping in this epoch, or earlier while still open.
         refusals: The limits for which a system call has failed.
+        wal_indexes: The inodes that are SQLite's shared memory at the end of the epoch (see `wal_index`).
     """
 
     paths: dict[bytes, int]
     deltas: dict[int, tuple[int | None, dict[int, int]]]
     mapped: set[int]
     refusals: set[str]
+    wal_indexes: set[int]
 
 
 class ServerState(NamedTuple):
