@@ -36,6 +36,8 @@ UNMEASURED_BYTES_MAX = 64 << 20
 """The disk use at the start is measured only after this much growth, so that it delays no failover."""
 UNMEASURED_ENTRIES_MAX = 50_000
 """Like `UNMEASURED_BYTES_MAX`, for growth in the number of entries."""
+RESERVE_BYTES: Final = 256 << 20
+"""Equal to `VOLUME_RESERVE_BYTES` in `colla.model.volume`, which this process cannot import."""
 SECTOR_BYTES: Final = 512
 NO_LIMIT: Final = 1 << 62
 
@@ -63,6 +65,24 @@ class VolumeUsage(NamedTuple):
 
 
 NOTHING: Final = VolumeUsage()
+
+
+class VolumeSpace(NamedTuple):
+    """What statfs(2) reports.
+
+    Attributes:
+        size_bytes: The size that the volume's owner has set. It does not include the reserve.
+        free_bytes: What the replicated files leave of that size.
+        available_bytes: The part of the free space for which the disk and the limit on its use have room.
+        entries: The limit on the number of replicated entries.
+        free_entries: How many more entries can be created.
+    """
+
+    size_bytes: int
+    free_bytes: int
+    available_bytes: int
+    entries: int
+    free_entries: int
 
 
 class VolumeQuotaError(OSError):
@@ -122,6 +142,16 @@ class VolumeQuota:
         """Count a change that has been made."""
         self._used = self._used.plus(more, factor)
 
+    def measure_space(self) -> VolumeSpace:
+        """Return the volume's size and free space. Until a sidecar has set a limit, the disk's size counts."""
+        disk = os.statvfs(self._tree.fileno())
+        size_bytes = remove_reserve(self.bytes_max) or disk.f_blocks * disk.f_frsize
+        room = self._limits.plus(self._used, -1)
+        free_bytes = max(0, size_bytes - max(0, self._used.size_bytes))
+        available_bytes = max(0, min(free_bytes, room.disk_bytes, disk.f_bavail * disk.f_frsize))
+        free_entries = max(0, min(PROGRAM_ENTRIES_MAX, room.entries, room.disk_entries))
+        return VolumeSpace(size_bytes, free_bytes, available_bytes, PROGRAM_ENTRIES_MAX, free_entries)
+
     @property
     def should_measure_disk(self) -> bool:
         """Whether the disk use has grown so much that `measure_disk` is due."""
@@ -147,6 +177,11 @@ class VolumeQuota:
             return VolumeUsage(0, len(name), 1, 0, 1)
         listed_bytes = measure_listed_bytes(entry) + len(name) - len(path)
         return VolumeUsage(entry.size - self._tree.measure_holes(entry), listed_bytes, 1, 0, 1)
+
+
+def remove_reserve(bytes_max: int) -> int:
+    """Return the size of a volume whose limit is `bytes_max`. This inverts `colla.model.volume.add_reserve`."""
+    return bytes_max - max(bytes_max // 21, min(bytes_max // 2, RESERVE_BYTES))
 
 
 def measure_filled_holes(file: int, size: int, start: int, end: int) -> int:
