@@ -276,8 +276,8 @@ class AttributeTracker:
     def _choose_leader(self, inode: int) -> bytes:
         """Return the path that the records of a group name, or empty bytes if it has only one.
 
-        A new leader changes all of them. A leader therefore stays while it exists, and its successor is chosen
-        by hash, so that deleting the paths in any usual order seldom hits it.
+        A new leader changes all of them. A leader therefore stays while it exists, and its successor is
+        chosen by hash, so that deleting the paths in any usual order seldom hits it.
         """
         paths = self._groups[inode]
         if len(paths) < 2:

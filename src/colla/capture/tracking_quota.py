@@ -143,7 +143,7 @@ class VolumeQuota:
         self._used = self._used.plus(more, factor)
 
     def measure_space(self) -> VolumeSpace:
-        """Return the volume's size and free space. Until a sidecar has set a limit, the disk's size counts."""
+        """Return the volume's size and free space. Without a limit, the size is that of the disk."""
         disk = os.statvfs(self._tree.fileno())
         size_bytes = remove_reserve(self.bytes_max) or disk.f_blocks * disk.f_frsize
         room = self._limits.plus(self._used, -1)
@@ -180,7 +180,7 @@ class VolumeQuota:
 
 
 def remove_reserve(bytes_max: int) -> int:
-    """Return the size of a volume whose limit is `bytes_max`. This inverts `colla.model.volume.add_reserve`."""
+    """Return the size of a volume whose limit is `bytes_max`. This is the inverse of `add_reserve`."""
     return bytes_max - max(bytes_max // 21, min(bytes_max // 2, RESERVE_BYTES))
 
 

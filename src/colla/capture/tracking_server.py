@@ -73,6 +73,7 @@ READING: Final = {
 CHANGING: Final = {
     4: "setattr", 6: "symlink", 8: "mknod", 9: "mkdir", 10: "unlink", 11: "rmdir", 12: "rename", 13: "link",
     16: "write", 21: "setxattr", 24: "removexattr", 35: "create", 43: "fallocate", 45: "rename2",
+    51: "tmpfile",
 }  # fmt: skip
 """The handlers by operation. Any other gets ENOSYS, after which the kernel does it alone or not at all.
 
@@ -114,7 +115,7 @@ class TrackingServer:
         while True:
             deadlines = [queue[0][0] for queue in (self._parked, self._awaiting_space) if queue]
             timeout_ms = max(0.0, min(deadlines) - time.monotonic()) * 1000 if deadlines else None
-            deleted_count = len(self._files.deleted)
+            nameless_count = self._files.nameless_count
             ready = dict(self._poller.poll(timeout_ms))
             if self._control.fileno() in ready:
                 if not self._accept():
@@ -127,7 +128,7 @@ class TrackingServer:
             while self._parked and (not self._must_wait or self._parked[0][0] <= time.monotonic()):
                 self._handle(self._parked.popleft()[1])
             if self._awaiting_space:
-                self._retry_awaiting_space(has_more_space=len(self._files.deleted) < deleted_count)
+                self._retry_awaiting_space(has_more_space=self._files.nameless_count < nameless_count)
             self._send_notices()
 
     # --- the kernel ---
@@ -184,7 +185,7 @@ class TrackingServer:
                 failure = 0
             except VolumeQuotaError as error:
                 deadline_s = deadline_s or time.monotonic() + PARKED_S_MAX
-                if error.limit == "disk_bytes" and files.deleted and time.monotonic() < deadline_s:
+                if error.limit == "disk_bytes" and files.nameless_count and time.monotonic() < deadline_s:
                     self._awaiting_space.append((deadline_s, memoryview(bytes(request))))
                     return
                 failure = errno.ENOSPC

@@ -32,8 +32,8 @@ FILE_LOCK: Final = struct.Struct("hhqqi4x")
 class WalIndexTracker:
     """Knows which inodes have been written only as SQLite writes a WAL index.
 
-    SQLite creates or truncates the file, extends it by writing a zero to the end of each page, and then writes
-    only through a shared mapping, beginning with `MAGIC`. Any other write makes it an ordinary file.
+    SQLite creates or truncates the file, extends it by writing a zero to the end of each page, and then
+    writes only through a shared mapping, beginning with `MAGIC`. Any other write makes it an ordinary file.
     """
 
     def __init__(self) -> None:

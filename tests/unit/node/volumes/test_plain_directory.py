@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import mmap
 import os
+import shutil
+import sqlite3
+import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
 import pytest
-from capture_methods import only_tracking, serve_volume
+from capture_methods import for_each_method, only_tracking, serve_volume
 from waiting import eventually
 
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
+from colla.capture.attribute_files import decode_records, is_attribute_file
 from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
 from colla.capture.protocol import CapturedChange, CaptureMessage
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
@@ -114,6 +120,7 @@ async def test_deleted_file_returns_its_space(volume, ending):
 
 
 @only_tracking
+@pytest.mark.extended
 def test_deleted_file_counts_for_as_long_as_it_can_be_opened(volume):
     path = volume.data / "file"
     path.write_bytes(bytes(12 * MIB))
@@ -128,3 +135,218 @@ def test_deleted_file_counts_for_as_long_as_it_can_be_opened(volume):
         assert refusal.value.errno == errno.ENOSPC
         os.close(handle)
         os.posix_fallocate(file.fileno(), 0, 12 * MIB)
+
+
+# -- hard links ---------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def lookups(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The paths whose status the engine reads, as a measure of its work."""
+    paths = []
+    stat = FileTree.stat
+    monkeypatch.setattr(FileTree, "stat", lambda tree, path: paths.append(path) or stat(tree, path))
+    return paths
+
+
+@for_each_method
+def test_many_hard_links_cost_linear_work(volume, monkeypatch):
+    (volume.data / "file").write_bytes(b"old")
+    for number in range(200):
+        os.link(volume.data / "file", volume.data / str(number))
+    queued = []
+    sync_path = volume.engine._sync_path
+
+    def count_queued(path: bytes, suspicion: int) -> list[tuple[bytes, int]]:
+        queued.extend(further := sync_path(path, suspicion))
+        return further
+
+    monkeypatch.setattr(volume.engine, "_sync_path", count_queued)
+    assert list(volume.commit().values()) == [b"old"] * 201
+    (volume.data / "7").write_bytes(b"new")
+    assert list(volume.commit().values()) == [b"new"] * 201
+    assert len(queued) < 10 * 201
+
+
+@only_tracking
+def test_adding_or_removing_a_hard_link_leaves_the_others_alone(volume, lookups):
+    (volume.data / "file").write_bytes(b"old")
+    for number in range(200):
+        os.link(volume.data / "file", volume.data / str(number))
+    volume.commit()
+    lookups.clear()
+    os.link(volume.data / "file", volume.data / "new")
+    volume.commit()
+    (volume.data / "0").unlink()
+    volume.commit()
+    assert len(lookups) < 20 and not volume.engine.status.error
+    links = [
+        record.link
+        for path, content in volume.node.contents.items()
+        if is_attribute_file(path)
+        for record in decode_records(bytes(content)).values()
+        if record.link
+    ]
+    assert len(links) == 201 and len(set(links)) == 1 and links[0] in volume.node.entries
+
+
+# -- size and free space ------------------------------------------------------------------------------------
+
+
+@only_tracking
+def test_statfs_reports_the_size_and_free_space_of_the_volume(volume):
+    assert shutil.disk_usage(volume.data).total == SIZE_BYTES
+    free_files = os.statvfs(volume.data).f_favail
+    (volume.data / "file").write_bytes(bytes(4 * MIB))
+    _, used, free = shutil.disk_usage(volume.data)
+    assert 4 * MIB <= used < 4.1 * MIB and free == SIZE_BYTES - used
+    assert os.statvfs(volume.data).f_favail == free_files - 1
+    (volume.data / "file").write_bytes(bytes(11 * MIB))
+    assert shutil.disk_usage(volume.data) == (SIZE_BYTES, SIZE_BYTES, 0)
+    (volume.data / "file").unlink()
+    for size_bytes in (500 * MIB, 200 << 30):
+        volume.engine.bytes_max = add_reserve(size_bytes)
+        volume.commit()
+        total, used, free = shutil.disk_usage(volume.data)
+        assert total == size_bytes and used < MIB and free <= min(total, shutil.disk_usage(volume.live).total)
+
+
+@only_tracking
+@pytest.mark.parametrize("way", ["truncate", "delete"])
+def test_file_can_be_replaced_by_one_that_does_not_fit_beside_it(volume, way):
+    """The file is larger than the reserve. The sidecar still has the old one open when it is deleted."""
+    with (volume.data / "old").open("w+b") as file:
+        os.posix_fallocate(file.fileno(), 0, 11 * MIB)
+        volume.commit()
+    if way == "delete":
+        (volume.data / "old").unlink()
+    name = "new" if way == "delete" else "old"
+    with ThreadPoolExecutor() as pool:
+        writing = pool.submit((volume.data / name).write_bytes, b"a" * 11 * MIB)
+        while not writing.done():
+            volume.engine.capture_batch()
+        writing.result()
+    assert volume.commit() == {name: b"a" * 11 * MIB}
+
+
+# -- O_TMPFILE ----------------------------------------------------------------------------------------------
+
+
+@for_each_method
+async def test_unnamed_file_is_replicated_once_it_is_linked(volume, method):
+    directory = os.open(volume.data, os.O_RDONLY)
+    try:
+        with os.fdopen(os.open(volume.data, os.O_TMPFILE | os.O_RDWR, 0o640), "r+b", buffering=0) as file:
+            file.write(b"first")
+            assert not volume.commit() and not os.listdir(directory)  # noqa: PTH208
+            assert os.fstat(file.fileno()).st_nlink == 0
+            os.link(f"/proc/self/fd/{file.fileno()}", "file", dst_dir_fd=directory)
+            assert volume.commit() == {"file": b"first"} and os.fstat(file.fileno()).st_nlink == 1
+            file.write(b" second")
+            assert volume.commit() == {"file": b"first second"} and not volume.engine.status.error
+            assert volume.node.entries[b"data/file"].mode == 0o640
+    finally:
+        os.close(directory)
+    if method == "tracking":
+        await eventually(lambda: not volume.list_kept_files())
+
+
+@only_tracking
+@pytest.mark.extended
+async def test_unnamed_file_counts_until_it_is_closed(volume):
+    for _ in range(3):
+        with os.fdopen(os.open(volume.data, os.O_TMPFILE | os.O_WRONLY), "wb") as file:
+            os.posix_fallocate(file.fileno(), 0, 12 * MIB)
+    with (
+        os.fdopen(os.open(volume.data, os.O_TMPFILE | os.O_WRONLY), "wb") as file,
+        pytest.raises(OSError) as refusal,
+    ):
+        os.posix_fallocate(file.fileno(), 0, 21 * MIB)
+    assert refusal.value.errno == errno.ENOSPC
+    await eventually(lambda: not volume.list_kept_files())
+
+
+# -- SQLite's files -----------------------------------------------------------------------------------------
+
+READER = """
+import sqlite3, sys
+db = sqlite3.connect(sys.argv[1], uri=True)
+print(db.execute("select count(*) from notes").fetchone(), flush=True)
+sys.stdin.read()
+db.close()
+"""
+
+
+def create_database(path: Path, mode: str = "wal") -> None:
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        db.executescript(f"pragma synchronous=off; pragma journal_mode={mode}; create table notes(body)")
+
+
+@contextlib.contextmanager
+def read_database(path: Path, mode: str = "rw") -> Iterator[None]:
+    """Keep a database open in another process, because the engine would release this one's locks."""
+    command = [sys.executable, "-S", "-c", READER, f"file:{path}?mode={mode}"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as reader:
+        assert reader.stdout.readline()
+        yield
+
+
+@for_each_method
+@pytest.mark.parametrize("mode", ["rw", "ro"])
+def test_reading_sqlite_creates_no_version(volume, mode):
+    """A reader without the right to write leaves its `-shm` and `-wal` files behind."""
+    create_database(volume.data / "a.db")
+    volume.commit()
+    point_count = volume.point_count
+    for _ in range(2):
+        with read_database(volume.data / "a.db", mode):
+            assert list(volume.commit()) == ["a.db"] and (volume.data / "a.db-shm").exists()
+        volume.commit()
+        with read_database(volume.data / "a.db", mode):
+            pass
+        volume.commit()
+    assert volume.point_count == point_count
+
+
+@for_each_method
+@pytest.mark.parametrize("way", ["write", "zeros", "rename", "mapping", "overwrite"])
+def test_own_shm_file_is_replicated(volume, way):
+    create_database(volume.data / "a.db")
+    path = volume.data / "a.db-shm"
+    if way == "overwrite":
+        with read_database(volume.data / "a.db", "ro"):
+            volume.commit()
+    with contextlib.ExitStack() as closing:
+        file = closing.enter_context((path.with_name("new") if way == "rename" else path).open("w+b", 0))
+        volume.commit()
+        if way == "mapping":
+            file.truncate(32768)
+            mapping = closing.enter_context(mmap.mmap(file.fileno(), 0))
+            volume.commit()
+            mapping[-4:] = b"mine"
+        else:
+            file.write(bytes(32768) if way == "zeros" else b"mine")
+        if way == "rename":
+            path.with_name("new").rename(path)
+        assert volume.commit()["a.db-shm"] == path.read_bytes()
+
+
+@only_tracking
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_copy_of_a_real_shm_file_is_replicated(volume, is_empty):
+    create_database(volume.data / "a.db")
+    with read_database(volume.data / "a.db"):
+        content = b"" if is_empty else (volume.data / "a.db-shm").read_bytes()
+        volume.commit()
+    with (volume.data / "a.db-shm").open("w+b") as file:
+        file.write(content)
+    os.statvfs(volume.data)  # The kernel reports the close asynchronously, but before this.
+    assert volume.commit()["a.db-shm"] == content
+
+
+@for_each_method
+def test_empty_files_beside_a_database_without_wal_are_replicated(volume):
+    create_database(volume.data / "a.db", "delete")
+    (volume.data / "a.db-wal").touch()
+    (volume.data / "a.db-shm").touch()
+    assert sorted(volume.commit()) == ["a.db", "a.db-shm", "a.db-wal"]
