@@ -15,7 +15,8 @@ and that are common in kernel exploits. It is assembled here to avoid a dependen
 the process. A listed call fails with EPERM, or with ENOSYS if libc has a fallback. All other calls are
 allowed. In bubblewrap the filter is a second line of defense. Under Landlock it also covers what Landlock
 cannot restrict: it allows only TCP sockets, and denies calls that change files by path without opening them
-or that affect the user's other processes.
+or that affect the user's other processes. The filter also refuses write leases, which change capture would
+break (decision 0153).
 
 These details must be preserved:
 
@@ -570,6 +571,9 @@ CLONE3: Final = 435
 """A filter cannot see the flags of clone3, which are behind a pointer. On ENOSYS, glibc uses clone."""
 CLONE: Final = {"x86_64": 56, "aarch64": 220}
 CLONE_NEWUSER: Final = 0x10000000
+FCNTL: Final = {"x86_64": 72, "aarch64": 25}
+F_SETLEASE: Final = 1024
+F_WRLCK: Final = 1
 OFFSET_FIRST_ARGUMENT = 16
 ARGUMENT_BYTES = 8
 JUMP_ANY_SET: Final = 0x45
@@ -618,6 +622,15 @@ def build_seccomp_filter(machine: str, for_landlock: bool = False, sockets: bool
     for name, number in LANDLOCK_CONDITIONAL[machine].items() if for_landlock else ():
         argument_check = _build_argument_check(name, refuse) if sockets or name != "socket" else [refuse]
         program += [_instruction(JUMP_EQUAL, number, 0, len(argument_check)), *argument_check]
+    program += [
+        _instruction(JUMP_EQUAL, FCNTL[machine], 0, 6),
+        _instruction(LOAD, OFFSET_FIRST_ARGUMENT + ARGUMENT_BYTES),
+        _instruction(JUMP_EQUAL, F_SETLEASE, 0, 3),
+        _instruction(LOAD, OFFSET_FIRST_ARGUMENT + 2 * ARGUMENT_BYTES),
+        _instruction(JUMP_EQUAL, F_WRLCK, 0, 1),
+        _instruction(RETURN, ERRNO | errno.EINVAL),
+        _instruction(RETURN, ALLOW),
+    ]
     program += [
         _instruction(JUMP_EQUAL, CLONE[machine], 0, 3),
         _instruction(LOAD, OFFSET_FIRST_ARGUMENT),

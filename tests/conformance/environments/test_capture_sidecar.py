@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 import sqlite3
 import sys
@@ -324,6 +325,25 @@ def test_system_directories_and_volumes_in_use_are_rejected(followed):
     with pytest.raises(EnvironmentCallError, match="still using its volume"):
         asyncio.run(followed.driver.launch(second, place))
     place.delete()
+
+
+@pytest.mark.parametrize("followed", ["bubblewrap", "untracked", "landlock"], indirect=True)
+def test_program_that_asks_for_a_write_lease_is_not_killed(followed):
+    """The sidecar would break a write lease by opening the file, and SIGIO ends a program by default."""
+    followed.start()
+    failure = followed.confirm("""
+        import fcntl
+        (data / "read").write_text("kept")
+        fcntl.fcntl(os.open(data / "read", os.O_RDONLY), fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        file = os.open(data / "written", os.O_RDWR | os.O_CREAT)
+        try:
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        except OSError as error:
+            answer = error.errno
+        os.write(file, b"one")
+    """)
+    followed.confirm('os.write(file, b" two")')
+    assert followed.files == {"data/read": b"kept", "data/written": b"one two"} and failure == errno.EINVAL
 
 
 # -- SQLite --------------------------------------------------------------------------------------------------

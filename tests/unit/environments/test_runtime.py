@@ -273,9 +273,9 @@ def test_real_cgroup_tracks_and_kills_processes():
 # --- the system-call filter ------------------------------------------------------------------------------
 
 
-def evaluate_filter(program: bytes, arch: int, number: int, argument: int = 0) -> int:
+def evaluate_filter(program: bytes, arch: int, number: int, *arguments: int) -> int:
     """Evaluate the seccomp filter with an interpreter for the classic BPF instructions that it uses."""
-    data = struct.pack("=IIQQ", number, arch, 0, argument)
+    data = struct.pack(f"=IIQ{len(arguments)}Q", number, arch, 0, *arguments).ljust(64, b"\0")
     instructions = list(struct.iter_unpack("=HBBI", program))
     at = 0
     value = 0
@@ -312,6 +312,9 @@ def test_seccomp_filter_blocks_only_listed_calls(machine):
     assert evaluate_filter(program, arch, seccomp.CLONE3) == seccomp.ERRNO | 38
     assert evaluate_filter(program, arch, clone, seccomp.CLONE_NEWUSER | 17) == refuse
     assert evaluate_filter(program, arch, clone, 17) == seccomp.ALLOW
+    set_lease = (program, arch, seccomp.FCNTL[machine], 3, seccomp.F_SETLEASE)
+    assert evaluate_filter(*set_lease, seccomp.F_WRLCK) == seccomp.ERRNO | 22
+    assert evaluate_filter(*set_lease, 0) == seccomp.ALLOW
     assert evaluate_filter(program, 0x40000003, 1) == seccomp.KILL
     if machine == "x86_64":
         assert evaluate_filter(program, arch, seccomp.X32_BIT | 1) == refuse

@@ -6,6 +6,7 @@ and capabilities that act on the host are granted only inside a user namespace.
 
 from __future__ import annotations
 
+import errno
 import graphlib
 import hashlib
 import ipaddress
@@ -25,6 +26,7 @@ from colla.environments.container.engine import LABEL, EngineCapabilities, conta
 from colla.environments.container.image import ContainerImage, is_kernel_path, normalize_path, read_image
 from colla.environments.protocol import DATA_VARIABLE, SELF_DESTINATION, ReplicaExit, ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error
+from colla.environments.sandbox import F_SETLEASE, F_WRLCK
 from colla.model.service import (
     DEFAULT_CAPABILITIES,
     EXTRA_CAPABILITIES,
@@ -551,4 +553,24 @@ def deny_namespace_creation(seccomp_profile: bytes) -> bytes:
         ]
     plain = {"index": 0, "value": NEW_NAMESPACES, "valueTwo": 0, "op": "SCMP_CMP_MASKED_EQ"}
     profile["syscalls"].append({"names": ["clone", "unshare"], "action": "SCMP_ACT_ALLOW", "args": [plain]})
+    return msgspec.json.encode(profile)
+
+
+def deny_write_leases(seccomp_profile: bytes) -> bytes:
+    """Return Podman's seccomp profile (JSON), changed so that a request for a write lease gets EINVAL.
+
+    Source: decision 0153.
+    """
+    profile = msgspec.json.decode(seccomp_profile)
+    calls = ["fcntl", "fcntl64"]
+    for rule in profile["syscalls"]:
+        rule["names"] = [name for name in rule["names"] if name not in calls]
+    command = {"index": 1, "value": F_SETLEASE, "op": "SCMP_CMP_EQ"}
+    kind = {"index": 2, "value": F_WRLCK, "op": "SCMP_CMP_EQ"}
+    other = {"op": "SCMP_CMP_NE"}
+    profile["syscalls"] += [
+        {"names": calls, "action": "SCMP_ACT_ALLOW", "args": [command | other]},
+        {"names": calls, "action": "SCMP_ACT_ALLOW", "args": [command, kind | other]},
+        {"names": calls, "action": "SCMP_ACT_ERRNO", "errnoRet": errno.EINVAL, "args": [command, kind]},
+    ]
     return msgspec.json.encode(profile)

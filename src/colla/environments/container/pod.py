@@ -844,7 +844,8 @@ class Pod:
         all_mounts = []
         if usual := self.plan.capabilities.seccomp_profile:
             stricter = self._paths.scratch / "system-calls.json"
-            stricter.write_bytes(plan.deny_namespace_creation(Path(usual).read_bytes()))
+            profile = plan.deny_namespace_creation(Path(usual).read_bytes())
+            stricter.write_bytes(plan.deny_write_leases(profile))
             more["seccomp_profile_path"] = str(stricter)
         for program, image in self._programs:
             mounted = directories.prepare_mounts(program, self.addresses.render_etc_files(program))
