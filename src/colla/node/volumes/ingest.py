@@ -200,6 +200,8 @@ class ChangeIngest:
         self._losses_s: deque[float] = deque(maxlen=LOSSES_MAX)
         self._failing_since_s: float | None = None
         """Since when sessions have been failing while a barrier is pending, in seconds since boot."""
+        self.replacement_search = asyncio.Lock()
+        """Lets one upload at a time search the store for the file that it replaces, so that writes go on."""
         self.spools: list[Spool] = []
         """The request bodies that are waiting on disk for this replica, or that it has not yet answered."""
         self._pending_since_s = self._bulk_since_s = math.inf

@@ -11,7 +11,8 @@ A chunked body may be an endless stream, so it is passed on as it arrives.
 Invariants:
 - The program receives exactly the client's body. A wrong guess about the files only wastes bandwidth.
 - If this node cannot deliver the rest of a body, it aborts the connection, so that no response leaves.
-- A body is refused for lack of room only if it does not fit beside the volume's data.
+- A body is refused for lack of room only if it does not fit beside the volume's data, less a file that the
+  request names and may therefore replace. If the program keeps both, the reserve bounds the volume.
 - The spooled bodies that the program is working on fit into its volume together.
 - The other spools hold at most twice the volume's free size, beyond which some are evicted (`spools.py`).
 """
@@ -27,9 +28,11 @@ import re
 import shutil
 import tempfile
 import time
+import urllib.parse
 from collections.abc import Awaitable, Callable, Hashable
+from functools import partial
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
+from colla.capture.protocol import BLOCK_BYTES, FILE, PAGE_BYTES
 from colla.gateway.http1 import SAFE_METHODS, ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
 from colla.gateway.interface import ByteStream
@@ -69,6 +72,7 @@ CONTINUE_RESPONSE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 # The parser in `email.message` takes quadratic time on some parameters, and raises exceptions on others.
 _BOUNDARY = re.compile(r'multipart/.*?;[ \t]*boundary=(?:"([^"]{1,70})"|([^";\s]{1,70}))', re.IGNORECASE)
+_FILE_NAME = re.compile(rb'filename="([^"\r\n]{1,255})"', re.IGNORECASE)
 _EXPECT_CONTINUE = re.compile(rb"\r\nexpect:[ \t]*100-continue[ \t]*(?=\r\n)", re.IGNORECASE)
 
 Connector = Callable[[], Awaitable[ByteStream]]
@@ -211,8 +215,10 @@ class VolumeRequestPolicy:
             raise _over_limit_error("The request was refused")
         if request.length is None:
             return StreamedUpload(request, self._ingest, self._transfer, self.connect)
-        _check_room(self._ingest, request.length)
-        if request.length < UPLOAD_BYTES_MIN and not _count_lacking_bytes(self._ingest, request.length):
+        if not _has_room(self._ingest, request.length, self._ingest.volume_replica.head.totals.size_bytes):
+            raise _volume_full_error()
+        is_small = request.length < UPLOAD_BYTES_MIN and _has_room(self._ingest, request.length)
+        if is_small and not _count_lacking_bytes(self._ingest, request.length):
             self._is_small_write = request.method not in SAFE_METHODS
             return None
         client = (self._gateway, _find_visitor_network(request))
@@ -305,15 +311,48 @@ def _count_free_bytes(ingest: ChangeIngest) -> float:
     return bytes_max - volume_replica.head.totals.size_bytes
 
 
-def _check_room(ingest: ChangeIngest, body_bytes: int) -> None:
-    """Raise a 507 unless a body is small or fits beside the volume's data."""
-    if body_bytes > max(SMALL_BODY_BYTES, _count_free_bytes(ingest)):
-        raise RequestRejectedError(
-            507,
-            "volume_full",
-            "The upload was refused because it does not fit into the service's volume. Delete something, or "
-            "ask the service's owner to run `colla volume set SERVICE --size SIZE`.",
-        )
+def _has_room(ingest: ChangeIngest, body_bytes: int, replaced_bytes: int = 0) -> bool:
+    """Return whether a body is small, or fits beside the volume's data without `replaced_bytes` of it."""
+    return body_bytes <= max(SMALL_BODY_BYTES, _count_free_bytes(ingest) + replaced_bytes)
+
+
+def _list_file_names(head: bytes, body_start: bytes) -> set[bytes]:
+    """Return the file names in a request: the ends of its path and query values, and those of a form."""
+    target = head.partition(b" ")[2].partition(b" ")[0]
+    path, _, query = target.partition(b"?")
+    values = [field.partition(b"=")[2].replace(b"+", b" ") for field in query.split(b"&")]
+    paths = [*map(urllib.parse.unquote_to_bytes, (path, *values)), *_FILE_NAME.findall(body_start)]
+    return {named.rpartition(b"/")[2] for named in paths} - {b""}
+
+
+async def _measure_largest_file(ingest: ChangeIngest, names: set[bytes]) -> int:
+    """Return the size of the volume's largest file with one of these names, or 0. Raises `CollaError`."""
+    volume_replica = ingest.volume_replica
+
+    def search_batch(after: bytes) -> tuple[list[int], bytes]:
+        store = volume_replica.store
+        entries = store.list_entries(store.metadata.head.number, after)
+        named = [entry for entry in entries if entry.path.rpartition(b"/")[2] in names]
+        return [entry.size for entry in named if entry.kind == FILE], entries[-1].path if entries else b""
+
+    largest_bytes = 0
+    last_path = b""
+    async with ingest.replacement_search:
+        while names:
+            sizes, last_path = await volume_replica.run(partial(search_batch, last_path))
+            largest_bytes = max([largest_bytes, *sizes])
+            if not last_path:
+                break
+    return largest_bytes
+
+
+def _volume_full_error() -> RequestRejectedError:
+    return RequestRejectedError(
+        507,
+        "volume_full",
+        "The upload was refused because it does not fit into the service's volume. Delete something, or "
+        "ask the service's owner to run `colla volume set SERVICE --size SIZE`.",
+    )
 
 
 def _disk_full_error() -> RequestRejectedError:
@@ -356,15 +395,24 @@ class StreamedUpload:
         self._next_pause_bytes = LARGE_BODY_BYTES
         self._barrier_s = time.monotonic()
         self._received_bytes = 0
+        self._head = b""
+        self._is_form = any(
+            name.lower() == "content-type" and _BOUNDARY.match(value) for name, value in request.headers
+        )
+        self._form_start = b""
+        """The first bytes of a form, which name its file."""
+        self._replaced_bytes: int | None = None
+        """The size of the file that the request may replace, or None while the body fits without that."""
 
     async def write(self, data: bytes) -> None:
         if self._program is None:
             head, _, data = data.partition(HEAD_END)
-            await self._open(head + HEAD_END)
+            self._head = head + HEAD_END
+            await self._open(self._head)
         content = self._chunks.feed(data)
         self._received_bytes += len(content)
         # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
-        _check_room(self._ingest, min(self._received_bytes, STEP_BYTES))
+        await self._check_room(min(self._received_bytes, STEP_BYTES), content)
         await self._check_node_room(min(self._received_bytes, STEP_BYTES))
         if self._received_bytes >= BULK_BYTES:
             self._ingest.on_large_body()
@@ -372,6 +420,20 @@ class StreamedUpload:
             # Other writes wait for this backlog, because the program gets the content at once.
             await self._precopy(content, STREAMED_BACKLOG_S, is_last=self._chunks.done)
         await self._deliver(data, pause_after_s=0.0, is_last=self._chunks.done)
+
+    async def _check_room(self, body_bytes: int, content: bytes = b"") -> None:
+        """Raise a 507 unless the body fits into the volume. `content` is the next part of the body."""
+        if self._is_form:
+            self._form_start += content[: SMALL_BODY_BYTES - len(self._form_start)]
+        if self._replaced_bytes is None and not _has_room(self._ingest, body_bytes):
+            names = _list_file_names(self._head, self._form_start)
+            try:
+                self._replaced_bytes = await _measure_largest_file(self._ingest, names)
+            except CollaError as error:
+                await self.abort()
+                raise ConnectionResetError(error.message) from error
+        if not _has_room(self._ingest, body_bytes, self._replaced_bytes or 0):
+            raise _volume_full_error()
 
     async def _check_node_room(self, body_bytes: int) -> None:
         try:
@@ -467,7 +529,6 @@ class SpooledUpload(StreamedUpload):
     ) -> None:
         super().__init__(request, ingest, transfer, connect)
         self._length = request.length or 0
-        self._head = b""
         self._unwritten = bytearray()
         self._delivery: asyncio.Task[None] | None = None
         self._spool = Spool(client, self._evict)
@@ -491,9 +552,11 @@ class SpooledUpload(StreamedUpload):
     async def _receive(self, data: bytes) -> None:
         if not self._head:
             head, _, data = data.partition(HEAD_END)
-            await self._check_node_room(self._length)
             # The program cannot ask for the body, because it sees the request only afterward.
             self._head, expects_continue = _EXPECT_CONTINUE.subn(b"", head + HEAD_END)
+            if not self._is_form:
+                await self._check_room(self._length)
+            await self._check_node_room(self._length)
             if expects_continue and head.partition(b"\r\n")[0].endswith(b"HTTP/1.1"):
                 self._own_response = CONTINUE_RESPONSE
             self._has_head.set()
@@ -504,7 +567,7 @@ class SpooledUpload(StreamedUpload):
         content = bytes(self._unwritten)
         self._unwritten = bytearray()
         await self._check_open()
-        _check_room(self._ingest, self._length)
+        await self._check_room(self._length, content)
         await self._grow_spool(len(content))
         await asyncio.to_thread(self._append, content)
         await self._precopy(content, SPOOLED_BACKLOG_S, is_last=is_last)
@@ -532,7 +595,8 @@ class SpooledUpload(StreamedUpload):
             raise _disk_full_error()
         spool.size_bytes = spool.size_bytes + added_bytes
         spool.advanced_s = time.monotonic()
-        total_bytes_max = min(2 * _count_free_bytes(ingest), ingest.volume_replica.capacity_bytes, disk_bytes)
+        free_bytes = _count_free_bytes(ingest) + (self._replaced_bytes or 0)
+        total_bytes_max = min(2 * free_bytes, ingest.volume_replica.capacity_bytes, disk_bytes)
         while not self._aborted and (other := choose_spool_to_evict(ingest.spools, spool, total_bytes_max)):
             await other.evict()
 
@@ -552,8 +616,8 @@ class SpooledUpload(StreamedUpload):
         ingest = self._ingest
         while True:
             await self._check_node_room(self._length)
+            await self._check_room(self._length)
             await self._check_open()
-            _check_room(ingest, self._length)
             total_bytes = sum(spool.reserved_bytes for spool in ingest.spools) + self._length
             fits = total_bytes <= _count_free_bytes(ingest) and not _count_lacking_bytes(ingest, total_bytes)
             if fits or total_bytes == self._length:

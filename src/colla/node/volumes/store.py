@@ -732,6 +732,13 @@ class VolumeStore:
         value = self._row(version, path, ENTRY_PAGE)[1]
         return None if value is None else _decode_entry(path, value)
 
+    def list_entries(self, version: int, after: bytes) -> list[FileEntry]:
+        """Return up to `BATCH_ROWS` entries of `version` whose paths follow `after`, sorted by path."""
+        where = f"path > ?2 AND page = ?3 AND +{_VISIBLE}"
+        query = f"SELECT path, value FROM items WHERE {where} ORDER BY path LIMIT ?4"
+        rows = self._db.execute(query, (version, after, ENTRY_PAGE, BATCH_ROWS))
+        return [_decode_entry(path, value) for path, value in rows]
+
     def get_chunk_name(self, version: int, path: bytes, first: int) -> bytes:
         """Return the hash of the chunk that starts at page `first` of a file, or `b""` if there is none."""
         value = self._row(version, path, first)[1]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from random import randbytes
 
 import pytest
-from link_streams import stream_pair
+from capture_methods import METHODS
+from link_streams import MemoryStream, stream_pair
 from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 from waiting import eventually
 
@@ -16,6 +18,7 @@ from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.model.volume import add_reserve, choose_default_size
+from colla.node.links import LinkError
 from colla.node.volumes import size_limit
 from colla.node.volumes.request_bodies import VolumeRequestPolicy
 
@@ -37,29 +40,51 @@ class FileServer:
     def write(self, name: str, size_bytes: int) -> Callable[[], object]:
         return lambda: (self.data / name).write_bytes(randbytes(size_bytes))
 
-    async def request(self, method: str, handle: Callable[[], object] = bytes, length: int = 0) -> str:
-        """Return the response, after calling `handle` if the request reaches the program."""
-        ours, theirs = stream_pair()
+    async def request(
+        self,
+        method: str,
+        handle: Callable[[], object] = bytes,
+        length: int = 0,
+        target: str = "/",
+        part: str = "",
+    ) -> str:
+        """Return the response, after calling `handle` if the request reaches the program.
+
+        Args:
+            part: A file name, which makes the body a form with that file.
+        """
+        connections: list[asyncio.Future[None]] = []
 
         async def connect(wait: ReplicationWaiter) -> OutputGateStream:
+            ours, theirs = stream_pair()
+            connections.append(asyncio.ensure_future(serve(theirs)))
             return OutputGateStream(ours, wait, self.ingest.gate_closed_reason)
 
-        async def serve() -> None:
-            if await theirs.read(1 << 20):
-                handle()
-                await theirs.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        async def serve(theirs: MemoryStream) -> None:
+            received = b""
+            while data := await theirs.read(1 << 20):
+                received += data
+                if len(received.partition(b"\r\n\r\n")[2]) == length:
+                    handle()
+                    await theirs.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+                    return
 
         transfer = self.host.data.get_chunk_transfer(SERVICE)
         policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.is_relaxed)
         client = IdentityProxyStream(
             await policy.connect(), lambda head: head, policy.connect, policy.prepare
         )
-        serving = asyncio.ensure_future(serve())
-        await client.write(
-            f"{method} / HTTP/1.1\r\nContent-Length: {length}\r\n\r\n".encode() + bytes(length)
-        )
+        head = f"{method} {target} HTTP/1.1\r\nContent-Length: {length}\r\n"
+        body = ""
+        if part:
+            head += "Content-Type: multipart/form-data; boundary=b\r\n"
+            body = f'--b\r\nContent-Disposition: form-data; name="file"; filename="{part}"\r\n\r\n'
+        await client.write(f"{head}\r\n".encode() + body.encode().ljust(length, b"\0"))
         response = await client.read(9999)
-        serving.cancel()
+        for serving in connections:
+            serving.cancel()
+            with contextlib.suppress(asyncio.CancelledError, LinkError):  # The proxy aborts unused streams.
+                await serving
         await client.abort()
         return response.decode().removeprefix("HTTP/1.1 ")
 
@@ -70,15 +95,49 @@ class FileServer:
 
 
 @pytest.fixture
-async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FileServer]:
+async def server(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[FileServer]:
     monkeypatch.setattr(size_limit, "LIMIT_POLL_S", 0.02)
     async with three_hosts(tmp_path) as (a, b, _):
         a.bytes_max = SIZE_BYTES
         await a.become_primary(b)
-        async with real_capture(a) as (data, _):
+        async with real_capture(a, method=getattr(request, "param", "freeze")) as (data, _):
             server = FileServer(a, b, data)
             await eventually(lambda: server.ingest.sidecar_bytes_max == add_reserve(SIZE_BYTES))
             yield server
+
+
+@pytest.mark.parametrize("server", METHODS, indirect=True)
+@pytest.mark.parametrize(
+    ("way", "method", "target", "part"),
+    [
+        ("truncate", "PUT", "/dav/my%20film", ""),
+        ("delete", "POST", "/upload?overwrite=1&path=%2Fmy+film", ""),
+        ("rename", "POST", "/upload", "my film"),
+    ],
+)
+async def test_upload_may_replace_a_file_that_it_does_not_fit_beside(
+    server: FileServer, way: str, method: str, target: str, part: str
+) -> None:
+    film = server.data / "my film"
+    length = SIZE_BYTES * 55 // 100
+
+    def replace() -> None:
+        if way == "delete":
+            film.unlink(missing_ok=True)
+        written = film.with_name("new") if way == "rename" else film
+        written.write_bytes(randbytes(length))
+        written.rename(film)
+
+    for _ in range(3):
+        assert (await server.request(method, replace, length, target, part)).startswith("200")
+        assert (await server.standby.tree())[b"data/my film"][1] == film.read_bytes()
+    other = (target.replace("film", "song"), part.replace("film", "song"))
+    assert (await server.request(method, replace, length, *other)).startswith("507")
+    assert (await server.request("POST", server.write("photo", 200_000))).startswith("200")
+    assert (await server.request(method, replace, length + 50_000, target, part)).startswith("507")
+    assert not server.ingest.spools
 
 
 async def test_full_volume_replicates_small_writes_and_recovers_by_a_deletion(server: FileServer) -> None:
