@@ -68,7 +68,7 @@ class WalIndexTracker:
 
     def on_write(self, inode: int, offset: int, data: memoryview) -> None:
         """Note a write by a system call."""
-        if (offset + 1) % PAGE_BYTES or data != b"\0":
+        if (offset + 1) % PAGE_BYTES or len(data) != 1 or data[0]:
             self.forget(inode)
 
     def on_mapped_write(self, inode: int, offset: int, data: memoryview) -> None:
