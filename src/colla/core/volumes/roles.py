@@ -4,7 +4,9 @@ A node has exactly one role per volume. `VolumeController` does the work of that
 `TRANSITIONS` permits. The *program* is the service's replica on this node. The *master*, which schedules the
 service, decides where the program is placed, but only the volume's voters can make a node the *primary*, the
 one node that may write. The primary's *output gate* holds each response until the writes before it are
-replicated, and is closed while the primary has no lease.
+replicated, and is closed while the primary has no lease. The *voters* are the nodes that the volume's
+configuration names, and a *ballot* numbers an election; `quorum` has their rules. While no program serves,
+gateways hold requests for a while and then show the service's state.
 
 **A failover.** Node A is `Serving`, and B is a `Standby` that stores A's writes. A loses power or its links.
 
@@ -24,7 +26,7 @@ can try.
 
 **A restore.** It happens on the primary, which keeps its lease throughout, so there is no election.
 
-1. The node stages the snapshot's data while it is still `Serving`, and then sends `SuspendProgram`.
+1. The node stages the snapshot's data while still `Serving`, and then sends its core `SuspendProgram`.
 2. It is now `Suspended`. It stops the program, and answers the request when the program has exited. A program
    that the master places here again has to wait, and a candidate's request for a handover is refused.
 3. The node keeps the old contents as a branch and stores the restored ones as a new write, which the standbys
