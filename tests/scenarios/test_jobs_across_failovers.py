@@ -14,10 +14,10 @@ from sim_groups import start_sim_group
 from sim_jobs import SimJobs, read_host_clock
 
 from colla.core.contract.effects import RequestRefusal
-from colla.core.services.job_runs import KIND_REMOVED, BeginJobRun
+from colla.core.services.job_runs import CLOCK_SKEW_S, KIND_REMOVED, BeginJobRun
 from colla.core.services.requests import CreateService, SetAllowedNodes, SetJob
 from colla.core.services.switchover import MoveService
-from colla.model.job_history import JobHistory, JobRun
+from colla.model.job_history import JobHistory, JobRun, JobRunState
 from colla.model.record import TOPIC_JOBS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, VolumeSpec
 from colla.node.replicas.jobs import job_runner
@@ -309,6 +309,44 @@ def test_a_node_that_may_not_run_the_service_cannot_hold_up_its_job() -> None:
         assert list_states(jobs) == ["lost", "succeeded"]
 
     play(scenario, deploy(3, has_volume=False, schedule="2 * * * *"))
+
+
+@pytest.mark.parametrize("state", ["running", "lost", "succeeded"])
+def test_a_node_that_may_not_run_the_service_cannot_end_another_nodes_run(state: JobRunState) -> None:
+    async def scenario(jobs: SimJobs) -> None:
+        group = jobs.group
+        group.call(group[0], SetAllowedNodes(jobs.service, AllowedNodes(nodes=(group[1].node.hex(),))))
+        jobs.duration_s = 20.0
+        await run_until_due(jobs, 65.0)
+        (run,) = read_history(jobs).running
+        forged = JobHistory((), (JobRun(run.token, 0, group[2].node, 0, state),))
+        item = (RecordKey(JOB, jobs.service), encode_body(forged))
+        group[2].core.writes.submit(TOPIC_JOBS, [item], group[2].clock.now())
+        await jobs.run(5.0)
+        assert read_history(jobs).runs == (run,)
+        await jobs.run(20.0)
+        assert list_states(jobs) == ["succeeded"]
+
+    play(scenario, deploy(3, has_volume=False, schedule="2 * * * *"))
+
+
+def test_a_node_that_was_off_does_not_repeat_the_run_of_a_node_that_joined_meanwhile() -> None:
+    jobs = deploy(2, has_volume=False)
+    group = jobs.group
+    founder, laptop = group.hosts
+    group.crash(laptop)
+    (newcomer,) = group.grow(3)
+    group.run(3.0)
+    group.crash(founder)
+    group.run(CLOCK_SKEW_S)
+    due_s = int(newcomer.clock.now().wall_s)
+    assert group.call(newcomer, BeginJobRun(jobs.service, JOB, JobRun(1, due_s, newcomer.node, 0))) is None
+    group.crash(newcomer)
+    group.restart(founder, laptop)
+    group.run(20.0)
+    request = laptop.submit(BeginJobRun(jobs.service, JOB, JobRun(2, due_s, laptop.node, 0)))
+    group.run(3.0)
+    assert request.refusal is not None and request.refusal.code == "not_ready"
 
 
 def test_removing_the_service_removes_its_history() -> None:

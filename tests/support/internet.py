@@ -7,7 +7,7 @@ and everything ends with the `with` block.
     with SmallInternet(tmp_path) as internet:
         nodes = await internet.start_group(["vps", "cloud"], homes=["attic"])
         internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
-        await internet.run_colla(nodes["vps"], "domain", "add", DOMAIN, "--acme-directory", internet.acme_url)
+        await nodes["vps"].run_colla("domain", "add", DOMAIN, "--acme-directory", internet.acme_url)
         page = await internet.browse(f"https://wiki.{DOMAIN}/")
 """
 

@@ -337,7 +337,7 @@ _JobName = Annotated[str, Meta(pattern=rf"^{PROCESS_NAME_PATTERN.pattern}$(?!\n)
 
 
 class JobSpec(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A command that runs in one replica of a service on a schedule, at most once per scheduled time."""
+    """A command that runs in one replica of a service on a schedule. A partition can repeat a run."""
 
     schedule: Annotated[str, Meta(max_length=256)]
     """A cron expression with five fields, or an alias such as `@daily`."""

@@ -12,7 +12,8 @@ Invariant: a service that never had a job costs no timer, message or disk write.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -87,13 +88,18 @@ class JobRunRegistry:
         self._catalog = catalog
         self._writes = writes
         self._sessions = sessions
+        self._returned_s = 0.0
+        """When this node last started or woke up (boot clock)."""
         self._unheard_until_s: dict[NodeId, float] = {}
-        """For each node whose records this node may have missed, when that last happened (boot clock)."""
+        """When this node may last have missed a node's records (boot clock), or -inf after a sync with it.
+
+        The default is `_returned_s`, which also covers a node that joined while this one was off.
+        """
 
     def start(self, now: Instant) -> None:
         """Note that any node may have started a run while this one was off."""
-        others = [info.id for info in self._context.membership.nodes() if info.id != self._context.me]
-        self._unheard_until_s = dict.fromkeys(others, now.boot_s)
+        self._returned_s = now.boot_s
+        self._unheard_until_s = {self._context.me: -math.inf}
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> None:
@@ -110,7 +116,7 @@ class JobRunRegistry:
         self, peer: NodeId, topics: Sequence[str], equal: bool, complete: bool, now: Instant
     ) -> None:
         if complete and TOPIC_JOBS in topics:
-            self._unheard_until_s.pop(peer, None)
+            self._unheard_until_s[peer] = -math.inf
 
     def read_history(self, service: ServiceId, job: str) -> JobHistory:
         """Return the merged history of a job, which is empty if it has never run."""
@@ -118,16 +124,23 @@ class JobRunRegistry:
         if known is None:
             return JobHistory()
         copies = []
+        untrusted = []
         for record in self._context.records.versions(TOPIC_JOBS, RecordKey(job, service)):
             author = self._context.membership.author_of(record)
             if author is None or not author.role.has_permission(Permission.OFFER):
                 continue
             copy = _decode_history(record.body)
-            if not known.allows_node(record.log.node, author.member):
-                # Ignoring this node altogether would repeat a run that it started just before its exclusion.
-                changed_s = self._catalog.find_allowed_nodes_change_ms(service) / 1000
-                copy = _keep_runs_before(copy, changed_s + CLOCK_SKEW_S)
-            copies.append(copy)
+            if known.allows_node(record.log.node, author.member):
+                copies.append(copy)
+            else:
+                untrusted.append((record.log.node, copy))
+        runners = {run.token: run.node for copy in copies for run in copy.runs}
+        for node, copy in untrusted:
+            # Ignoring this node altogether would repeat a run that it started just before its exclusion.
+            changed_s = self._catalog.find_allowed_nodes_change_ms(service) / 1000
+            copies.append(
+                _keep_runs_before(_drop_foreign_runs(copy, node, runners), changed_s + CLOCK_SKEW_S)
+            )
         return merge_histories(copies)
 
     @handles(BeginJobRun)
@@ -156,9 +169,10 @@ class JobRunRegistry:
         """Return the nodes that may have started this time without this node hearing of it."""
         earliest_start_s = now.boot_s - (now.wall_s - scheduled_s) - CLOCK_SKEW_S
         return [
-            node
-            for node, until_s in self._unheard_until_s.items()
-            if until_s > earliest_start_s and self._context.may_master(service, node)
+            info.id
+            for info in self._context.membership.nodes()
+            if self._unheard_until_s.get(info.id, self._returned_s) > earliest_start_s
+            and self._context.may_master(service, info.id)
         ]
 
     def _check_rivals(self, request: BeginJobRun) -> RequestRefusal | None:
@@ -196,6 +210,14 @@ class JobRunRegistry:
             self._writes.submit(TOPIC_JOBS, [(RecordKey(KIND_REMOVED, gone), b"") for gone in removed], now)
         except CollaError:  # The node has just started or is busy. The next removal deletes these too.
             return
+
+
+def _drop_foreign_runs(copy: JobHistory, author: NodeId, runners: Mapping[int, NodeId]) -> JobHistory:
+    """Return an untrusted copy without the runs that `runners`, by token, attributes to another node.
+
+    Every member can read a token. A forged result with it would end or hide the real run.
+    """
+    return replace(copy, runs=tuple(run for run in copy.runs if runners.get(run.token, author) == author))
 
 
 def _keep_runs_before(copy: JobHistory, limit_s: float) -> JobHistory:
