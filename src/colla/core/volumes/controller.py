@@ -1140,7 +1140,7 @@ class VolumeSubsystem:
     def is_suspended(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node keeps the service's program stopped to replace the volume's contents."""
         controller = self.controllers.get(service)
-        return controller is not None and now.boot_s < controller.suspended_until_s
+        return controller is not None and is_suspended(controller.role, now)
 
     def may_resume(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node may restart a program that it has recently stopped while it was draining.
