@@ -6,6 +6,8 @@ that each of the n shares at a level can always get 1/n of what their parent has
 
 Invariants:
 - At most `capacity` slots are held.
+- A *client* is an IPv4 address or an IPv6 /56, which is what a home gets. Its *network* is the IPv4 /24 or
+  the IPv6 /48 around it. Networks share a pool before their clients do.
 - Within a share, the slot that has gone longest without progress is evicted first. A trickle of bytes is not
   progress.
 - A slot is *stalled* while data is buffered for it and does not move. At most `stalled_max` slots stay
@@ -20,6 +22,7 @@ import asyncio
 import ipaddress
 import math
 from collections.abc import Callable, Hashable
+from functools import lru_cache
 from typing import Final
 
 from colla.platforms.local_sockets import find_peer_pid
@@ -49,6 +52,9 @@ UNANSWERED_BYTES_MAX: Final = 32 << 10
 RESERVED_FILES: Final = 512
 """The file descriptors that no pool may count on, because the node needs them for its own storage."""
 CAPACITY_MIN: Final = 16
+NETWORK_CLIENTS: Final = 4
+"""Where a client has a fixed limit, all clients of a network together have this many times as much."""
+CACHED_ADDRESSES_MAX: Final = 4096
 
 # The first elements of share paths, one for each level of trust.
 MEMBERS = "members"
@@ -65,17 +71,69 @@ def fit_to_file_limit(slots: int, divisor: int) -> int:
     return min(slots, max(CAPACITY_MIN, (files - RESERVED_FILES) // divisor))
 
 
+@lru_cache(CACHED_ADDRESSES_MAX)
+def widen_address(address: str) -> str:
+    """Return the client that has an IP address: an IPv4 address, or an IPv6 /56. May raise `ValueError`."""
+    if ":" not in address:
+        return address
+    parsed = ipaddress.IPv6Address(address.partition("%")[0])
+    return str(parsed.ipv4_mapped or ipaddress.IPv6Network((parsed, 56), strict=False))
+
+
+@lru_cache(CACHED_ADDRESSES_MAX)
+def find_network(client: str) -> str:
+    """Return the IPv4 /24 or IPv6 /48 of a client. A client without an IP address is a network of its own."""
+    if ":" in client:
+        return str(ipaddress.IPv6Network(client).supernet(new_prefix=48))
+    if "." in client:
+        return f"{client.rpartition('.')[0]}.0/24"
+    return f"network of {client}"
+
+
+def make_client_share(client: str) -> SharePath:
+    """Return the part of a share's path that stands for a client: its network, and then itself."""
+    return find_network(client), client
+
+
 def identify_client(transport: asyncio.BaseTransport) -> str:
-    """Return the peer's IPv4 address, its IPv6 /64 prefix, or on a Unix socket its pid ("" if unknown)."""
+    """Return the client at the other end of a connection, or on a Unix socket its pid ("" if unknown)."""
     if (pid := find_peer_pid(transport.get_extra_info("socket"))) is not None:
         return str(pid)
     peer = transport.get_extra_info("peername")
-    if not isinstance(peer, tuple):
-        return ""
-    if ":" not in peer[0]:
-        return str(peer[0])
-    address = ipaddress.IPv6Address(peer[0].partition("%")[0])
-    return str(address.ipv4_mapped or ipaddress.IPv6Network((address, 64), strict=False))
+    return widen_address(peer[0]) if isinstance(peer, tuple) else ""
+
+
+def find_client_share(transport: asyncio.BaseTransport) -> SharePath:
+    """Return `make_client_share` for the client at the other end of a connection."""
+    return make_client_share(identify_client(transport))
+
+
+class ClientCounter:
+    """Counts something, such as open connections, for each client and for each network."""
+
+    def __init__(self) -> None:
+        self._counts: dict[Hashable, int] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._counts)
+
+    def __getitem__(self, client: str) -> int:
+        return self._counts.get(client, 0)
+
+    def add(self, client: str, change: int = 1) -> None:
+        """Add `change`, which may be negative, to the counts of a client and of its network."""
+        for name in make_client_share(client):
+            if count := self._counts.pop(name, 0) + change:
+                self._counts[name] = count
+
+    def has_room(self, client: str, client_max: int, total_max: float = math.inf) -> bool:
+        """Return whether the client and its network are below their limits.
+
+        Args:
+            total_max: The limit for all clients together, of which one network gets at most half.
+        """
+        network_max = min(NETWORK_CLIENTS * client_max, max(client_max, total_max / 2))
+        return self[client] < client_max and self[find_network(client)] < network_max
 
 
 class _Share:
@@ -278,6 +336,7 @@ class PooledConnection(asyncio.Protocol):
         self._slot: PoolSlot | None = None
         self._unanswered_bytes: int | None = 0
         self.client = ""
+        self.client_share: SharePath = ()
 
     @staticmethod
     def find(transport: asyncio.BaseTransport | None) -> PooledConnection | None:
@@ -306,12 +365,14 @@ class PooledConnection(asyncio.Protocol):
         if self._slot is not None:
             if self._slot.stall_deadlines:
                 self._slot.end_wait("in")
-            self._slot.move(self._slot.share if keep_share else (UNIDENTIFIED, self.client), unused=True)
+            share = self._slot.share if keep_share else (UNIDENTIFIED, *self.client_share)
+            self._slot.move(share, unused=True)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.client = identify_client(transport)
-        self._slot = self._pool.acquire((UNIDENTIFIED, self.client), transport.abort)
+        self.client_share = make_client_share(self.client)
+        self._slot = self._pool.acquire((UNIDENTIFIED, *self.client_share), transport.abort)
         if self._slot is None:
             transport.abort()
             return

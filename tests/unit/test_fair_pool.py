@@ -97,7 +97,8 @@ async def test_stalled_slots_of_the_largest_share_are_evicted_in_a_pool_with_roo
     ("address", "other", "same"),
     [
         ("2001:db8::1", "2001:db8::2", True),
-        ("2001:db8::1", "2001:db8:0:1::1", False),
+        ("2001:db8::1", "2001:db8:0:ff::1", True),
+        ("2001:db8::1", "2001:db8:0:100::1", False),
         ("::ffff:192.0.2.1", "192.0.2.1", True),
         ("::ffff:192.0.2.1", "::ffff:192.0.2.2", False),
     ],

@@ -23,7 +23,16 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from aiohttp import web
 
-from colla.fair_pool import PUBLIC, FairPool, PooledConnection, SharePath, fit_to_file_limit
+from colla.fair_pool import (
+    PUBLIC,
+    ClientCounter,
+    FairPool,
+    PooledConnection,
+    SharePath,
+    fit_to_file_limit,
+    make_client_share,
+    widen_address,
+)
 from colla.gateway.access_log import AccessLog
 from colla.gateway.hosts import LOCAL_SUFFIXES
 from colla.gateway.interface import GATEWAY_PORT, LOOPBACK
@@ -32,7 +41,6 @@ from colla.gateway.load_control import (
     ClientUsage,
     LoadController,
     RefusalReason,
-    widen_address,
 )
 from colla.gateway.route_cache import (
     ProxyRoute,
@@ -170,18 +178,17 @@ class ListenerServer(RedactingServer):
         self._address_max = max(1, min(CONNECTIONS_MAX // ADDRESS_SHARE_DIVISOR, self.pool.capacity // 2))
         if public is not None and public.admission.settings.client_connections:
             self._address_max = min(self._address_max, public.admission.settings.client_connections)
-        self._connections_by_address: dict[str, int] = {}
+        self._connection_counts = ClientCounter()
 
     def create_protocol(self) -> asyncio.Protocol:
         """Return the protocol for a new connection."""
         return GatewayConnection(self, self()).pooled
 
     def count_connection(self, address: str, change: int) -> bool:
-        """Add `change` to the connections of a client, and return whether they are within its limit."""
-        count = self._connections_by_address.pop(address, 0) + change
-        if count:
-            self._connections_by_address[address] = count
-        return count <= self._address_max
+        """Add `change` to the connections of a client, and return whether it had room for another."""
+        had_room = self._connection_counts.has_room(address, self._address_max, self.pool.capacity)
+        self._connection_counts.add(address, change)
+        return had_room
 
     def watch(self, connection: GatewayConnection, started_s: float) -> None:
         """Hand the connection's request to the general path unless it leaves `in_flight` in `HANDOFF_S`."""
@@ -242,7 +249,7 @@ class ListenerServer(RedactingServer):
             await asyncio.sleep(REFUSAL_DELAY_S)
             return self.handlers.refuse(request, outcome)
         connection.client = client
-        client.active += 1
+        client.count_request(1)
         if outcome:
             admission.report_limit("rate_limited", address, self.loop.time())
             await asyncio.sleep(outcome)
@@ -441,7 +448,6 @@ class GatewayConnection(asyncio.Protocol):
         client = None
         if server.admission is not None:
             client = server.admission.find_client(route.visitor.address)
-            due_s = client.due_s
             if isinstance(server.admission.admit(client, self._loop.time(), 0.0), str):
                 return False
         if self._worker is None:
@@ -450,8 +456,8 @@ class GatewayConnection(asyncio.Protocol):
         request = route.build_upstream_request(simple, data[simple.head_bytes :])
         attempt = server.handlers.upstream.start_pooled(request, route.located, route.session, self._worker)
         if attempt is None:
-            if client is not None:
-                client.due_s = due_s  # The general path charges the request again.
+            if client is not None and server.admission is not None:
+                server.admission.refund(client)  # The general path charges the request again.
             return False
         fast = self._fast = FastRequest()
         fast.data = data
@@ -461,7 +467,7 @@ class GatewayConnection(asyncio.Protocol):
         fast.upstream_request = request
         fast.attempt = attempt
         if client is not None:
-            client.active += 1
+            client.count_request(1)
         self._set_deadline(IDLE_CLIENT_S)
         self._handler.keep_alive(True)  # This cancels aiohttp's idle timer, which does not see this request.
         self.pooled.assign(route.share)
@@ -508,7 +514,7 @@ class GatewayConnection(asyncio.Protocol):
     def _end_fast(self, fast: FastRequest, status: int, body_bytes: int) -> None:
         fast.attempt.close()
         if fast.client is not None:
-            fast.client.active -= 1
+            fast.client.count_request(-1)
         if (access_log := self._server.access_log) is not None:
             route = fast.route
             simple = fast.simple
@@ -554,7 +560,7 @@ class GatewayConnection(asyncio.Protocol):
         if self.handed_off is not None:
             self.handed_off.attempt.close()
         if self.client is not None:
-            self.client.active -= 1
+            self.client.count_request(-1)
             self.client.stalled.pop(self._transport, None)
         if self._held_downloads is not None:
             self._held_downloads.release()
@@ -578,7 +584,7 @@ class GatewayConnection(asyncio.Protocol):
         # Anyone can forge the header, but it only divides the share of its own address, such as a proxy's.
         forwarded_for = request.headers.get("X-Forwarded-For", "").rpartition(",")[2]
         visitor = widen_address(normalize_address(forwarded_for.strip()[:ADDRESS_CHARACTERS_MAX]))
-        share = (kind, service, self.pooled.client, visitor)
+        share = (kind, service, *self.pooled.client_share, *make_client_share(visitor))
         self.pooled.assign(share)
         return share
 

@@ -6,7 +6,8 @@ may use only a bounded part of each iteration. The rest of its work waits in a q
 Invariants:
 - At most `TURNS_MAX` pieces of public work start in one iteration of the event loop, in order of arrival.
   While iterations take longer than `ITERATION_S`, as on a slow computer, that number falls to `TURNS_MIN`.
-- A client is an IPv4 address or an IPv6 /64 network. At most `CLIENTS_MAX` are tracked.
+- `fair_pool` defines clients and their networks. A network has `NETWORK_CLIENTS` times a client's rate and
+  requests in progress. At most `CLIENTS_MAX` clients are tracked.
 - A client above its rate is slowed down first, and refused only if it would wait longer than `DELAY_MAX_S`.
 - Requests are shed only after work has waited longer than `LAG_MAX_S` for a whole `LAG_INTERVAL_S`, so that
   one stall or burst sheds nothing. If a few clients cause that load, only their requests are shed.
@@ -22,12 +23,13 @@ import logging
 import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
-from functools import lru_cache
-from ipaddress import IPv6Network
 from typing import Annotated, Final, Literal
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec import Meta
+
+from colla.fair_pool import NETWORK_CLIENTS, find_network, widen_address
 
 log = logging.getLogger(__name__)
 
@@ -76,10 +78,21 @@ class PublicGatewaySettings(msgspec.Struct, frozen=True):
     access_log: bool = True
 
 
+class NetworkUsage:
+    """What all clients of one network are using. The attributes are those of `ClientUsage`."""
+
+    __slots__ = ("__weakref__", "active", "due_s")
+
+    def __init__(self) -> None:
+        self.active = 0
+        self.due_s = float("-inf")
+
+
 class ClientUsage:
     """What one client is using.
 
     Attributes:
+        active: The number of its requests in progress.
         due_s: The time until which its requests have used up its rate.
         canceled_due_s: The same for the requests that it has canceled, which have a rate of their own.
         downloads: Held by each request with a large response, or None if there is no limit.
@@ -93,28 +106,35 @@ class ClientUsage:
         "canceled_due_s",
         "downloads",
         "due_s",
+        "network",
         "stalled",
         "turns",
     )
 
-    def __init__(self, downloads_max: int) -> None:
+    def __init__(self, downloads_max: int, network: NetworkUsage) -> None:
+        self.network = network
         self.active = 0
         self.stalled: dict[asyncio.WriteTransport, None] = {}
         self.downloads = asyncio.Semaphore(downloads_max) if downloads_max else None
         self.turns = asyncio.Semaphore(downloads_max) if downloads_max else None
         self.due_s = self.canceled_due_s = self.authenticated_until_s = float("-inf")
 
+    def count_request(self, change: int) -> None:
+        """Add `change` to the requests in progress of the client and of its network."""
+        self.active += change
+        self.network.active += change
 
-@lru_cache(CLIENTS_MAX // 4)
-def widen_address(address: str) -> str:
-    """Return an IPv4 address unchanged, or an IPv6 address's /64 network. May raise `ValueError`."""
-    return str(IPv6Network((address, 64), strict=False)) if ":" in address else address
+
+def _is_heavy(sender: object, counts: Counter[object]) -> bool:
+    """Return whether `sender` is among those who sent the most requests, or none of them stands out."""
+    largest = max(counts.values())
+    return largest < HEAVY_REQUESTS or 2 * counts[sender] >= largest
 
 
 class LoadController:
     """Decides when, and whether, the public's requests run. All public listeners of a node share one.
 
-    Whoever is admitted must increment `ClientUsage.active` for as long as the request lasts.
+    Whoever is admitted must be counted with `ClientUsage.count_request` for as long as the request lasts.
     """
 
     def __init__(self, settings: PublicGatewaySettings) -> None:
@@ -124,6 +144,7 @@ class LoadController:
         self._burst_s = max(1, settings.client_burst) * self._interval_s
         self._downloads_max = math.ceil(settings.client_connections / DOWNLOADS_DIVISOR)
         self._clients: OrderedDict[str, ClientUsage] = OrderedDict()
+        self._networks: WeakValueDictionary[str, NetworkUsage] = WeakValueDictionary()
         self._recent: deque[ClientUsage] = deque(maxlen=RECENT_REQUESTS)
         self._waiting: deque[tuple[float, Callable[[], object]]] = deque()
         self._turns_used = 0
@@ -142,7 +163,8 @@ class LoadController:
             return client
         if len(self._clients) >= CLIENTS_MAX:
             self._clients.popitem(last=False)
-        client = self._clients[name] = ClientUsage(self._downloads_max)
+        network = self._networks.setdefault(find_network(name), NetworkUsage())
+        client = self._clients[name] = ClientUsage(self._downloads_max, network)
         return client
 
     def admit(
@@ -155,7 +177,8 @@ class LoadController:
         self._recent.append(client)
         if self.is_overloaded and now >= client.authenticated_until_s and self._is_among_heaviest(client):
             return "overloaded"
-        if 0 < self.settings.client_connections <= client.active:
+        active_max = self.settings.client_connections or math.inf
+        if client.active >= active_max or client.network.active >= NETWORK_CLIENTS * active_max:
             return "too_many_requests"
         delay_s = self.charge(client, now, delay_max_s)
         return "rate_limited" if delay_s is None else delay_s
@@ -163,16 +186,23 @@ class LoadController:
     def charge(self, client: ClientUsage, now: float, delay_max_s: float = DELAY_MAX_S) -> float | None:
         """Apply only the rate limit of `admit`. Return the seconds to wait, or None for a refusal."""
         due_s = max(client.due_s, now) + self._interval_s
-        delay_s = due_s - (now + self._burst_s)
+        network_due_s = max(client.network.due_s, now) + self._interval_s / NETWORK_CLIENTS
+        delay_s = max(due_s, network_due_s) - (now + self._burst_s)
         if delay_s > delay_max_s:
             return None
         client.due_s = due_s
+        client.network.due_s = network_due_s
         return max(0.0, delay_s)
 
+    def refund(self, client: ClientUsage) -> None:
+        """Take back the charge for the request that has just been admitted."""
+        client.due_s -= self._interval_s
+        client.network.due_s -= self._interval_s / NETWORK_CLIENTS
+
     def _is_among_heaviest(self, client: ClientUsage) -> bool:
-        counts = Counter(self._recent)
-        largest = max(counts.values())
-        return largest < HEAVY_REQUESTS or 2 * counts[client] >= largest
+        by_network = Counter[object](recent.network for recent in self._recent)
+        by_neighbor = Counter[object](recent for recent in self._recent if recent.network is client.network)
+        return _is_heavy(client.network, by_network) and _is_heavy(client, by_neighbor)
 
     def record_stall(self, client: ClientUsage, transport: asyncio.WriteTransport) -> None:
         """Add a connection to `client.stalled`, and abort the earliest one if there are too many.

@@ -24,7 +24,7 @@ from contextlib import suppress
 from random import Random
 from socket import socket
 
-from colla.fair_pool import MEMBERS, PoolSlot, fit_to_file_limit, identify_client
+from colla.fair_pool import MEMBERS, PoolSlot, find_client_share, fit_to_file_limit
 from colla.gateway.balancer import ReplicaBalancer
 from colla.gateway.cross_site import is_cross_site_request
 from colla.gateway.error_pages import CROSS_SITE_REQUEST, render_error_text
@@ -135,7 +135,7 @@ class PortForward:
             user = find_peer_uid(client.writer.get_extra_info("socket"))
             if user != get_user_id():
                 raise TunnelError("refused", f"local user {user} is not the user who runs this node")
-        slot.move((MEMBERS, identify_client(client.writer.transport)))
+        slot.move((MEMBERS, *find_client_share(client.writer.transport)))
         stream = await self._forwards.connect(self.host_name, MEMBER_CALLER, self.to, client)
         located = self._forwards.resolver.locate(self.host_name)
         if self.to.protocol == "tcp" if self.to else located is not None and located.raw_tcp:
@@ -448,7 +448,7 @@ class PortForwardManager:
                     if error.code == "refused" or client is None or tried is None:
                         raise
                     if queued is None:
-                        share = (type(caller), tried.service, identify_client(client.writer.transport))
+                        share = (type(caller), tried.service, *find_client_share(client.writer.transport))
                         waiting = WaitingClient(share, lambda: _has_left(client))
                         queued = self._queue.enter(tried, waiting, 0, arrived_s)
                     if await queued.wait(tried.locations) != "retry":

@@ -3,27 +3,36 @@
 The program authenticates its clients itself, and does not learn their addresses.
 
 Invariants:
-- One client, which is an IPv4 address or an IPv6 /64, has at most `CLIENT_CONNECTIONS_MAX` connections or
-  UDP sessions on a port, and opens them at a bounded rate.
+- One client has at most `CLIENT_CONNECTIONS_MAX` connections or UDP sessions on a port, and opens them at a
+  bounded rate. `fair_pool` defines clients, and the limits of their networks.
+- Half of a port's rate is reserved for clients that have nothing open.
 - A UDP source may be forged, and nothing that it sends proves otherwise. It therefore never gets more than
-  `AMPLIFICATION_MAX` times what it has sent, apart from one packet in a client's first session.
-- A full table of UDP sessions makes room at the expense of a source that has sent nothing since the first
-  reply, or else of the client with the most sessions.
+  `AMPLIFICATION_MAX` times what it has sent, apart from one packet per client in `FIRST_REPLY_INTERVAL_S`.
+- A full table of UDP sessions always makes room, at the expense of the network with the most sessions. The
+  sources that have sent nothing since the first reply count as one network, so that forgeries displace each
+  other.
 """
 
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 import time
-from collections import Counter
+from collections import OrderedDict
 from contextlib import suppress
-from functools import lru_cache
 from socket import socket
 from typing import Any, Final
 
-from colla.fair_pool import PUBLIC, PoolSlot, identify_client
+from colla.fair_pool import (
+    PUBLIC,
+    UNIDENTIFIED,
+    ClientCounter,
+    FairPool,
+    PoolSlot,
+    identify_client,
+    make_client_share,
+    widen_address,
+)
 from colla.gateway.interface import ANONYMOUS_CALLER, TunnelError
 from colla.gateway.port_forward import PortForward, PortForwardManager, UdpSession
 from colla.gateway.tunnels import SocketStream, pump
@@ -41,6 +50,7 @@ AMPLIFICATION_MAX: Final = 10
 """QUIC allows 3, but only until its handshake ends. This limit lasts, and games send more than they get."""
 FIRST_REPLY_BYTES_MAX: Final = 1500
 """One packet lets a game server answer a short query."""
+FIRST_REPLY_INTERVAL_S: Final = 60.0
 CREDIT_BYTES_MAX: Final = 1 << 20
 """A forger cannot save up more than this for a burst."""
 PACKET_HEADER_BYTES: Final = 28
@@ -54,35 +64,37 @@ class PublicTcpForward(PortForward):
         self, forwards: PortForwardManager, host_name: str, port: int, to: ContainerPort | None
     ) -> None:
         super().__init__(forwards, host_name, "", port, to)
-        self._open_by_client: Counter[str] = Counter()
-        self._opened: Counter[str] = Counter()
+        self._open_by_client = ClientCounter()
+        self._opened = ClientCounter()
         """How many connections each client has opened since `_second_s`."""
+        self._opened_total = 0
         self._second_s = 0.0
 
     def _admit(self, client: str) -> bool:
         if (now_s := time.monotonic()) - self._second_s >= 1:
             self._second_s = now_s
-            self._opened = Counter()
-        if (
-            self._open_by_client[client] >= CLIENT_CONNECTIONS_MAX
-            or self._opened[client] >= CLIENT_OPENS_PER_S
-            or self._opened.total() >= OPENS_PER_S
+            self._opened = ClientCounter()
+            self._opened_total = 0
+        is_newcomer = not (self._open_by_client[client] or self._opened[client])
+        if not (
+            self._open_by_client.has_room(client, CLIENT_CONNECTIONS_MAX)
+            and self._opened.has_room(client, CLIENT_OPENS_PER_S)
+            and self._opened_total < (OPENS_PER_S if is_newcomer else OPENS_PER_S // 2)
         ):
             return False
-        self._opened[client] += 1
-        self._open_by_client[client] += 1
+        self._opened_total += 1
+        self._opened.add(client)
+        self._open_by_client.add(client)
         return True
 
     def _release(self, client: str) -> None:
-        self._open_by_client[client] -= 1
-        if not self._open_by_client[client]:
-            del self._open_by_client[client]
+        self._open_by_client.add(client, -1)
 
     async def _serve(self, client: SocketStream, slot: PoolSlot) -> None:
         if not self._admit(name := identify_client(client.writer.transport)):
             return
         try:
-            slot.move((PUBLIC, name))
+            slot.move((PUBLIC, *make_client_share(name)))
             stream = await self._forwards.connect(self.host_name, ANONYMOUS_CALLER, self.to, client)
             await pump(client, stream, slot.record_progress)
         except TunnelError as error:  # Anyone can cause this, so it must not fill the log.
@@ -125,7 +137,10 @@ class PublicUdpForward(PublicTcpForward):
     async def listen(self, listener: socket) -> None:
         """Start receiving datagrams on `listener`."""
         self._socket = listener
-        self._sessions: dict[Any, tuple[PublicUdpSession, asyncio.Task[None]]] = {}
+        self._sessions: dict[Any, tuple[PublicUdpSession, PoolSlot, asyncio.Task[None]]] = {}
+        self._pool = FairPool(UDP_SESSIONS_MAX, idle_s=0.0)
+        self._granted_s: OrderedDict[str, float] = OrderedDict()
+        """When each client last got a free packet, the earliest first. `OPENS_PER_S` bounds their number."""
         listener.setblocking(False)
         # The loop calls this once per iteration, so a flood cannot starve other work.
         asyncio.get_running_loop().add_reader(listener, self._receive)
@@ -135,39 +150,49 @@ class PublicUdpForward(PublicTcpForward):
             data, source = self._socket.recvfrom(0xFFFF)
         except OSError:
             return  # The kernel has dropped the datagram, or reports that an earlier reply was lost.
-        if source in self._sessions or self._open_session(source):
-            self._sessions[source][0].receive(data)
+        if source not in self._sessions and not self._open_session(source):
+            return
+        session, slot, _ = self._sessions[source]
+        session.receive(data)
+        if session.has_continued:
+            slot.move(make_client_share(widen_address(source[0])))
 
     def _open_session(self, source: Any) -> bool:
-        if not self._admit(client := _widen_source(source[0])):
+        if not self._admit(client := widen_address(source[0])):
             return False
-        if is_full := len(self._sessions) >= UDP_SESSIONS_MAX:
-            if (victim := self._choose_victim(client)) is None:
-                self._release(client)
-                return False
-            self._sessions.pop(victim)[1].cancel()
-        # Otherwise a forger would get a free packet for each new source port, and for each eviction.
-        is_first = self._open_by_client[client] == 1 and not is_full
-        session = PublicUdpSession(self._socket, source, FIRST_REPLY_BYTES_MAX if is_first else 0)
+
+        def evict() -> None:
+            del self._sessions[source]
+            task.cancel()
+
+        slot = self._pool.acquire((UNIDENTIFIED, *make_client_share(client)), evict)
+        assert slot is not None, "a pool without an idle time always makes room"
+        session = PublicUdpSession(self._socket, source, self._grant_first_reply(client))
 
         def on_done(_: object) -> None:
             self._release(client)
+            slot.release()
             if source in self._sessions and self._sessions[source][0] is session:
                 del self._sessions[source]
 
-        self._sessions[source] = session, spawn(self._relay(session))
-        self._sessions[source][1].add_done_callback(on_done)
+        task = spawn(self._relay(session))
+        task.add_done_callback(on_done)
+        self._sessions[source] = session, slot, task
         return True
 
-    def _choose_victim(self, newcomer: str) -> Any:
-        """Return the source whose session makes room for one of the client `newcomer`, or None."""
-        for source, (session, _) in self._sessions.items():
-            if not session.has_continued:
-                return source
-        ((largest, count),) = self._open_by_client.most_common(1)
-        if count <= self._open_by_client[newcomer]:
-            return None
-        return next((source for source in self._sessions if _widen_source(source[0]) == largest), None)
+    def _grant_first_reply(self, client: str) -> int:
+        """Return the credit in bytes with which a new session of `client` starts.
+
+        Without the interval, a forger would get a free packet for each new source port and each eviction.
+        """
+        now_s = time.monotonic()
+        granted_s = self._granted_s
+        while granted_s and now_s - next(iter(granted_s.values())) >= FIRST_REPLY_INTERVAL_S:
+            granted_s.popitem(last=False)
+        if client in granted_s:
+            return 0
+        granted_s[client] = now_s
+        return FIRST_REPLY_BYTES_MAX
 
     async def _relay(self, session: PublicUdpSession) -> None:
         try:
@@ -178,16 +203,8 @@ class PublicUdpForward(PublicTcpForward):
     async def close(self) -> None:
         """Close the socket and the tunnels of all sources."""
         asyncio.get_running_loop().remove_reader(self._socket)
-        tasks = [task for _, task in self._sessions.values()]
+        tasks = [task for _, _, task in self._sessions.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self._socket.close()
-
-
-@lru_cache(2 * UDP_SESSIONS_MAX)
-def _widen_source(host: str) -> str:
-    if ":" not in host:
-        return host
-    address = ipaddress.IPv6Address(host.partition("%")[0])
-    return str(address.ipv4_mapped or ipaddress.IPv6Network((address, 64), strict=False))

@@ -23,7 +23,7 @@ from typing import assert_never
 
 import msgspec
 
-from colla.fair_pool import UNIDENTIFIED, FairPool, PoolSlot, identify_client
+from colla.fair_pool import UNIDENTIFIED, FairPool, PoolSlot, find_client_share
 from colla.gateway.interface import (
     ANONYMOUS_CALLER,
     ByteStream,
@@ -171,7 +171,7 @@ class ConnectionLimiter:
         assert running is not None
         self._running[running] = None
         client = SocketStream(reader, writer)
-        slot = self._pool.acquire((UNIDENTIFIED, identify_client(writer.transport)), running.cancel)
+        slot = self._pool.acquire((UNIDENTIFIED, *find_client_share(writer.transport)), running.cancel)
         try:
             if slot is not None:
                 await self._serve(client, slot)

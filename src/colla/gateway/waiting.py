@@ -43,7 +43,7 @@ class WaitingClient(NamedTuple):
     """The sender of a request that may have to wait.
 
     Attributes:
-        share: Its class of callers, the service, its address, and the address for which it is a proxy.
+        share: Its class of callers, the service, its network and address, and those for which it is a proxy.
         has_left: Returns whether it has closed its connection.
     """
 

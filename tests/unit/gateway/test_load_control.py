@@ -73,11 +73,12 @@ async def test_a_client_is_slowed_down_and_then_refused_and_others_are_not(open_
     ("proxies", "other", "status"),
     [
         (("127.0.0.1",), "2001:db8:0:1:ffff::2", 429),
-        (("127.0.0.1",), "2001:db8:0:2::1", 200),
+        (("127.0.0.1",), "2001:db8:0:2::1", 429),
+        (("127.0.0.1",), "2001:db8:0:100::1", 200),
         (("127.0.0.1",), "198.51.100.1, 2001:db8:0:1::1", 429),
         ((), "2001:db8:0:2::1", 429),
     ],
-    ids=["same /64", "other /64", "forged before the proxy", "forged without a proxy"],
+    ids=["same /64", "same /56", "other /56", "forged before the proxy", "forged without a proxy"],
 )
 async def test_a_client_is_an_address_or_ipv6_network_that_it_cannot_forge(
     open_public, proxies, other, status
@@ -126,7 +127,7 @@ def test_an_overload_that_a_few_clients_cause_sheds_only_them(attackers: int, is
     controller = LoadController(PublicGatewaySettings())
     controller.is_overloaded = True
     for number in range(200):
-        assert controller.admit(controller.find_client(f"10.0.0.{number % attackers}"), 0.0) == "overloaded"
+        assert controller.admit(controller.find_client(f"10.0.{number % attackers}.1"), 0.0) == "overloaded"
     outcomes = {controller.admit(controller.find_client("203.0.113.1"), 0.0) for _ in range(10)}
     assert outcomes == {0.0 if is_served else "overloaded"}
 
@@ -224,6 +225,34 @@ async def test_a_visitor_overtakes_the_requests_of_a_client_that_wait_to_connect
     started_s = now_s()
     assert await visit(access, "203.0.113.2") == (200, "") and now_s() - started_s < 1
     assert set(await burst) == {(200, "")}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "clients"),
+    [("2001:db8:0:{:x}::1", 1), ("2001:db8:0:{:x}00::1", 4), ("198.51.100.{}", 4)],
+    ids=["/56", "/48", "/24"],
+)
+def test_the_addresses_of_one_network_share_its_limits(pattern: str, clients: int):
+    controller = LoadController(PublicGatewaySettings(client_requests_per_s=1, client_burst=10))
+    usages = [controller.find_client(pattern.format(number)) for number in range(256)]
+    assert [controller.admit(usage, 0.0, 0.0) for usage in usages].count(0.0) == 10 * clients
+    assert controller.admit(controller.find_client("203.0.113.1"), 0.0, 0.0) == 0.0
+
+    controller = LoadController(PublicGatewaySettings(client_connections=10))
+    usages = [controller.find_client(pattern.format(number)) for number in range(256)]
+    for usage in usages:
+        if controller.admit(usage, 0.0) == 0.0:
+            usage.count_request(1)
+    assert usages[0].network.active == 10 * clients
+
+
+@pytest.mark.parametrize(("attackers", "visitor"), [(200, "203.0.113.1"), (1, "10.0.0.250")])
+def test_an_overload_sheds_the_heaviest_network_and_its_heaviest_clients(attackers: int, visitor: str):
+    controller = LoadController(PublicGatewaySettings())
+    controller.is_overloaded = True
+    for number in range(200):
+        assert controller.admit(controller.find_client(f"10.0.0.{number % attackers}"), 0.0) == "overloaded"
+    assert controller.admit(controller.find_client(visitor), 0.0) == 0.0
 
 
 def test_the_table_of_clients_is_bounded(monkeypatch):

@@ -197,6 +197,7 @@ async def test_further_source_ports_get_no_free_packet(udp: UdpBench) -> None:
 
 async def test_sessions_that_keep_sending_do_not_lock_out_another_client(udp: UdpBench, monkeypatch) -> None:
     monkeypatch.setattr(public_forward, "UDP_SESSIONS_MAX", 3)
+    await udp.forward.listen(udp.listener)  # The size of the table is read here.
     for address in ("127.0.0.2", "127.0.0.3", "127.0.0.3"):
         source, _ = await udp.query(address, b"ok")
         source.sendto(b"more", udp.listener.getsockname())
@@ -226,3 +227,95 @@ async def test_forged_sources_do_not_evict_a_player(monkeypatch: pytest.MonkeyPa
     assert not forward._open_by_client
     for client in (player, *forged):
         client.close()
+
+
+class UdpFlood:
+    """A public UDP port without a socket or a real clock, whose service replies with 1,200 bytes."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, listener: socket.socket) -> None:
+        self.now_s = 1000.0
+        self.answered: list[tuple[str, int]] = []
+        self.forward = PublicUdpForward(RecordingForwards(), "game", 0, None)
+        self.listener = listener
+        monkeypatch.setattr(public_forward, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+
+    def recvfrom(self, size_bytes: int) -> tuple[bytes, tuple[str, int]]:
+        return self._arrived
+
+    def sendto(self, data: bytes, source: tuple[str, int]) -> None:
+        self.answered.append(source)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.listener, name)
+
+    def send(self, source: tuple[str, int], size_bytes: int) -> None:
+        self._arrived = (bytes(size_bytes), source)
+        self.forward._receive()
+
+    async def reply(self, source: tuple[str, int]) -> None:
+        if source in self.forward._sessions:
+            await self.forward._sessions[source][0].write((1200).to_bytes(2) + bytes(1200))
+        await asyncio.sleep(0)  # Evicted sessions end.
+
+    async def open_sessions(self, addresses: list[str], ports: range, pause_s: float) -> None:
+        """Send two datagrams from each port of each address, with a reply in between."""
+        for port in ports:
+            self.now_s += pause_s
+            for address in addresses:
+                self.send((address, port), 200)
+                await self.reply((address, port))
+                self.send((address, port), 200)
+
+
+@pytest.fixture
+async def flood(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[UdpFlood]:
+    made = UdpFlood(monkeypatch, socket.socket(type=socket.SOCK_DGRAM))
+    await made.forward.listen(made)
+    yield made
+    await made.forward.close()
+
+
+NINE_ADDRESSES = [f"198.51.{number}.1" for number in range(9)]
+PLAYER = ("203.0.113.7", 5000)
+
+
+@pytest.mark.parametrize("further_ports", [0, 3], ids=["ended", "continuing"])
+async def test_a_new_client_is_answered_after_1080_datagrams_from_nine_addresses(
+    flood: UdpFlood, further_ports: int
+) -> None:
+    await flood.open_sessions(NINE_ADDRESSES, range(60), 0.2)
+    assert len(flood.forward._sessions) == public_forward.UDP_SESSIONS_MAX
+    flood.send(PLAYER, 20)
+    await flood.open_sessions(NINE_ADDRESSES, range(60, 60 + further_ports), 0.2)
+    await flood.reply(PLAYER)
+    assert PLAYER in flood.answered
+    assert len(flood.forward._sessions) == public_forward.UDP_SESSIONS_MAX
+
+
+@pytest.mark.parametrize(
+    "addresses",
+    [
+        NINE_ADDRESSES,
+        [f"2001:db8:0:{number:x}::1" for number in range(256)],
+        [f"2001:db8:0:{number:x}00::1" for number in range(256)],
+        [f"198.51.100.{number}" for number in range(256)],
+    ],
+    ids=["nine networks", "one /56", "one /48", "one /24"],
+)
+async def test_a_few_networks_cannot_use_up_the_rate_of_new_sessions(flood: UdpFlood, addresses) -> None:
+    await flood.open_sessions(addresses, range(300 // len(addresses)), 0.0)
+    flood.send(PLAYER, 20)
+    await flood.reply(PLAYER)
+    assert PLAYER in flood.answered
+
+
+async def test_an_eviction_earns_a_forged_source_no_second_free_packet(flood: UdpFlood) -> None:
+    flood.send(PLAYER, 20)
+    await flood.reply(PLAYER)
+    for number in range(600):
+        flood.now_s += 0.01
+        flood.send((f"10.{number >> 8}.{number & 255}.1", 1), 20)
+    await eventually(lambda: PLAYER not in flood.forward._sessions)
+    flood.send(PLAYER, 20)
+    await flood.reply(PLAYER)
+    assert flood.answered == [PLAYER]

@@ -7,6 +7,7 @@ import contextlib
 import shutil
 import socket
 import ssl
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -135,6 +136,24 @@ async def test_only_a_few_connections_of_a_client_get_http2(bench, limit: int, h
 
     async def gets_http2() -> bool:
         return get_protocol(await bench.connect()) == "h2"
+
+    connections[0][1].transport.abort()
+    await eventually(gets_http2, "a closed connection is no longer counted")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "http2_count"), [("127.0.{}.1", 8), ("127.0.1.{}", 4)], ids=["15 networks", "one network"]
+)
+async def test_thirty_connections_from_15_addresses_hold_few_requests_in_caddy(
+    bench, pattern: str, http2_count: int
+) -> None:
+    await bench.start()
+    connections = [await bench.connect(pattern.format(1 + number // 2)) for number in range(30)]
+    assert Counter(map(get_protocol, connections)) == {"h2": http2_count, "http/1.1": 30 - http2_count}
+    assert get_protocol(await bench.connect("127.0.99.1")) == ("h2" if http2_count < 8 else "http/1.1")
+
+    async def gets_http2() -> bool:
+        return get_protocol(await bench.connect(pattern.format(99))) == "h2"
 
     connections[0][1].transport.abort()
     await eventually(gets_http2, "a closed connection is no longer counted")

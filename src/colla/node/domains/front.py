@@ -7,6 +7,8 @@ offering HTTP/2 on only a few connections of each client. See decision 0122.
 Invariants:
 - A client has at most `client_connections` connections, of which one in `HTTP2_DIVISOR` may use HTTP/2. The
   others go to a socket on which Caddy speaks only HTTP/1.1, with one request at a time.
+- All clients together have `NETWORK_CLIENTS` times both numbers, which bounds Caddy's memory, and one network
+  has half of that. A further connection replaces one of the network that has the most.
 - A new connection counts as one request against the client's rate, which bounds its TLS handshakes.
 - A client that cancels too many requests loses HTTP/2, with which a request costs it almost nothing.
 - Neither side is read while the other's buffer is full.
@@ -25,10 +27,18 @@ import socket
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from colla.fair_pool import PUBLIC, FairPool, PooledConnection, fit_to_file_limit
+from colla.fair_pool import (
+    NETWORK_CLIENTS,
+    PUBLIC,
+    ClientCounter,
+    FairPool,
+    PooledConnection,
+    fit_to_file_limit,
+    widen_address,
+)
 from colla.gateway.interface import BACKLOG
 from colla.gateway.listener import CONNECTIONS_MAX, LINGER_S
-from colla.gateway.load_control import LoadController, widen_address
+from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.gateway.server import PUBLIC_ACCEPTS_MAX
 from colla.gateway.visitors import normalize_address
 from colla.tasks import spawn
@@ -59,10 +69,16 @@ class HttpsFront:
     def __init__(self, admission: LoadController, sockets: CaddySockets) -> None:
         self._admission = admission
         self._sockets = sockets
-        self._pool = FairPool(fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR))
         limit = admission.settings.client_connections or CONNECTIONS_MAX
+        # An owner who lowers the limit of one client does not mean to admit fewer clients.
+        total = NETWORK_CLIENTS * max(limit, PublicGatewaySettings().client_connections)
+        self._pool = FairPool(fit_to_file_limit(min(total, CONNECTIONS_MAX), FILES_DIVISOR))
         self._client_max = min(limit, self._pool.capacity // 2)
         self._http2_max = math.ceil(limit / HTTP2_DIVISOR)
+        self._http2_total_max = total // HTTP2_DIVISOR
+        self._http2_total = 0
+        self._counts = ClientCounter()
+        self._http2_counts = ClientCounter()
         self._by_client: dict[str, dict[_VisitorSide, str]] = {}
         """The connections of each client, each with its socket of Caddy."""
         self._servers: list[asyncio.Server] = []
@@ -100,8 +116,7 @@ class HttpsFront:
         """Count a new connection. Return its socket of Caddy and its delay in seconds, or None to refuse."""
         client = connection.pooled.client
         now = asyncio.get_running_loop().time()
-        connections = self._by_client.get(client, {})
-        if len(connections) >= self._client_max:
+        if not self._counts.has_room(client, self._client_max, self._pool.capacity):
             self._admission.report_limit("too_many_requests", client, now)
             return None
         usage = self._admission.find_client(connection.address)
@@ -109,15 +124,24 @@ class HttpsFront:
             self._admission.report_limit("rate_limited", client, now)
             return None
         sockets = self._sockets
-        has_room = list(connections.values()).count(sockets.http2) < self._http2_max
+        has_room = self._http2_total < self._http2_total_max and self._http2_counts.has_room(
+            client, self._http2_max, self._http2_total_max
+        )
         if not connection.is_tls:
             path = sockets.plain
         elif has_room and not self._admission.cancels_too_often(usage, now):
             path = sockets.http2
         else:
             path = sockets.http1
-        self._by_client.setdefault(client, connections)[connection] = path
+        self._by_client.setdefault(client, {})[connection] = path
+        self._count(client, path, 1)
         return path, delay_s
+
+    def _count(self, client: str, path: str, change: int) -> None:
+        self._counts.add(client, change)
+        if path == self._sockets.http2:
+            self._http2_counts.add(client, change)
+            self._http2_total += change
 
     def get_buffer(self, path: str) -> memoryview:
         """Return the buffer for reads from a socket of Caddy. All connections share it."""
@@ -138,7 +162,7 @@ class HttpsFront:
     def release(self, connection: _VisitorSide) -> None:
         """Stop counting a connection that `admit` has accepted."""
         connections = self._by_client[connection.pooled.client]
-        del connections[connection]
+        self._count(connection.pooled.client, connections.pop(connection), -1)
         if not connections:
             del self._by_client[connection.pooled.client]
 
@@ -166,7 +190,7 @@ class _VisitorSide(asyncio.Protocol):
         if peer is None or (admitted := self._front.admit(self)) is None:
             transport.abort()
             return
-        self.pooled.assign((PUBLIC, self.pooled.client))
+        self.pooled.assign((PUBLIC, *self.pooled.client_share))
         # Caddy uses only the source, so the destination is a placeholder.
         family, nowhere = ("TCP6", "::") if ":" in self.address else ("TCP4", "0.0.0.0")
         self._unsent = f"PROXY {family} {self.address} {nowhere} {peer[1]} 1\r\n".encode()

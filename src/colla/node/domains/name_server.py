@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import json
 import socket
 import sys
@@ -36,7 +35,14 @@ import dns.rdataclass
 import dns.rrset
 from dns.rdatatype import RdataType
 
-from colla.fair_pool import FairPool, identify_client
+from colla.fair_pool import (
+    NETWORK_CLIENTS,
+    FairPool,
+    find_network,
+    identify_client,
+    make_client_share,
+    widen_address,
+)
 from colla.gateway.dns_query import HEADER_BYTES, find_question_end
 
 UDP_BYTES_MAX = 1232
@@ -89,7 +95,13 @@ class ZoneResponder:
         if len(wire) > UDP_BYTES_MAX or not (end := find_question_end(wire)):
             return b""
         # TCP is counted separately, so that forged datagrams cannot use up a resolver's queries there.
-        if excess := self._count_excess(_widen_to_network(udp_source) if udp_source else f"tcp {tcp_client}"):
+        if udp_source:
+            excess = self._count_excess(find_network(widen_address(udp_source)), RESPONSES_PER_S)
+        else:
+            excess = self._count_excess(f"tcp {tcp_client}", RESPONSES_PER_S) or self._count_excess(
+                f"tcp {find_network(tcp_client)}", NETWORK_CLIENTS * RESPONSES_PER_S
+            )
+        if excess:
             # Every second query is told to use TCP, so that a real resolver is still served.
             flags = int.from_bytes(wire[2:4]) & dns.flags.RD | dns.flags.QR | dns.flags.TC
             truncated = wire[:2] + flags.to_bytes(2) + wire[4:6] + bytes(6) + wire[HEADER_BYTES:end]
@@ -104,12 +116,12 @@ class ZoneResponder:
         bytes_max = min(UDP_BYTES_MAX, max(512, query.payload)) if udp_source else 0xFFFF
         return response.to_wire(max_size=bytes_max, prefer_truncation=True)
 
-    def _count_excess(self, network: str) -> int:
+    def _count_excess(self, network: str, limit: int) -> int:
         if (now_s := time.monotonic()) - self._second_s >= 1:
             self._second_s = now_s
             self._responses = Counter()
         self._responses[network] += 1
-        return max(0, self._responses[network] - RESPONSES_PER_S)
+        return max(0, self._responses[network] - limit)
 
     def _answer(self, query: dns.message.Message, response: dns.message.Message) -> dns.rcode.Rcode:
         if query.opcode() != dns.opcode.QUERY:
@@ -136,10 +148,6 @@ class ZoneResponder:
         return dns.rcode.NOERROR
 
 
-def _widen_to_network(source: str) -> str:
-    return str(ipaddress.ip_network((source.partition("%")[0], 56 if ":" in source else 24), False))
-
-
 async def serve(sockets: Sequence[socket.socket]) -> None:
     """Answer on the sockets, and load zones from standard input until that ends."""
     loop = asyncio.get_running_loop()
@@ -154,7 +162,7 @@ async def serve(sockets: Sequence[socket.socket]) -> None:
 
     async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         client = identify_client(writer.transport)
-        slot = pool.acquire((client,), writer.transport.abort)
+        slot = pool.acquire(make_client_share(client), writer.transport.abort)
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):  # The client has gone.
             try:
                 async with asyncio.timeout(TCP_LIFETIME_S):

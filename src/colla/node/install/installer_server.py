@@ -25,7 +25,7 @@ from colla.api.invites import InstallCommandInfo, InstallerInfo, InstallersRespo
 from colla.core.members.administrators import is_recovery_token
 from colla.core.members.join_tokens import decode_join_token, join_token_state
 from colla.core.node import Core
-from colla.fair_pool import FairPool, identify_client
+from colla.fair_pool import FairPool, find_client_share
 from colla.host.bundle import (
     MAKE_HINT,
     SAFE_ADDRESS,
@@ -331,7 +331,7 @@ class InstallerServer:
     # -- downloads ------------------------------------------------------------------------------------------
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        slot = self._pending.acquire((identify_client(writer.transport),), writer.close)
+        slot = self._pending.acquire(find_client_share(writer.transport), writer.close)
         assert slot is not None, "every pending connection counts as idle"
         try:
             try:
@@ -366,7 +366,7 @@ class InstallerServer:
     async def _send_bundle(self, bundle: InstallerInfo, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        slot = self._downloads.acquire((identify_client(writer.transport),), task.cancel)
+        slot = self._downloads.acquire(find_client_share(writer.transport), task.cancel)
         if slot is None:
             return
         try:

@@ -27,7 +27,7 @@ from math import inf
 import iroh
 import msgspec
 
-from colla.fair_pool import MEMBERS, FairPool, SharePath
+from colla.fair_pool import MEMBERS, FairPool, SharePath, make_client_share, widen_address
 from colla.model.ids import NodeId, short_id
 from colla.model.keys import SecretKey
 from colla.node.links import (
@@ -424,8 +424,13 @@ class PeerLinkState:
 
 
 def ip_of(origin: str) -> str:
-    """Return the IP part of `origin` (`ip:port`, or "relay", which is returned as is), for per-IP limits."""
+    """Return the IP part of `origin` (`ip:port`, or "relay", which is returned as is)."""
     return origin if origin == RELAYED else origin.rpartition(":")[0]
+
+
+def _find_client(ip: str) -> str:
+    """Return the client that has the result of `ip_of`, for the limits per address."""
+    return widen_address(ip.strip("[]"))
 
 
 HelloHandler = Callable[[iroh.Connection, iroh.BiStream, LinkHello, str], Awaitable[bool]]
@@ -459,7 +464,7 @@ class LinkListener:
         while (incoming := await endpoint.accept_next()) is not None:
             remote = await incoming.remote_addr()
             origin = remote.addr if isinstance(remote, iroh.IncomingAddr.IP) else RELAYED
-            share: SharePath = (ip_of(origin),)
+            share = make_client_share(_find_client(ip_of(origin)))
             if isinstance(remote, iroh.IncomingAddr.RELAY):
                 # Only the relay vouches for this key so far.
                 peer = NodeId(remote.endpoint_id.to_bytes())
@@ -1140,7 +1145,7 @@ class IrohLinks:
 
     def _name_quota(self, peer: NodeId, ip: str) -> str:
         """Return whose rate limits a peer uses until it is accepted. A node of the group has its own."""
-        return peer.hex() if self.is_member(peer) else ip
+        return peer.hex() if self.is_member(peer) else _find_client(ip)
 
     # -- link lifecycle ---------------------------------------------------------------------------------
 

@@ -230,7 +230,7 @@ class RelayServer:
         )
         await socket.prepare(request)
         if connection := PooledConnection.find(request.transport):
-            connection.assign((UNIDENTIFIED, connection.client))
+            connection.assign((UNIDENTIFIED, *connection.client_share))
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 node_id = await self._authenticate(socket)

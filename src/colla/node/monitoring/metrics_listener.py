@@ -11,7 +11,7 @@ import hmac
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from colla.fair_pool import FairPool, identify_client
+from colla.fair_pool import FairPool, find_client_share
 from colla.gateway.interface import listen
 from colla.http.head import (
     HEAD_END,
@@ -67,7 +67,7 @@ class MetricsListener:
         await self._tasks.cancel_and_wait()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if (slot := self._pool.acquire((identify_client(writer.transport),), writer.transport.abort)) is None:
+        if (slot := self._pool.acquire(find_client_share(writer.transport), writer.transport.abort)) is None:
             writer.transport.abort()
             return
 

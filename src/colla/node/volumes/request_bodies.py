@@ -33,10 +33,10 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 
 from colla.capture.protocol import BLOCK_BYTES, FILE, PAGE_BYTES
+from colla.fair_pool import widen_address
 from colla.gateway.http1 import SAFE_METHODS, ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
 from colla.gateway.interface import ByteStream
-from colla.gateway.load_control import widen_address
 from colla.gateway.output_gate import ReplicationWaiter
 from colla.gateway.visitors import ADDRESS_CHARACTERS_MAX
 from colla.http.head import HEAD_END
