@@ -473,6 +473,25 @@ async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners
 
 
 @pytest.mark.timeout(600)
+async def test_the_owner_restores_from_a_friends_node_after_an_administrators_purge(
+    cluster: BackupCluster,
+) -> None:
+    attic, desk, key = await back_up_at_bens(cluster)
+    (plain_copy,) = {path.parent for path in desk.home.rglob("service.json") if "backups" in path.parts}
+    await attic.run_colla("rm", "wiki", "--purge", "--yes")
+    await eventually(lambda: not plain_copy.exists(), "the owner's node has deleted its plain copy")
+    assert find_files_with(desk.home, key)
+    await desk.stop()
+    await desk.up()
+    await eventually(lambda: sees_nodes(desk, 2))
+    assert "wiki" in (await desk.run_colla("backup", "ls", "--from", "member:ben")).output
+    await desk.run_colla("backup", "restore", "wiki")
+    assert await eventually(lambda: cluster.request(desk, None)) == cluster.acknowledged
+    assert SECRET in (await desk.run_colla("secret", "ls", "wiki", "--show")).output
+    assert key in (await desk.run_colla("backup", "enable", "wiki", "--to", "member:ben", merge=True)).output
+
+
+@pytest.mark.timeout(600)
 async def test_the_warning_about_one_site_lasts_until_a_backup_leaves_it(cluster: BackupCluster) -> None:
     attic, desk, _ = await back_up_at_bens(cluster)
     assert "backup_at_same_site" in await list_codes(desk)

@@ -26,6 +26,7 @@ class BackupRepository(msgspec.Struct, frozen=True):
         address: `member:NAME` or `node:NAME` for the caller's repository on another member's node, an
             absolute path, `sftp:USER@HOST:/PATH` or `s3:https://HOST/BUCKET`.
         backup_key: Its password. When backups are enabled, empty means the previous key or a new one.
+            Otherwise it means the keys that the node has had for this repository.
         credentials: For S3, the values of `AWS_ACCESS_KEY_ID` and the other `AWS_` variables, by name.
     """
 

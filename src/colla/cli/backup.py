@@ -71,19 +71,27 @@ def _describe_repository(address: str, key: str) -> BackupRepository:
     return BackupRepository(address, key, {name: os.environ[name] for name in names if name in os.environ})
 
 
-def _select_source(context: CommandContext, name: str, address: str, key_file: str) -> BackupListRequest:
+async def _select_source(
+    context: CommandContext, name: str, address: str, key_file: str
+) -> BackupListRequest:
     if not address:
         if key_file or not name:
             raise CollaError("bad_usage", "No repository is specified.", "Pass `--from REPOSITORY`.")
         return BackupListRequest(name)
     if key_file:
-        key = _read_key(key_file)
-    elif context.out.can_ask:
-        import getpass
-
-        key = getpass.getpass("Backup key: ", stream=sys.stderr).strip()
+        return BackupListRequest(name, _describe_repository(address, _read_key(key_file)))
+    source = BackupListRequest(name, _describe_repository(address, ""))
+    try:
+        async with context.open_client() as client:
+            await client.list_backups(source)  # The node may still have the key.
+    except CollaError as error:
+        if error.code != "wrong_key" or not context.out.can_ask:
+            raise
     else:
-        raise CollaError("bad_usage", "The backup key is missing.", "Pass it with `--key-file FILE`.")
+        return source
+    import getpass
+
+    key = getpass.getpass("Backup key: ", stream=sys.stderr).strip()
     return BackupListRequest(name, _describe_repository(address, key))
 
 
@@ -195,7 +203,7 @@ async def list_backups(
         colla backup ls --from /mnt/disk/wiki
     """
     if name or address or key_file:
-        source = _select_source(context, name, address, key_file)
+        source = await _select_source(context, name, address, key_file)
         async with context.open_client() as client:
             for schedule in () if address else await client.list_backup_schedules():
                 if schedule.service == name:
@@ -258,14 +266,17 @@ async def restore_backup(
     """Create a service from a backup, in any group. No existing service is changed.
 
     With --from, you need only the repository's address, its credentials and the backup key. SERVICE is
-    needed if the repository holds several services.
+    needed if the repository holds several services. Your nodes keep every backup key that they have had, also
+    after the service was purged.
 
     Examples:
         colla backup restore --from member:ben
         colla backup restore --from s3:https://s3.example.org/photos
         colla backup restore wiki --id 4f9a1c07 --name wiki-old
     """
-    request = BackupRestoreRequest(_select_source(context, name, address, key_file), backup_id, new_name)
+    request = BackupRestoreRequest(
+        await _select_source(context, name, address, key_file), backup_id, new_name
+    )
     async with context.open_client() as client:
         with context.out.show_progress("Restoring the backup"):
             restored = await client.restore_backup(request)

@@ -191,15 +191,27 @@ async def _find_backups(
     """Return the repository and the selected backups, newest first, each with the ID of its snapshot."""
     backups = call.node.backups
     if query.repository is not None:
-        await (repository := backups.open_repository(await _make_target(call, query.repository))).open()
+        repository = await backups.unlock_repository(await _make_target(call, query.repository))
         found = await repository.list_snapshots()
         return repository, {
             snapshot.backup: snapshot.id
             for snapshot in found
             if query.service in ("", snapshot.backup.service)
         }
+    current = call.core.catalog.by_name(query.service)
+    purged = backups.find_purged_plan(query.service)
+    # Whoever has purged a service can create another with its name, which must not hide the backups.
+    if purged is not None and not (current and backups.has_plan(current.id)):
+        purged_id, plan = purged
+        repository = await backups.unlock_repository(plan.target)
+        found = await repository.list_snapshots()
+        return repository, {
+            snapshot.backup: snapshot.id
+            for snapshot in found
+            if snapshot.backup.service_id == purged_id.hex()
+        }
     service = call.require_service(query.service)
-    await (repository := backups.open_repository((await backups.load_plan(service)).target)).open()
+    repository = await backups.unlock_repository((await backups.load_plan(service)).target)
     return repository, {
         backups.add_verification(service.id, snapshot.backup): snapshot.id
         for snapshot in await repository.list_snapshots()

@@ -6,6 +6,9 @@ member's nodes can read it. The status of each node is an encrypted note on a na
 Every member can overwrite or remove any name. Therefore only names that the member wrote count, each node
 keeps the newest plan that it has seen in a file, and a node publishes its plan again if the group has lost
 it. Disabling backups is a newer plan, never a removal.
+
+Invariant: no backup key is ever deleted. A plan outlasts its service, and the key of a plan that is replaced,
+as a stolen node of the member can do, is kept beside it.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from colla.model.encryption import ContentCipher, DecryptionError
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import NodeId, ObjectId, ServiceId
-from colla.node.backups.schedule import PLAN_VERSION, BackupPlan, BackupRunStatus
+from colla.node.backups.schedule import PLAN_VERSION, BackupPlan, BackupRunStatus, BackupTarget
 from colla.node.objects.service import ObjectService, PutOptions
 from colla.node.runner import CoreClient
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
@@ -36,6 +39,9 @@ log = logging.getLogger(__name__)
 
 BACKUP_NAMES: Final = ".backups/"
 PLAN_FILE: Final = "plan.json"
+FORMER_KEYS_FILE: Final = "former-keys.json"
+FORMER_KEYS_MAX: Final = 256
+"""A node that has this many for one service accepts no plan with a further key."""
 PLAN_BYTES_MAX: Final = 64 << 10
 PROBLEM_BYTES_MAX: Final = NOTE_BYTES_MAX - 100
 
@@ -88,8 +94,36 @@ class BackupPlanStore:
         with translate_disk_errors(path):
             for directory in (self._directory, path.parent):
                 directory.mkdir(mode=0o700, exist_ok=True)
+        if service in self.plans:
+            await self._keep_key(service, self.plans[service].target, plan.target)
         await asyncio.to_thread(replace_file, path, msgspec.json.encode(plan))
         self.plans[service] = plan
+
+    async def _keep_key(self, service: ServiceId, old: BackupTarget, new: BackupTarget) -> None:
+        """Store the address and the key of `old`, without its credentials, unless `new` has the same."""
+        old = replace(old, credentials={})
+        if old == replace(new, credentials={}) or old in (former := self._read_former_keys(service)):
+            return
+        path = self._directory / service.hex() / FORMER_KEYS_FILE
+        if len(former) >= FORMER_KEYS_MAX:
+            text = f"The backup key or the repository of this service has changed {FORMER_KEYS_MAX} times."
+            raise CollaError("bad_backup", text, f"Move {path} to a safe place.")
+        await asyncio.to_thread(replace_file, path, msgspec.json.encode([old, *former]))
+
+    def _read_former_keys(self, service: ServiceId) -> list[BackupTarget]:
+        path = self._directory / service.hex() / FORMER_KEYS_FILE
+        try:
+            with translate_disk_errors(path):
+                text = path.read_bytes() if path.exists() else b"[]"
+            return msgspec.json.decode(text, type=list[BackupTarget])
+        except DECODE_ERRORS:
+            raise CollaError("bad_backup", f"{path} is damaged.", "Move it to a safe place.") from None
+
+    def list_keys(self, repository: str) -> list[str]:
+        """Return every backup key that this node has had for a repository, those of current plans first."""
+        targets = [plan.target for plan in sorted(self.plans.values(), key=_order_plan, reverse=True)]
+        targets += [target for service in self.plans for target in self._read_former_keys(service)]
+        return list(dict.fromkeys(target.backup_key for target in targets if target.repository == repository))
 
     async def synchronize(self, service: ServiceId) -> None:
         """Adopt the group's plan if it is newer, and publish this node's if another node would lack it."""
@@ -124,11 +158,11 @@ class BackupPlanStore:
             self._published[service] = binding.object, _decode_plan(text)
         return self._published[service][1]
 
-    async def remove(self, service: ServiceId) -> None:
-        """Remove the names that belong to a service that no longer exists, and forget its plan."""
+    async def unpublish(self, service: ServiceId) -> None:
+        """Remove the names that belong to a service that no longer exists. This node keeps its plan."""
         for entry in list(self._core().names.entries(self._make_name(service, ""))):
             await self._files.remove(entry.path, replace=True)
-        for known in (self.plans, self._published, self._own_runs):
+        for known in (self._published, self._own_runs):
             known.pop(service, None)
 
     def list_runs(self, service: ServiceId) -> dict[NodeId, BackupRunStatus]:

@@ -63,6 +63,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
             backup key of a repository that is being created, and is not published.
         node: The node on which it was set, which makes the first backup.
         status_key: The random key that encrypts the statuses of runs. It changes with the repository.
+        service_name: The name that the service had then, by which the plan is found after a purge.
     """
 
     target: BackupTarget
@@ -71,6 +72,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
     node: NodeId
     status_key: Annotated[bytes, msgspec.Meta(min_length=CONTENT_KEY_BYTES, max_length=CONTENT_KEY_BYTES)]
     format_version: int = PLAN_VERSION
+    service_name: str = ""
 
 
 class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):

@@ -126,6 +126,25 @@ class BackupService:
         """Return the repository that `target` describes, without contacting it."""
         return ResticRepository(check_target(target), self._directory / "cache", self._find_hosted(target))
 
+    async def unlock_repository(self, target: BackupTarget) -> ResticRepository:
+        """Open an existing repository. Without a key in `target`, try those that this node has had for it.
+
+        Raises:
+            CollaError: `wrong_key` if no key opens it, or another error of `ResticRepository`.
+        """
+        failure = CollaError("wrong_key", "The backup key is missing.", "Pass it with `--key-file FILE`.")
+        for key in [target.backup_key] if target.backup_key else self._store.list_keys(target.repository):
+            repository = self.open_repository(replace(target, backup_key=key))
+            try:
+                await repository.open()
+            except CollaError as error:
+                if error.code != "wrong_key":
+                    raise
+                failure = error
+            else:
+                return repository
+        raise failure
+
     def _find_hosted(self, target: BackupTarget) -> HostedRepository | None:
         found = HOSTED_ADDRESS.fullmatch(target.repository)
         return HostedRepository(NodeId(bytes.fromhex(found[1])), self._core, self._rpc) if found else None
@@ -135,7 +154,9 @@ class BackupService:
 
     async def find_host(self, member: MemberId, *, create: bool) -> NodeId:
         """Return the node of `member` that is in use for backups, even if offline, or see `choose_host`."""
-        plans = sorted(self._store.plans.values(), key=lambda plan: -plan.changed_ms)
+        is_removed = self._core().catalog.is_removed
+        plans = [plan for service, plan in self._store.plans.items() if not is_removed(service)]
+        plans.sort(key=lambda plan: -plan.changed_ms)
         for hosted in (self._find_hosted(plan.target) for plan in plans if plan.interval_s):
             if hosted and self._core().membership.owner_of(hosted.node) == member:
                 return hosted.node
@@ -161,6 +182,15 @@ class BackupService:
             return plan
         text = self._sharing_errors.get(service.id) or f"You have not enabled backups of {service.name}."
         raise CollaError("no_backup", text, f"Run `colla backup enable {service.name} --to REPOSITORY`.")
+
+    def find_purged_plan(self, name: str) -> tuple[ServiceId, BackupPlan] | None:
+        """Return the ID and the plan of the purged service with this name whose plan was set last."""
+        found = [
+            (service, plan)
+            for service, plan in self._store.plans.items()
+            if plan.service_name == name and plan.changed_ms and self._core().catalog.is_removed(service)
+        ]
+        return max(found, key=lambda pair: pair[1].changed_ms, default=None)
 
     async def enable(self, service: Service, target: BackupTarget, interval_s: float) -> BackupPlan:
         """Open or create the repository, and schedule backups to it.
@@ -228,7 +258,10 @@ class BackupService:
         before = self._store.plans.get(service)
         status_key = os.urandom(CONTENT_KEY_BYTES)
         changed_ms = max(int(time.time() * 1000), before.changed_ms + 1 if before else 0)
-        return BackupPlan(target, interval_s, changed_ms, self._core().identity.node, status_key)
+        known = self._core().catalog.service(service)
+        name = known.name if known else ""
+        me = self._core().identity.node
+        return BackupPlan(target, interval_s, changed_ms, me, status_key, service_name=name)
 
     async def _set_plan(self, service: ServiceId, plan: BackupPlan) -> None:
         await self._store.save(service, plan)
@@ -300,8 +333,8 @@ class BackupService:
         core = self._core()
         if core.catalog.is_removed(service_id):
             await self._stop_outdated_run(service_id)
-            await self._store.remove(service_id)
-            await asyncio.to_thread(remove_directory, self._directory / service_id.hex())
+            await self._store.unpublish(service_id)
+            await self._free_files(service_id)
             return
         self._ticks[service_id] += 1
         if service_id not in self._sharing_errors or not self._ticks[service_id] % SHARING_RETRY_TICKS:
@@ -544,7 +577,8 @@ class BackupService:
         newest = {snapshot.backup.service_id: snapshot.backup for snapshot in reversed(health.snapshots)}
         for service, plan in self._store.plans.items():
             backup = newest.get(service.hex()) if plan.target.repository == repository else None
-            if backup and backup.is_damaged and service not in self._running:
+            is_idle = service not in self._running and not self._core().catalog.is_removed(service)
+            if backup and backup.is_damaged and is_idle:
                 status = schedule.make_next_status(self._store.list_runs(service), self._core().identity.node)
                 problem = "The repository has lost data of its newest backup. Make another one now."
                 self._store.set_own_run(service, plan, replace(status, failed_s=0.0, problem=problem))
