@@ -61,6 +61,7 @@ from colla.core.services.connectivity import count_missing_links
 from colla.core.services.deadlines import stop_deadline_s
 from colla.core.services.replicas import ProgramPhase
 from colla.core.volumes import placement, quorum
+from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot
 from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
@@ -123,7 +124,6 @@ FETCHES_MAX = 3
 ANNOUNCED_PRIMARIES_MAX = 16
 """The most volumes that a node lists in its announcement, whose size is limited."""
 LAUNCHED = (ProgramPhase.RUNNING, ProgramPhase.STOPPING)
-VolumeProtocolMessage = Prepare | Promise | LeaseRenew | LeaseAck | Nack | StepDown
 
 
 class VolumeCheckDue(Timer, frozen=True):
@@ -367,7 +367,7 @@ class VolumeController:
         is_outranked = (
             service is not None
             and not state.configuration.consistent
-            and any(ballot > state.ballot for ballot in list_announced_primaries(self._context, service))
+            and any(ballot > state.ballot for ballot in list_announced_primaries(self._context, service, now))
         )
         state.outranked_since_s = min(state.outranked_since_s, now.boot_s) if is_outranked else inf
         if now.boot_s - state.outranked_since_s >= self._config.abandon_after_s:
@@ -1192,13 +1192,14 @@ class VolumeSubsystem:
         """Route a peer's message about a volume's primary election or lease to the code for that volume.
 
         The message is silently dropped if either node may not take part in the volume, or if its ballot
-        (fencing token) is not the sender's or is from before a forced failover.
+        (fencing token) is not the sender's, is from before a forced failover, or is excessive.
         """
         service = self.hosted_service(message.service)
         if (
             service is None
             or not quorum.is_eligible_voter(self._context, service.id, peer)
             or not _is_authentic(peer, message, service)
+            or has_excessive_ballot(message, now)
         ):
             return
         binds = isinstance(message, LeaseRenew) or (
@@ -1220,7 +1221,7 @@ class VolumeSubsystem:
         """Pass on the history of an allowed primary, unless a forced failover has replaced that primary."""
         controller = self.controllers.get(reply.service)
         service = self._context.catalog.service(reply.service)
-        if controller is None or service is None or not reply.lineage:
+        if controller is None or service is None or not reply.lineage or has_excessive_ballot(reply, now):
             return
         ballot = reply.lineage[-1].ballot
         is_authentic = ballot.node == peer and ballot.epoch == service.origin.epoch

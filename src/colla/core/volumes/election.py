@@ -296,7 +296,7 @@ class PrimaryElection:
                 return f"waiting for the primary lease, which {context.node_name(node)} holds{progress}"
         # Without a quorum rule, a missing link alone would create a second primary.
         if self.ballot is None and configuration is not None and not configuration.consistent:
-            for ballot in list_announced_primaries(context, service):
+            for ballot in list_announced_primaries(context, service, now):
                 if ballot.node not in statuses:
                     return f"waiting for a link to {context.node_name(ballot.node)}, which is the primary"
         # An empty new volume would replace the data if this node had only lost its disk.

@@ -292,12 +292,13 @@ class Nack(PeerMessage, frozen=True, tag="vol-"):
 
     `ballot` is the rejected token. If `superseded` is true, another primary's data take precedence, so the
     receiver must stop its program. Otherwise the higher token may never have won, and the receiver can run
-    for election again.
+    for election again. `promised` is the higher token, so that a receiver that cannot outbid it ignores this.
     """
 
     service: ServiceId
     ballot: VolumeBallot
     superseded: bool
+    promised: VolumeBallot = NO_VOLUME_BALLOT
 
 
 class StepDown(PeerMessage, frozen=True, tag="vol."):

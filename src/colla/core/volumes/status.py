@@ -19,6 +19,7 @@ from colla.core.contract.effects import Respond
 from colla.core.contract.events import InternalEvent, VolumeStatusReceived
 from colla.core.contract.time import NEVER, Instant
 from colla.core.volumes import mode_switch, placement, quorum
+from colla.core.volumes.ballots import has_excessive_ballot, is_excessive
 from colla.core.volumes.messages import (
     ReplicationLag,
     VolumeConfiguration,
@@ -57,7 +58,7 @@ def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
     return [node for node in context.presence.present() if quorum.is_eligible_voter(context, service, node)]
 
 
-def list_announced_primaries(context: Context, service: Service) -> list[VolumeBallot]:
+def list_announced_primaries(context: Context, service: Service, now: Instant) -> list[VolumeBallot]:
     """Return the ballots under which other online nodes announce that they serve this `available` volume.
 
     Announcements are gossiped, so they also arrive from a primary that no neighbor of this node reaches.
@@ -70,6 +71,7 @@ def list_announced_primaries(context: Context, service: Service) -> list[VolumeB
         if served == service.id
         and ballot.epoch == service.origin.epoch
         and ballot.node == entry.node != context.me
+        and not is_excessive(ballot, now)
     ]
 
 
@@ -420,6 +422,8 @@ class VolumeStatusCollector:
     def on_response(self, peer: NodeId, answer: VolumeStatusReply, now: Instant) -> list[InternalEvent]:
         status_round = self._rounds.get(answer.nonce)
         if status_round is None or status_round.service != answer.service or peer not in status_round.queried:
+            return []
+        if has_excessive_ballot(answer, now):
             return []
         status_round.answers[peer] = answer
         silent = [node for node in status_round.queried if node not in status_round.answers]

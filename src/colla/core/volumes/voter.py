@@ -414,7 +414,7 @@ class VolumeVoter:
         superseded = ballot == self._rejected_ballot or (
             configuration is not None and configuration.ballot > ballot
         )
-        self._context.outbox.send(ballot.node, Nack(self.service, ballot, superseded))
+        self._context.outbox.send(ballot.node, Nack(self.service, ballot, superseded, self.state.promised))
         return True
 
     def on_lease_renew(self, renewal: LeaseRenew, now: Instant) -> None:
