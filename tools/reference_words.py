@@ -394,6 +394,8 @@ NODE_EVENTS = {
     "snapshot_pruned": "This node deleted its copy of a snapshot early, because it needed the disk space.",
     "release_failed": "The release of a new version failed or was canceled. It says why.",
     "release_not_recorded": "This node could not record the state of a release. It keeps trying.",
+    "service_removed": "A service was purged. It names the member and the node that signed the purge.",
+    "service_transferred": "A service has a new owner. It names who signed the transfer or its confirmation.",
     "snapshot_failed": "A snapshot of a volume could not be created. It is retried in the next hour.",
     "key_write_delayed": (
         "Keys or object names that a program stores could not be written. The write is retried."
@@ -403,6 +405,7 @@ NODE_EVENTS = {
     "node_online": "A node is online.",
     "node_suspected": "A node is not responding, and other nodes are being asked about it.",
     "peer_misbehaved": "A node sent invalid data, which was dropped.",
+    "primary_changed": "This node became a volume's primary, or accepted a new one, which it names.",
     "quota_exceeded": "A node wrote more than its quota allows. The excess is discarded.",
     "reactivated": (
         "A node claimed a term that no correct node could have reached, so this node reactivated the service."

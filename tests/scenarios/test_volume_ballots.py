@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 from sim_groups import inject_message
 from volume_scenarios import SimulatedWiki
 
 from colla.core.contract.codec import PeerMessage
-from colla.core.contract.effects import Effect, SendToPeer
-from colla.core.contract.events import CoreEvent
 from colla.core.members.requests import RemoveMember
 from colla.core.volumes.messages import BallotRange, LeaseRenew, Prepare, Promise, VoterStatus
-from colla.model.ids import ServiceId
+from colla.model.ids import NodeId, ServiceId
 from colla.model.location import TERM_HONEST_MAX
 from colla.model.volume import COUNT_MAX, Consistency, VolumeBallot
-from sim.host import HostObserver, SimHost
+from sim.host import SimHost
 
 Forgery = Callable[[ServiceId, VolumeBallot], PeerMessage]
 
@@ -36,7 +35,7 @@ class BallotAttack:
         self.wiki = SimulatedWiki(consistency)
         self.group = self.wiki.group
         self.honest = list(self.group.hosts)
-        (self.attacker,) = self.group.grow(1)
+        (self.attacker,) = self.group.grow(4)
         self.group.run(3.0)
         self.epoch = self.honest[0].core.catalog.service(self.wiki.service).origin.epoch
 
@@ -90,18 +89,17 @@ def test_a_candidate_does_not_adopt_the_highest_term_from_a_response() -> None:
     attack = BallotAttack()
     status = VoterStatus(VolumeBallot(attack.epoch, COUNT_MAX, attack.attacker.node))
 
-    class Liar(HostObserver):
-        def after_step(self, host: SimHost, event: CoreEvent, effects: list[Effect]) -> None:
-            for effect in effects:
-                if isinstance(effect, SendToPeer) and isinstance(prepare := effect.message, Prepare):
-                    promise = Promise(prepare.service, prepare.attempt, False, status)
-                    inject_message(host, attack.attacker.node, promise)
+    outbox = attack.attacker.core.context.outbox
+    send = outbox.send
 
-    attack.group.observers.append(Liar())
-    attack.group.crash(primary := attack.wiki.primary, attack.attacker)
+    def lie(peer: NodeId, message: PeerMessage, **options: bool) -> None:
+        send(peer, replace(message, status=status) if isinstance(message, Promise) else message, **options)
+
+    outbox.send = lie
+    attack.group.crash(primary := attack.wiki.primary)
     attack.wiki.expect_write_within(60.0)
     attack.group.restart(primary)
-    assert max(map(attack.get_promised_term, attack.group.get_up_hosts())) < 100
+    assert max(map(attack.get_promised_term, attack.honest)) < 100
 
 
 def test_many_smaller_jumps_end_at_a_term_that_can_be_outbid() -> None:

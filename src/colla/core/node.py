@@ -102,6 +102,7 @@ from colla.core.services.executor import Executor
 from colla.core.services.job_runs import JobRunRegistry, register_job_runs
 from colla.core.services.key_deployments import KeyDeployments
 from colla.core.services.messages import REQUIRED_SENDER_AGENT
+from colla.core.services.ownership_watch import OwnershipWatch
 from colla.core.services.release_phase import ReleasePhaseCoordinator
 from colla.core.services.requests import ServiceRequests
 from colla.core.services.secrets import KeyDistributor, SecretKeyring
@@ -362,9 +363,10 @@ class Core:
         """Build the subsystems that send alerts, and return them in dispatch order."""
         self.subscriptions = SubscriptionRegistry(self.context, self.writes)
         self.problems = ProblemRegistry(self.context, self.writes)
-        conditions = ConditionEvaluator(self.context, self.user, self.problems, self.domains)
+        ownership = OwnershipWatch(self.context, self.catalog)
+        conditions = ConditionEvaluator(self.context, self.user, self.problems, self.domains, ownership)
         self.alerts = AlertNotifier(self.context, self.subscriptions, conditions, self.writes)
-        return self.subscriptions, self.problems, conditions, self.alerts
+        return ownership, self.subscriptions, self.problems, conditions, self.alerts
 
     def _build_service_subsystems(self, holdings: LocalObjects, shares: DiskShares) -> tuple[object, ...]:
         """Build the subsystems that manage services, and return them in dispatch order."""

@@ -25,6 +25,7 @@ from colla.core.contract.views import PresenceChange
 from colla.core.domains.registry import DomainRegistry, IssuedCertificate
 from colla.core.services.discovery import UserAgent
 from colla.core.services.outages import has_majority
+from colla.core.services.ownership_watch import OwnershipWatch
 from colla.model.availability import CLOCK_SKEW_MS
 from colla.model.domains import GroupDomain, covers_host
 from colla.model.ids import MemberId, NodeId, ServiceId
@@ -114,7 +115,9 @@ class ConditionEvaluator:
         user: UserAgent,
         problems: ProblemRegistry,
         domains: DomainRegistry,
+        ownership: OwnershipWatch,
     ) -> None:
+        self._ownership = ownership
         self._domains = domains
         self._context = context
         self._config = context.config.alerts
@@ -167,6 +170,7 @@ class ConditionEvaluator:
         conditions += (self._evaluate_renewal(domain, now) for domain in self._domains.list_all())
         conditions = [self._discount_if_cut_off(condition, now) for condition in conditions]
         conditions += self._evaluate_disks()
+        conditions += self._evaluate_purges(now)
         conditions += filter(None, map(self._evaluate_problem, problems))
         return list({condition.key: condition for condition in conditions}.values())
 
@@ -381,6 +385,15 @@ class ConditionEvaluator:
         key = make_alert_key("renewal", b"", domain.name)
         hold_s = self._config.hold_s
         return AlertCondition(key, "renewal", ServiceId(b""), domain.name, members, is_failing, hold_s, text)
+
+    def _evaluate_purges(self, now: Instant) -> Iterator[AlertCondition]:
+        for service, loss in self._ownership.list_purges(now):
+            text = (
+                f"{loss.purged_by} purged it. To get it back, run `colla restore {loss.name}` within seven "
+                f"days, or `colla backup restore {loss.name}`."
+            )
+            key = make_alert_key("purged", service)
+            yield AlertCondition(key, "purged", service, loss.name, loss.owners, True, 0.0, text)
 
     def _evaluate_disks(self) -> Iterator[AlertCondition]:
         """Yield a condition for each node's disk. A full disk cannot hold the record that would report it."""

@@ -4,6 +4,9 @@ Applications publish under their own topic names (`ApplicationEventBody`). A `Gr
 one responsible node: the master of a service, the executor of a replica, the admitting node, or the node on
 which a member made the change. Node events that concern the whole group become such records too. The two
 kinds are separate record streams, so a noisy application cannot push the group's history out of retention.
+
+The node that causes one of the `WITNESSED_KINDS` may be hostile and publish nothing. Every node that observes
+such an event therefore publishes it, unless another has done so first.
 """
 
 from __future__ import annotations
@@ -57,14 +60,12 @@ from colla.core.services.key_deployments import SubmitDeployment
 from colla.core.services.requests import (
     CreateService,
     ModifyService,
-    RemoveService,
     ServiceWritten,
     SetActive,
     SetAllowedNodes,
     SetJob,
     SetPreferredNode,
     SetReplicas,
-    TransferService,
     UpdateService,
 )
 from colla.core.volumes.requests import ForceFailover
@@ -109,6 +110,10 @@ GROUP_EVENT_KINDS = {
 """Maps the kinds of node events that concern the whole group to the kinds of the resulting group events."""
 AUDITED_KINDS = ("secret_keys_shared", "exec")
 """Event kinds that belong to the audit log and are never rate-limited."""
+WITNESSED_KINDS = ("primary_changed", "service_transferred", "service_removed")
+"""The kinds of node events that several nodes observe, and that name the node that caused them."""
+WITNESSED_FRESH_MS = 60_000
+"""For this long, a published event covers the same observation by others even if a later one has followed."""
 WENT_OFFLINE = "node_went_offline"
 RETURNED = "node_returned"
 DEPARTURE_STAGGER_S = 2.0
@@ -299,6 +304,12 @@ class DepartureReportDue(Timer, frozen=True):
     """Timer to report that `node` went offline, unless another node has done so meanwhile."""
 
     node: NodeId
+
+
+class WitnessReportDue(Timer, frozen=True):
+    """Timer to publish an event that this node has observed, unless another node has done so meanwhile."""
+
+    event: GroupEvent
 
 
 class GroupEvents:
@@ -559,11 +570,50 @@ class GroupEvents:
         Notifications that repeat too often are dropped. Security-relevant ones never are, and are also added
         to this node's audit log.
         """
+        if node_event.kind in WITNESSED_KINDS:
+            self._witness(event_for_node_event(self._context, node_event.kind, node_event), now)
+            return
         kind = self._event_filter.event_kind(node_event, now)
         if kind:
             event = event_for_node_event(self._context, kind, node_event)
             if kind in AUDITED_KINDS:
                 self._audit_log.append(AuditRecord(now.wall_ms, self._context.me, event))
+            self._publish_group_event(event, now)
+
+    def _witness(self, event: GroupEvent, now: Instant) -> None:
+        """Publish an event at once if this node caused it, and otherwise wait for this node's turn."""
+        context = self._context
+        # The limit is per cause, so that no node can use up the events that would name another.
+        subject = event.service + event.node
+        if not (self._config.publish_group_events and self._event_filter.admit(event.kind, subject, now)):
+            return
+        if event.kind != "primary_changed":
+            self._audit_log.append(AuditRecord(now.wall_ms, context.me, event))
+        if event.node == context.me:
+            self._publish_group_event(event, now)
+        else:
+            rank = 1 + sum(peer < context.me for peer in context.presence.present())
+            context.outbox.wake_in(rank * DEPARTURE_STAGGER_S, WitnessReportDue(event), now)
+
+    @handles(WitnessReportDue)
+    def on_witness_report_due(self, timer: WitnessReportDue, late_s: float, now: Instant) -> None:
+        event = timer.event
+        decoded = (
+            self._try_decode(position, record)
+            for position, record in self.journal.after(0)
+            if record.log.topic == TOPIC_GROUP_EVENTS
+        )
+        related = [
+            listed
+            for listed in decoded
+            if listed and (listed.kind, listed.service) == (event.kind, event.service)
+        ]
+        current = [listed for listed in related if abs(now.wall_ms - listed.at_ms) < WITNESSED_FRESH_MS]
+        # Only the same words count, or the cause could publish a harmless text in place of the true one.
+        text = event.text[: self._config.text_chars_max]
+        if not any(
+            (listed.text, listed.about_node) == (text, event.node) for listed in current + related[-1:]
+        ):
             self._publish_group_event(event, now)
 
     @handles(PresenceChanged)
@@ -899,13 +949,6 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
         case SetReplicas(service=service, replicas=replicas):
             text = f"{who} scaled {_service_name(context, service)} to {replicas} replicas"
             return GroupEvent("scaled", text, service, member=me)
-        case RemoveService(service=service):
-            return GroupEvent(
-                "service_removed",
-                f"{who} removed the service {_service_name(context, service)}",
-                service,
-                member=me,
-            )
         case SetAllowedNodes(service=service, runs_on=runs_on):
             whom = "any member" if runs_on.allows_any else "only the listed nodes"
             return GroupEvent(
@@ -925,9 +968,6 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
         case SetPreferredNode(service=service):
             text = f"{who} changed the preferred node of {_service_name(context, service)}"
             return GroupEvent("updated", text, service, member=me)
-        case TransferService(service=service, owner=owner):
-            text = f"{_service_name(context, service)} now belongs to {_member_name(context, owner)}"
-            return GroupEvent("service_transferred", text, service, member=owner)
         case _:
             return None
 
@@ -986,6 +1026,8 @@ def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) ->
             text = f"{node_event.text} (on {node})"
         case "replica_refused":
             text = f"{node} refused {node_event.text}"
+        case "service_transferred" | "service_removed":
+            text = node_event.text
         case "master_elected":
             text = f"{node} is now the master of {service}"
         case _:

@@ -132,6 +132,17 @@ class ServiceCatalog:
     def is_removed(self, service: ServiceId) -> bool:
         return service in self._gone
 
+    def find_tombstone(self, service: Service) -> Record | None:
+        """Return the record that has purged a service, given the last state that it had, or None.
+
+        Anyone can write a tombstone that does not count, so the result is one whose author may purge it.
+        """
+        tombstones = self._versions(KIND_TOMBSTONE, service.id) if self.is_removed(service.id) else ()
+        editors = (service.owner, *service.delegates, service.specification.owner)
+        if specs := self._versions(KIND_SPEC, service.id):
+            editors = self._read_records(service.id, specs).editors
+        return next(iter(authorized_records(self._membership, tombstones, *editors)), None)
+
     def find_allowed_nodes_change_ms(self, service: ServiceId) -> int:
         """Return when a known service's allowed nodes or owner were last set, as Unix time in ms, or 0."""
         records = self._read_records(service, self._versions(KIND_SPEC, service))

@@ -196,6 +196,7 @@ class VolumeController:
         self.disk_stall = ""
         """The message for users while the disk of the volume replica has stalled, and otherwise ""."""
         self._has_reported_unsent = False
+        self._last_primary = stored.configuration.ballot.node if stored.configuration else None
 
     @property
     def primary_state(self) -> PrimaryState | None:
@@ -343,6 +344,17 @@ class VolumeController:
             self._stop_leftover_program(SUPERSEDED_REASON, now)
         if not is_writing(self.role, now):
             self.voter.on_lease_renew(renewal, now)
+            self._report_primary(renewal.ballot_range.ballot.node)
+
+    def _report_primary(self, node: NodeId) -> None:
+        """Report a change of primary. `node` is this node, or the authenticated sender of a lease renewal."""
+        context = self._context
+        member = context.membership.owner_of(node)
+        owner = context.membership.member(member) if member is not None else None
+        if self._last_primary not in (None, node) and owner is not None:
+            text = f"{context.node_name(node)}, a node of {owner.name}, became the primary"
+            context.outbox.notify("primary_changed", text, service=self.service, node=node)
+        self._last_primary = node
 
     def _on_nack(self, state: PrimaryState, nack: Nack, now: Instant) -> None:
         if nack.superseded:
@@ -746,6 +758,7 @@ class VolumeController:
         state = PrimaryState(self._context, self.voter, elected.result.configuration, now)
         role = TakingOver(state, elected.progress_s)
         self._change_role(RoleTrigger.STORAGE_WRITABLE, role)
+        self._report_primary(self._context.me)
         self._advance_primary(service, role, now)
 
     def _evict_if_over_quota(

@@ -27,7 +27,7 @@ async def test_the_key_of_a_replaced_plan_is_kept_without_its_credentials(tmp_pa
     await store.save(SERVICE, make_plan("/a", "the first key", AWS_SECRET_ACCESS_KEY="a credential"))
     await store.save(SERVICE, make_plan("/b", "another key"))
     await store.save(SERVICE, make_plan("/a", "a wrong key"))
-    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*.json"))
+    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*.json"))  # noqa: ASYNC240
     assert b"the first key" in stored and b"a credential" not in stored
     assert open_store(tmp_path).list_keys("/a") == ["a wrong key", "the first key"]
 

@@ -12,7 +12,7 @@ const SERVICE_ID = /^[0-9a-f]{32}$/
 const VERBATIM_KINDS = [
   'created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_removed',
   'service_transferred', 'forced_failover', 'unpersisted_write', 'service_degraded', 'release_failed',
-  'joined', 'left', 'role_changed', 'member_removed', 'node_removed', 'volume_moving',
+  'joined', 'left', 'role_changed', 'member_removed', 'node_removed', 'volume_moving', 'primary_changed',
 ]
 
 export class ActivityFeed {

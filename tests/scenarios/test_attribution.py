@@ -1,0 +1,146 @@
+"""Each change of primary, takeover and purge is an event that names its cause, even a silent one."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import inject_message, start_sim_group
+from volume_scenarios import SimulatedWiki
+
+from colla.core.alerts.subscriptions import AddSubscription, SubscriptionOptions
+from colla.core.messaging.group_events import GroupEvent, ListEvents
+from colla.core.services.requests import RemoveService, SetActive, SetAllowedNodes, TransferService
+from colla.core.volumes.messages import BallotRange, LeaseRenew
+from colla.model.service import AllowedNodes, SecretText
+from colla.model.volume import VolumeBallot
+from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.host import SimHost
+
+
+def list_texts(group: SimGroup, host: SimHost, kind: str) -> list[str]:
+    return [event.text for event in group.call(host, ListEvents(limit=1000)).events if event.kind == kind]
+
+
+def silence(host: SimHost) -> None:
+    """Make a node publish no events, as a modified one would."""
+    host.core.group_events._publish_group_event = lambda event, now: None
+
+
+def usurp(wiki: SimulatedWiki, attacker: SimHost) -> None:
+    """Send every other node one lease renewal with a higher term, without an election."""
+    promised = wiki.primary.core.volumes.controllers[wiki.service].voter.state.promised
+    ballot = VolumeBallot(promised.epoch, promised.term + 1, attacker.node)
+    for victim in wiki.group.hosts[:-1]:
+        inject_message(victim, attacker.node, LeaseRenew(wiki.service, BallotRange(ballot, 0), 0, 0, 0, ()))
+    wiki.group.run(20.0)
+
+
+def describe_primary(group: SimGroup, host: SimHost) -> str:
+    return f"wiki: {host.name}, a node of {group.get_owner(host).name}, became the primary"
+
+
+def test_a_failover_is_one_event() -> None:
+    wiki = SimulatedWiki("consistent")
+    before = list_texts(wiki.group, wiki.primary, "primary_changed")
+    wiki.group.crash(old := wiki.primary)
+    wiki.group.run(90.0)
+    wiki.group.restart(old)
+    wiki.group.run(20.0)
+    assert list_texts(wiki.group, old, "primary_changed") == [
+        *before,
+        describe_primary(wiki.group, wiki.primary),
+    ]
+
+
+@pytest.mark.standard
+def test_a_node_that_makes_itself_primary_with_a_bare_renewal_is_named() -> None:
+    wiki = SimulatedWiki("consistent")
+    (attacker,) = wiki.group.grow(4)
+    wiki.group.run(3.0)
+    silence(attacker)
+    usurp(wiki, attacker)
+    assert (
+        list_texts(wiki.group, wiki.group[0], "primary_changed").count(describe_primary(wiki.group, attacker))
+        == 1
+    )
+
+
+def test_a_renewal_from_a_node_that_may_not_run_the_service_changes_nothing() -> None:
+    wiki = SimulatedWiki("consistent")
+    allowed = AllowedNodes(nodes=tuple(sorted(host.node.hex() for host in wiki.group.hosts)))
+    wiki.group.call(wiki.group[0], SetAllowedNodes(wiki.service, allowed))
+    (attacker,) = wiki.group.grow(4)
+    wiki.group.run(10.0)
+    voters = [host.core.volumes.controllers[wiki.service].voter for host in wiki.group.hosts[:-1]]
+    before = [voter.state.promised for voter in voters]
+    usurp(wiki, attacker)
+    assert [voter.state.promised for voter in voters] == before
+
+
+class OwnedService:
+    """A service of the member of `owner`, who subscribes to alerts about their own services only."""
+
+    def __init__(self) -> None:
+        self.group = start_sim_group(3, contribution=replace(DEFAULT_CONTRIBUTION, egress=True))
+        self.administrator = self.group[0]
+        self.owner = self.group[1]
+        self.id = self.group.call(self.owner, self.group.make_create_request("web", self.owner)).service
+        options = SubscriptionOptions("", "ntfy", is_own_only=True)
+        self.group.call(self.owner, AddSubscription(SecretText("ntfys://ntfy.example.org/topic"), options))
+        self.group.run(5.0)
+        self.signer = f"{self.group.get_owner(self.administrator).name} on {self.administrator.name}"
+
+    def list_purge_alerts(self) -> list[str]:
+        self.group.run(90.0)
+        texts = [delivery.effect.text for host in self.group.hosts for delivery in host.alerts.delivered]
+        return [text for text in texts if "purged" in text]
+
+
+@pytest.mark.parametrize("is_owner_online", [True, False])
+def test_a_silent_purge_is_an_event_and_alerts_the_owner(is_owner_online: bool) -> None:
+    service = OwnedService()
+    group = service.group
+    if not is_owner_online:
+        group.crash(service.owner)
+    decoy = GroupEvent("service_removed", "web expired", service.id, service.administrator.node)
+    service.administrator.core.group_events._publish_group_event(decoy, service.administrator.clock.now())
+    silence(service.administrator)
+    group.call(service.administrator, RemoveService(service.id))
+    group.run(10.0)
+    if not is_owner_online:
+        group.restart(service.owner)
+    (alert,) = service.list_purge_alerts()
+    assert f"Alert: web was purged by someone else. {service.signer} purged it." in alert
+    texts = list_texts(group, service.owner, "service_removed")
+    assert texts == ["web expired", f"{service.signer} purged the service web"]
+    group.crash(service.owner)
+    group.restart(service.owner)
+    assert service.list_purge_alerts() == [alert]
+
+
+def test_a_silent_takeover_is_an_event_and_does_not_hide_the_purge_that_follows() -> None:
+    service = OwnedService()
+    group = service.group
+    silence(service.administrator)
+    thief = group.get_owner(service.administrator)
+    group.call(service.administrator, TransferService(service.id, thief.id))
+    group.run(15.0)
+    assert list_texts(group, service.owner, "service_transferred") == [
+        f"{service.signer} transferred web from {group.get_owner(service.owner).name} to {thief.name}"
+    ]
+    group.call(service.administrator, SetActive(service.id, False, trashed_ms=1))
+    group.run(2.0)
+    group.call(service.administrator, RemoveService(service.id))
+    assert len(service.list_purge_alerts()) == 1
+
+
+@pytest.mark.parametrize("is_trash_expired", [False, True], ids=["by the owner", "after the trash"])
+def test_a_purge_that_the_owner_wanted_is_one_event_and_no_alert(is_trash_expired: bool) -> None:
+    service = OwnedService()
+    group = service.group
+    if is_trash_expired:
+        group.call(service.owner, SetActive(service.id, False, trashed_ms=1))
+        group.run(2.0)
+    group.call(service.administrator if is_trash_expired else service.owner, RemoveService(service.id))
+    assert not service.list_purge_alerts()
+    assert len(list_texts(group, group[2], "service_removed")) == 1
