@@ -33,6 +33,7 @@ from colla.core.objects import names
 from colla.core.records.record_set import OwnLogState
 from colla.core.services import catalog_records, name_claims
 from colla.core.services.deploy_keys import DeployKeyBody
+from colla.core.services.ownership_watch import ServiceLoss
 from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.replicas import StoredReplica
 from colla.core.volumes.voter import StoredVoterState
@@ -117,6 +118,7 @@ _TYPES: dict[str, Any] = {
     "local-entry/own-log": OwnLogState,
     "local-entry/ballot": Ballot,
     "local-entry/voter": StoredVoterState,
+    "local-entry/service-loss": ServiceLoss,
     "local-entry/replica": StoredReplica,
     "local-entry/audit-event": AuditRecord,
     "object/encrypted-index": materializer.EncryptedObjectIndex,
