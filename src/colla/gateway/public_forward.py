@@ -5,7 +5,8 @@ The program authenticates its clients itself, and does not learn their addresses
 Invariants:
 - One client has at most `CLIENT_CONNECTIONS_MAX` connections or UDP sessions on a port, and opens them at a
   bounded rate. `fair_pool` defines clients, and the limits of their networks.
-- Half of a port's rate is reserved for clients that have nothing open.
+- Half of a port's rate is reserved for clients that have nothing open. What their neighbors keep open does
+  not keep them out.
 - A UDP source may be forged, and nothing that it sends proves otherwise. It therefore never gets more than
   `AMPLIFICATION_MAX` times what it has sent, apart from one packet per client in `FIRST_REPLY_INTERVAL_S`.
 - A full table of UDP sessions always makes room, at the expense of the network with the most sessions. The
@@ -77,7 +78,7 @@ class PublicTcpForward(PortForward):
             self._opened_total = 0
         is_newcomer = not (self._open_by_client[client] or self._opened[client])
         if not (
-            self._open_by_client.has_room(client, CLIENT_CONNECTIONS_MAX)
+            (is_newcomer or self._open_by_client.has_room(client, CLIENT_CONNECTIONS_MAX))
             and self._opened.has_room(client, CLIENT_OPENS_PER_S)
             and self._opened_total < (OPENS_PER_S if is_newcomer else OPENS_PER_S // 2)
         ):

@@ -309,6 +309,13 @@ async def test_a_few_networks_cannot_use_up_the_rate_of_new_sessions(flood: UdpF
     assert PLAYER in flood.answered
 
 
+async def test_a_neighbor_of_the_nine_addresses_is_answered(flood: UdpFlood) -> None:
+    await flood.open_sessions([f"203.0.113.{number}" for number in range(10, 19)], range(60), 0.2)
+    flood.send(PLAYER, 20)
+    await flood.reply(PLAYER)
+    assert PLAYER in flood.answered
+
+
 async def test_an_eviction_earns_a_forged_source_no_second_free_packet(flood: UdpFlood) -> None:
     flood.send(PLAYER, 20)
     await flood.reply(PLAYER)
