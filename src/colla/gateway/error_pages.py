@@ -257,7 +257,10 @@ def _describe_upstream_error(failure: UpstreamError, show_details: bool) -> Gate
     why = f"For details, run: colla why {name}" if show_details else ""
     state = failure.located.state
     title = f"{name} is {state.phase if state.is_changing else 'temporarily unavailable'}"
-    cause = f" {state.describe(name)}" if show_details and state.message else ""
+    cause = ""
+    if show_details and state.message:
+        # Another node or a program wrote this text, and curl prints the page on a terminal.
+        cause = " " + _replace_unprintable(" ".join(state.describe(name).split()))
     match failure.kind:
         case "no_replica":
             text = "No replica is running at the moment."

@@ -11,7 +11,10 @@ from virtual_time import now_s
 from waiting import eventually
 
 from colla.gateway import balancer
-from colla.gateway.upstream import UpstreamTimeouts
+from colla.gateway.error_pages import upstream_error_page
+from colla.gateway.interface import ResolvedService
+from colla.gateway.upstream import UpstreamError, UpstreamTimeouts
+from colla.model.ids import ServiceId
 from colla.model.service_state import ServiceState
 
 SHORT_TIMEOUTS = UpstreamTimeouts(total_s=0.6, response_s=1.2)
@@ -283,6 +286,25 @@ async def test_error_page_names_the_change_that_is_under_way(open_access, group)
     async with access.ask(headers={"Accept": "text/html"}) as answer:
         page = await answer.text()
     assert "<h1>blog is restoring</h1>" in page and "it is busy. Wait." in page
+
+
+@pytest.mark.parametrize("accept", ["text/plain", "text/html"])
+async def test_error_page_shows_no_control_character_of_a_state(open_access, group, accept):
+    access = await open_access(SHORT_TIMEOUTS)
+    state = ServiceState("down", "any_reason", "it\r\nfailed\x1b[2J", "\u202eWait.", is_serving=False)
+    group.locate_only(state=state)
+    async with access.ask(headers={"Accept": accept}) as answer:
+        page = await answer.text()
+    assert "it failed\ufffd[2J. \ufffdWait." in page
+
+
+@pytest.mark.parametrize("kind", ["no_replica", "replacement_late", "too_many_waiting"])
+def test_error_page_shows_visitors_only_the_phase(kind):
+    state = ServiceState("moving", "private_reason", "private message", "Private advice.", is_serving=False)
+    located = ResolvedService(ServiceId(b"blog"), "blog", "club", (), state=state)
+    page = upstream_error_page(UpstreamError(kind, located, ["private attempt"]), show_details=False)
+    assert page.title == "blog is moving"
+    assert "private" not in repr(page).lower()
 
 
 async def test_slow_program_is_awaited_while_its_node_is_online(open_access, group):
