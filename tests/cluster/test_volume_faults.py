@@ -243,7 +243,7 @@ async def test_stale_node_returning_first_waits_for_newer_data(
         await fail_power(primary, other)
         await behind.up()
         await wait_for_503(
-            cluster, behind, "No quorum" if consistency == "consistent" else "which may have newer data"
+            cluster, behind, "no quorum" if consistency == "consistent" else "which may have newer data"
         )
         await other.up()
         began_s = time.monotonic()
