@@ -38,7 +38,7 @@ from colla.cli.help_text import format_argument, format_option, format_option_he
 from colla.core.contract import config
 from colla.environments import protocol, workload_api
 from colla.gateway.load_control import PublicGatewaySettings
-from colla.model import service
+from colla.model import service, service_state
 from colla.model.contribution import Contribution
 from colla.node.api import ROUTES
 from colla.node.storage.settings import BootstrapPeer, CustomEnvironmentConfig, NodeSettings
@@ -326,6 +326,7 @@ def api_calls() -> str:
 def api_types() -> str:
     names = sorted(path.stem for path in (ROOT / "src/colla/api").glob("[a-z]*.py"))
     modules = [importlib.import_module(f"colla.api.{name}") for name in names]
+    modules.append(service_state)
     return "\n".join(struct_section(struct) for module in modules for struct in structs_of(module))
 
 

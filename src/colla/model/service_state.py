@@ -17,7 +17,6 @@ STATE_TEXT_CHARS_MAX: Final = 1200
 ServicePhase = Literal[
     "running", "starting", "restarting", "updating", "moving", "restoring", "down", "stopped"
 ]
-_Text = Annotated[str, Meta(max_length=STATE_TEXT_CHARS_MAX)]
 
 
 class ServiceState(msgspec.Struct, frozen=True):
@@ -37,8 +36,8 @@ class ServiceState(msgspec.Struct, frozen=True):
 
     phase: ServicePhase = "running"
     reason: Annotated[str, Meta(max_length=64)] = "serving"
-    message: _Text = ""
-    advice: _Text = ""
+    message: Annotated[str, Meta(max_length=STATE_TEXT_CHARS_MAX)] = ""
+    advice: Annotated[str, Meta(max_length=STATE_TEXT_CHARS_MAX)] = ""
     since_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
     is_serving: bool = True
     is_progressing: bool = False
