@@ -234,7 +234,7 @@ PROJECT = {
     "labels": 'The labels that a node must have to run the service, such as `site = "home"`.',
     "runs_on": (
         "Whose nodes, besides yours, may run the service and therefore read its secrets: members, "
-        "`node:NAME`, `mine` or `any`. Default: `any`, or what `--allow` or `colla service allow` set."
+        "`node:NAME`, `mine` or `any`. Default: `any`, or what `--runs-on` or `colla service runs-on` set."
     ),
     "limits": "See `[limits]`.",
     "healthcheck": "See `[healthcheck]`.",

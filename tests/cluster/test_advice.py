@@ -191,12 +191,12 @@ def removed_environment_is_reported(user: AdviceUser) -> None:
     assert user.get_contribution().environments == ("static", "wasm", "process")
 
 
-@covers("service allow --add")
+@covers("service runs-on --add")
 def no_allowed_node_is_a_dispatcher(user: AdviceUser) -> None:
     user.run("node contribute --agents all", node=user.peer)
     user.run("node contribute --agents -dispatcher")
-    output = user.deploy(SITE, "--allow node:home1")
-    user.follow(output, "service allow", MEMBER="member-of-home2")
+    output = user.deploy(SITE, "--runs-on node:home1")
+    user.follow(output, "service runs-on", MEMBER="member-of-home2")
     user.wait_for_page()
     assert "node:home1" in user.ask(lambda client: client.get_service(user.name)).runs_on
 
@@ -455,7 +455,7 @@ WITHOUT_CASE = {
     "The user must choose what to remove or stop, and the command does only that.": (
         "app catalog --remove", "down", "node environment rm", "group leave", "node autostart --remove",
         "node drain --now",
-        "node rm", "secret rm", "service allow", "stop", "rm", "snapshot rm",
+        "node rm", "secret rm", "service runs-on", "stop", "rm", "snapshot rm",
     ),
     "The problem needs routers, a LAN or a domain, which this group does not have.": (
         "join --public-relays", "group relays", "group relays --allow", "group relays --refuse",

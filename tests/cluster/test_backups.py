@@ -367,7 +367,7 @@ async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its
     nodes = [desk, await cluster.join("laptop", desk, everything(("process",)))]
     await eventually(lambda: sees_nodes(desk, 2))
     await cluster.deploy(desk)
-    await desk.run_colla("service", "allow", "wiki", "node:laptop")
+    await desk.run_colla("service", "runs-on", "wiki", "node:laptop")
 
     async def find_standby() -> RealNode | None:
         volume = await desk.ask(lambda client: client.get_volume("wiki"))
@@ -401,7 +401,7 @@ async def back_up_at_bens(cluster: BackupCluster) -> tuple[RealNode, RealNode, s
     attic = await cluster.found("attic", everything(("process",)), "ben")
     desk = await cluster.join("desk", attic, everything(("process",)), "anna")
     await eventually(lambda: sees_nodes(desk, 2))
-    await cluster.deploy(desk, "--allow mine")
+    await cluster.deploy(desk, "--runs-on mine")
     assert "colla backup enable wiki --to member:ben" in (await desk.run_colla("status")).output
     assert "no_backup" not in await list_codes(attic)
     key = (

@@ -120,7 +120,7 @@ async def test_only_allowed_nodes_get_a_service_and_its_secrets(
     with pytest.raises(CollaError) as refused:
         await attacker.ask(lambda client: client.set_allowed_nodes("shop", ["any"]))
     assert refused.value.code == "not_owner"
-    assert "node:den" in (await owner.run_colla("service", "allow", "shop", "node:den")).output
+    assert "node:den" in (await owner.run_colla("service", "runs-on", "shop", "node:den")).output
     given = await eventually(lambda: event_texts(attacker, "secret_keys_shared"), "the group is told")
     assert given == ["shop: home1 sent the keys of PASSWORD to den, which home1 selected"]
 

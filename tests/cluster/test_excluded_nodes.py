@@ -34,7 +34,7 @@ async def share_wiki(cluster: WikiCluster) -> tuple[RealNode, RealNode]:
 
 
 @pytest.mark.parametrize(
-    "command", ["service allow wiki mine", "member role ben guest"], ids=["allow", "guest"]
+    "command", ["service runs-on wiki mine", "member role ben guest"], ids=["allow", "guest"]
 )
 async def test_owner_gets_the_writes_of_a_disallowed_node_back(tmp_path: Path, command: str) -> None:
     async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
@@ -91,21 +91,21 @@ async def test_each_change_that_excludes_a_possible_writer_warns(tmp_path: Path)
         ).findings
         cluster.network.partition([friend.name])
         await cluster.write_until_confirmed(owner)
-        assert not await warns("service allow wiki ben")
-        assert await warns("service allow wiki mine")
-        assert not await warns("service allow wiki mine")
+        assert not await warns("service runs-on wiki ben")
+        assert await warns("service runs-on wiki mine")
+        assert not await warns("service runs-on wiki mine")
         redeploy = ("deploy", str(tmp_path / "wiki"), "--command", "python3 wiki.py", "--no-wait")
-        assert WARNING not in (await owner.run_colla(*redeploy, "--allow", "any", prefix=())).text
+        assert WARNING not in (await owner.run_colla(*redeploy, "--runs-on", "any", prefix=())).text
         assert await warns("rollback wiki --yes")
-        assert not await warns("service allow wiki any")
-        assert WARNING in (await owner.run_colla(*redeploy, "--allow", "mine", prefix=())).text
-        assert not await warns("service allow wiki any")
+        assert not await warns("service runs-on wiki any")
+        assert WARNING in (await owner.run_colla(*redeploy, "--runs-on", "mine", prefix=())).text
+        assert not await warns("service runs-on wiki any")
         assert await warns("member role ben guest")
         assert not await warns("member role ben member")
-        assert await warns("service allow wiki anna")
+        assert await warns("service runs-on wiki anna")
         assert not await warns("service set wiki --owner ben")
         assert await warns("service set wiki --owner anna")
-        assert not await warns("service allow wiki any")
+        assert not await warns("service runs-on wiki any")
         plan = await owner.ask(lambda client: client.plan_member_removal("ben", RemovalRequest()))
         assert [finding.code for finding in plan.findings] == ["excluded_writer"]
         output = (

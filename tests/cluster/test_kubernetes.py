@@ -288,7 +288,7 @@ async def check_failures(group: MixedGroup, replicas: dict[str, str]) -> None:
 
 async def check_refusals(group: MixedGroup, web: dict[str, Any]) -> None:
     cluster = group.cluster
-    only_there = ("--allow", "cluster", "--no-wait")
+    only_there = ("--runs-on", "cluster", "--no-wait")
 
     async def expect(name: str, text: str) -> None:
         async def is_explained() -> bool:
@@ -340,7 +340,7 @@ async def check_image_on_a_nas(group: MixedGroup) -> None:
         return await group.fetch("site") == "from the NAS"
 
     await eventually(lambda: count_starts() == 1, "the NAS has joined")
-    assert "Created" in await group.colla("deploy", site, "--allow", "carl", "--replicas", "1")
+    assert "Created" in await group.colla("deploy", site, "--runs-on", "carl", "--replicas", "1")
     await eventually(is_served, "the NAS serves the site")
     group.cluster.run("podman", "stop", "--time=120", "nas")
     assert group.cluster.run("podman", "inspect", "--format={{.State.ExitCode}}", "nas").strip() == "0"

@@ -173,7 +173,7 @@ async def test_rootless_podman_runs_a_container_with_a_volume(group: MachineGrou
     attic = group.nodes[0]
     archive = oci.write_archive(group.base / "shop.tar", oci.image(["sh", "-c", SHOP]))
     await group.shell("colla node contribute --environments +container")
-    await attic.run_colla("deploy", archive, "--volume", "/data", "--allow", "any", "--timeout", "600")
+    await attic.run_colla("deploy", archive, "--volume", "/data", "--runs-on", "any", "--timeout", "600")
     assert (await group.get_until_ok(attic, "/", "shop")).text == "kept\n"
     assert await group.shell(f"find {DIRECTORY} -name private ! -user {USER}", user="root")
     rows = {(row["kind"], row["name"]): row["size_bytes"] for row in await group.query("df")}
@@ -208,7 +208,7 @@ async def test_power_cut_of_the_only_disk_loses_no_row_of_postgresql(group: Mach
     group.machine.copy_in(directory)
     # The default of a quarter of the machine's memory does not fit the ledger beside the shop.
     await group.shell("colla node contribute --memory 1GiB")
-    await group.shell("colla deploy ledger --allow mine --timeout 600; rm -r ledger")
+    await group.shell("colla deploy ledger --runs-on mine --timeout 600; rm -r ledger")
 
     async def run_sql(statements: str) -> str:
         response = await group.ask(attic, "POST", "/sql", "ledger", data=statements)

@@ -53,7 +53,7 @@ def has_private_bytes(node: RealNode) -> bool:
 
 async def test_data_moves_in_although_the_command_is_killed(tmp_path: Path) -> None:
     digest = write_project(project := tmp_path / "diary")
-    deploy = ("deploy", project, "--command", "python3 app.py", "--volume", "instance", "--allow", "mine")
+    deploy = ("deploy", project, "--command", "python3 app.py", "--volume", "instance", "--runs-on", "mine")
     with contextlib.ExitStack() as stack:
         attic, cellar, friend = nodes = [RealNode(tmp_path, name) for name in ("attic", "cellar", "friend")]
         attic.create_group("circle", "hashing", everything(("process",)))

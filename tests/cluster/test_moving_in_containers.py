@@ -133,7 +133,7 @@ async def test_a_stopped_compose_app_moves_in_with_one_command() -> None:
         await podman("exec", "db", "sh", "-ec", WRITE_UPLOADS, marker)
 
         async def deploy(*words: str, code: int = 0) -> str:
-            words = ("deploy", str(project), "--allow", "mine", "--timeout", "900", *words)
+            words = ("deploy", str(project), "--runs-on", "mine", "--timeout", "900", *words)
             print(output := await cluster.colla(anna, *words, code=code, with_stderr=True))
             return output
 

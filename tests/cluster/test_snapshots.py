@@ -289,7 +289,7 @@ async def test_large_volume_round_trips_and_snapshots_deduplicate(cluster: Snaps
 async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: SnapshotCluster) -> None:
     await cluster.join("cellar", "ben")
     shed = await cluster.join("shed", "eve")
-    await cluster.deploy("--volume /data --consistency consistent --replicas 2 --allow node:cellar")
+    await cluster.deploy("--volume /data --consistency consistent --replicas 2 --runs-on node:cellar")
     await cluster.write("my-diary")
     writer = (await cluster.laptop.ask(lambda client: client.get_service("wiki"))).locations[0].node
     await cluster.deploy("--env NEW=1")

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from colla.cli.command import WAIT_S, TimeoutOption, WaitOption, YesOption, parse_option
 from colla.cli.context import CommandContext
 from colla.cli.deploy import (
-    AllowOption,
+    RunsOnOption,
     ConsistencyOption,
     DomainOption,
     InternetOption,
@@ -146,7 +146,7 @@ async def install(
     secrets: SecretsOption = None,
     memory: MemoryOption = "",
     internet: InternetOption = None,
-    allowed: AllowOption = None,
+    allowed: RunsOnOption = None,
     consistency: ConsistencyOption = "",
     public: PublicOption = None,
     domain: DomainOption = None,
@@ -166,7 +166,7 @@ async def install(
 
     Examples:
         colla app install wiki
-        colla app install wiki --name recipes --allow mine
+        colla app install wiki --name recipes --runs-on mine
         colla app install ghost --env MAIL_OPTIONS_PORT=587 --public --domain blog.example.org
     """
     from colla.project.deploy_plan import DeployOptions

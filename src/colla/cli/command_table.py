@@ -49,7 +49,7 @@ SERVICE_COMMANDS = {
 COMMANDS = {
     **SERVICE_COMMANDS,
     "service set": "services.configure_service",
-    "service allow": "services.allow",
+    "service runs-on": "services.set_allowed_nodes",
     "service move": "switchover.move_service",
     "volume inspect": "volumes.inspect_volume",
     "volume set": "volumes.configure_volume",

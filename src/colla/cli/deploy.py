@@ -75,11 +75,11 @@ SecretsOption = Annotated[
         "--secrets", metavar="FILE", help="Set secrets from a file of NAME=VALUE lines before the start."
     ),
 ]
-ALLOW_HELP = "A member, node:NAME, `mine` (only your nodes) or `any`."
-AllowOption = Annotated[
+RUNS_ON_HELP = "A member, node:NAME, `mine` (only your nodes) or `any`."
+RunsOnOption = Annotated[
     list[str] | None,
     typer.Option(
-        "--allow", metavar="WHO", help=f"Restrict who may run the service. {ALLOW_HELP} Repeatable."
+        "--runs-on", metavar="WHO", help=f"Restrict who may run the service. {RUNS_ON_HELP} Repeatable."
     ),
 ]
 EnvironmentOption = Annotated[
@@ -234,7 +234,7 @@ async def deploy(
         typer.Option("--env", metavar="KEY=VALUE", help="Set an environment variable. Repeatable."),
     ] = None,
     secrets: SecretsOption = None,
-    allowed: AllowOption = None,
+    allowed: RunsOnOption = None,
     volume_paths: VolumeOption = None,
     no_copy: NoCopyOption = None,
     consistency: ConsistencyOption = "",
@@ -663,7 +663,7 @@ def warn_if_no_dispatcher(context: CommandContext, report: ServiceInfo) -> None:
         context.out.warn(
             f"No online node that may run {report.name} is a dispatcher, so nothing starts or repairs it. "
             "Run `colla node contribute --agents +dispatcher` here or on another such node, or allow "
-            f"more members with `colla service allow {report.name} --add MEMBER`."
+            f"more members with `colla service runs-on {report.name} --add MEMBER`."
         )
 
 

@@ -29,7 +29,7 @@ from colla.cli.completion import (
 )
 from colla.cli.context import CommandContext
 from colla.cli.deploy import (
-    ALLOW_HELP,
+    RUNS_ON_HELP,
     format_node_names,
     wait_until_ready,
     warn_about_unpersisted_files,
@@ -129,7 +129,7 @@ async def inspect_service(
             *((("release command", shlex.join(release)),) if release else ()),
             *((f"worker {key}", shlex.join(words)) for key, words in report.specification.workers.items()),
             *((f"job {key}", job.schedule) for key, job in report.specification.jobs.items()),
-            ("allowed", _format_allowed(report)),
+            ("runs on", _format_allowed(report)),
             *((("preferred node", report.preferred_node),) if report.preferred_node else ()),
             *(() if plain else (("master", report.master or "–"),)),
             ("replicas", _format_replica_count(report)),
@@ -228,10 +228,10 @@ async def scale(
         await report_change(context, client, change, text, timeout if wait else None)
 
 
-async def allow(
+async def set_allowed_nodes(
     context: CommandContext,
     name: ServiceArgument,
-    who: Annotated[list[str], typer.Argument(help=ALLOW_HELP)],
+    who: Annotated[list[str], typer.Argument(help=RUNS_ON_HELP)],
     add: Annotated[bool, typer.Option("--add", help="Keep those who are allowed now.")] = False,
 ) -> None:
     """Choose which members and nodes may run a service.
@@ -240,10 +240,10 @@ async def allow(
     Without --add, the new list replaces the previous one.
 
     Examples:
-        colla service allow shop ben node:attic
-        colla service allow shop --add carla
-        colla service allow shop mine
-        colla service allow blog any
+        colla service runs-on shop ben node:attic
+        colla service runs-on shop --add carla
+        colla service runs-on shop mine
+        colla service runs-on blog any
     """
     async with context.open_client() as client:
         if add:

@@ -55,7 +55,6 @@ FLAG_NAMES: Final = {
     "limits.memory_bytes": "memory",
     "oidc_redirects": "oidc-redirect",
     "public_ports": "public-port",
-    "runs_on": "allow",
     "volume.consistency": "consistency",
     VOLUME_PATHS: "volume",
 }

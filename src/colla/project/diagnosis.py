@@ -102,7 +102,7 @@ WRONG_ARCHITECTURE: Final = FailureSignature(
     r"exec format error|cannot execute binary|wrong ELF class|invalid ELF header|illegal instruction",
     "The program was built for another CPU architecture or operating system, or is a script without "
     "a `#!…` line.",
-    "Build it for that node (run `uname -sm` there), or choose other nodes with --allow.",
+    "Build it for that node (run `uname -sm` there), or choose other nodes with --runs-on.",
     True,
 )
 UNREACHABLE_HOST: Final = FailureSignature(
@@ -312,14 +312,14 @@ LOG_SIGNATURES: Final = (
 NODE_CANNOT_RUN: Final = FailureSignature(
     "",
     "That node could not run the service.",
-    f"Run `colla doctor`{ELSEWHERE}on that node for details, or choose other nodes with --allow.",
+    f"Run `colla doctor`{ELSEWHERE}on that node for details, or choose other nodes with --runs-on.",
     True,
 )
 FALLBACK_SIGNATURES: Final[dict[FailureCode, FailureSignature]] = {
     "cluster_failed": FailureSignature(
         "",
         "The Kubernetes cluster could not run it.",
-        "Show this message to the cluster's owner, or choose other nodes with --allow.",
+        "Show this message to the cluster's owner, or choose other nodes with --runs-on.",
         True,
     ),
     "not_http": FailureSignature(
@@ -600,7 +600,7 @@ def _suggest_node_change(specification: Specification, refusal: NodePlacementInf
         "draining": f"Run `colla node resume`{where}.",
         "no_cpu": f"Run `colla node contribute --cpus 1`{where}.",
         "node_not_allowed": (
-            f"Run `colla service allow {specification.name} --add {shlex.quote(f'node:{refusal.node}')}`, "
+            f"Run `colla service runs-on {specification.name} --add {shlex.quote(f'node:{refusal.node}')}`, "
             "which also lets that node read the service's secrets."
         ),
     }

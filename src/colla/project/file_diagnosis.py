@@ -142,7 +142,7 @@ def _diagnose_header(head: bytes, name: str, node: str, wrong_format: bool) -> t
         return (
             f"{name} was built for {built_for}, but {node} has another CPU architecture or operating system.",
             f"Build or download it for the platform that `uname -sm` prints on {node}, or choose other "
-            "nodes with --allow.",
+            "nodes with --runs-on.",
         )
     if b"\0" not in head and not head.startswith(b"#!"):
         return f"{name} has no `#!` line that names its interpreter.", "Add a first line such as: #!/bin/sh"

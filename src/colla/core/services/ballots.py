@@ -202,7 +202,7 @@ class ServiceReactivator:
         else:
             text += (
                 "; the service was reactivated. To exclude a misbehaving node, list the others with "
-                f"`colla service allow {service.name} WHO`"
+                f"`colla service runs-on {service.name} WHO`"
             )
             context.outbox.notify("reactivated", text, service=service.id, node=ballot.node)
 

@@ -158,7 +158,7 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
                 f"{call.core.node_name(host)} cannot read the backups, but it is allowed to run "
                 f"{info.service}, so it may have the volume and the secrets unencrypted."
             )
-            hint = f"To keep them on your own nodes, run `colla service allow {info.service} mine`."
+            hint = f"To keep them on your own nodes, run `colla service runs-on {info.service} mine`."
             warning = warn_about_service(info.service, "backup_host_allowed", text, hint=hint)
             info = replace(info, findings=(*info.findings, warning))
     return BackupEnableResponse(info, plan.target.backup_key)
@@ -286,7 +286,7 @@ def _adapt_specification(
         specification = replace(specification, runs_on=runs_on)
         if (len(members), len(nodes)) != (len(before.members), len(before.nodes)):
             text = "The members and nodes that were allowed to run it are not all in this group."
-            hint = f"Your own nodes may run it. Allow others with `colla service allow {name} MEMBER`."
+            hint = f"Your own nodes may run it. Allow others with `colla service runs-on {name} MEMBER`."
             warnings.append(warn_about_service(name, "allowed_nodes_changed", text, hint=hint))
     if not services.issuperset(specification.used_by or ()):
         specification = replace(

@@ -80,7 +80,7 @@ async def _set_preferred_node(call: ApiCall[ServiceNodeRequest]) -> ServiceChang
         raise CollaError(
             "not_allowed",
             f"{call.body.node} is not allowed to run {name}.",
-            f"Its owner can run `colla service allow {name} --add node:{call.body.node}`.",
+            f"Its owner can run `colla service runs-on {name} --add node:{call.body.node}`.",
         )
     written: ServiceWritten = await call.submit(SetPreferredNode(service.id, node))
     return ServiceChangeResponse(service.id.hex(), name, written.copies)

@@ -338,7 +338,7 @@ async def test_the_owner_is_warned_if_the_host_may_run_the_service(
     call.node.backups = Mock(enable=AsyncMock(), describe_schedule=lambda _: BackupScheduleInfo("wiki", ""))
     findings = (await api._enable_backups(call)).schedule.findings
     expected = [True] if is_allowed else []
-    assert ["colla service allow wiki mine" in finding.hint for finding in findings] == expected
+    assert ["colla service runs-on wiki mine" in finding.hint for finding in findings] == expected
 
 
 async def test_the_listener_refuses_other_local_users_and_ends_with_its_process(group: HostingGroup) -> None:
