@@ -75,6 +75,9 @@ class OneService:
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
         return LOCATED
 
+    def explain_denial(self, service: ServiceId, port: int | None) -> str:
+        return ""
+
     def expects_replica(self, service: ServiceId) -> bool:
         return False
 

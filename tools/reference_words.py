@@ -202,7 +202,7 @@ PROJECT = {
         "The header in which a private service is told the user's name, such as `Remote-User`. See "
         "[single sign-on](../how-to/use-single-sign-on.md)."
     ),
-    "expose": 'Further ports of the program that members can forward to, such as `5432` or `"27015/udp"`.',
+    "expose": 'Further ports that the audience can forward to, such as `5432` or `"27015/udp"`.',
     "public_ports": (
         "Further ports that anyone may use once a domain "
         "[publishes](../how-to/put-a-gateway-behind-a-domain.md#publish-a-tcp-or-udp-port) them."
@@ -232,6 +232,10 @@ PROJECT = {
     "drain_timeout_s": "The seconds, at most 60, for which an update waits for requests in progress.",
     "stop_grace_s": "The seconds between SIGTERM and killing the whole process tree.",
     "labels": 'The labels that a node must have to run the service, such as `site = "home"`.',
+    "audience": (
+        "Who may use the service besides you and its delegates: members and guests by name, `members` (all "
+        "but guests) or `mine` (nobody). Default: `members`, or what `--audience` set."
+    ),
     "runs_on": (
         "Whose nodes, besides yours, may run the service and therefore read its secrets: members, "
         "`node:NAME`, `mine` or `any`. Default: `any`, or what `--runs-on` or `colla service runs-on` set."

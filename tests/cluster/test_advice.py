@@ -449,7 +449,8 @@ WITHOUT_CASE = {
         "node environment add", "node environment add --check",
         "group create", "join", "invite create",
         "invite create --file", "invite create --my-node", "node contribute", "object put", "deploy",
-        "deploy --inactive", "deploy --secrets", "exec", "restore --clone",
+        "deploy --inactive", "deploy --audience", "service set --audience",
+        "deploy --secrets", "exec", "restore --clone",
         "metrics --enable", "token create", "token create --dashboard", "up --verbose",
     ),
     "The user must choose what to remove or stop, and the command does only that.": (

@@ -89,13 +89,12 @@ async def test_guest_node_runs_nothing_despite_its_contribution(tmp_path: Path) 
         guest.prepare_to_join(answer.join_token, everything())
         await guest.up()
         await eventually(lambda: sees_nodes(owner, 2), "the guest is online")
+        visitor = (await guest.ask(lambda client: client.get_node())).member_name
         services = [f"web{number}" for number in range(4)]
         for name in services:
-            await deploy(owner, site(tmp_path), name, 2)
+            await deploy(owner, site(tmp_path), name, 2, audience=(visitor,))
         for name in services:
-            await eventually(
-                lambda name=name: fetch_front_page(guest, name), "a guest uses what members offer"
-            )
+            await eventually(lambda name=name: fetch_front_page(guest, name), "a guest uses what names them")
             assert list(await get_replica_locations(owner, name)) == ["home1"]
             why = await owner.ask(lambda client, name=name: client.explain_placement(name))
             assert [line.node for line in why.nodes] == ["home1"]

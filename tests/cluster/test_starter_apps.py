@@ -20,6 +20,7 @@ from typing import Any
 import aiohttp
 import pytest
 from dashboard_browser import CHROMIUM, DashboardBrowser, needs_browser, open_browser
+from lying_node import join_as_guest
 from namespaces import Network
 from playwright.async_api import Page
 from real_nodes import NODE_MARKER_ENV, RealNode, everything, get_replica_locations
@@ -92,6 +93,13 @@ def attic(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
         yield node
     finally:
         node.cut_power()
+
+
+@pytest.fixture
+async def guest(attic: RealNode, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[RealNode]:
+    async with join_as_guest(attic, tmp_path_factory.mktemp("guest")) as node:
+        yield node
+    await run_on_terminal(attic, "member", "rm", "gil", "--yes")
 
 
 async def send(node: RealNode, app: str, method: str, path: str, **more: Any) -> tuple[int, bytes]:
@@ -261,7 +269,9 @@ USES = {
 
 
 @pytest.mark.parametrize("app", read_recipes())
-async def test_a_starter_app_works_keeps_its_data_and_refuses_strangers(attic: RealNode, app: str) -> None:
+async def test_a_starter_app_works_keeps_its_data_and_refuses_strangers(
+    attic: RealNode, guest: RealNode, app: str
+) -> None:
     use, path, content = USES[app]
     async with open_browser() as browser:
         await use(browser, attic)
@@ -274,6 +284,14 @@ async def test_a_starter_app_works_keeps_its_data_and_refuses_strangers(attic: R
         await run_on_terminal(attic, "exec", app, "--", "python3", "-c", ANONYMOUS_REQUEST, path)
     ).split()
     assert {"401", "403"} & {*statuses} and "200" not in statuses, "a request without a user is refused"
+    assert (await send(guest, app, "DELETE", path))[0] != 200, "a guest cannot empty it"
+    assert content not in (await send(guest, app, "GET", path))[1]
+    await run_on_terminal(attic, "service", "set", app, "--audience", "gil")
+
+    async def is_admitted() -> bool:
+        return content in (await send(guest, app, "GET", path))[1]
+
+    await eventually(is_admitted, "a guest whom the app names finds its data")
     await run_on_terminal(attic, "rm", app, "--purge", "--yes")
 
 

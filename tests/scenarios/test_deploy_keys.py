@@ -47,7 +47,7 @@ FIXED: dict[str, Any] = {
     "labels": {"a": "b"}, "volume": None, "runs_on": AllowedNodes(("0" * 64,)), "raw_tcp": True,
     "used_by": (), "allowed_origins": ("https://evil.example",), "base_url": "https://evil.example",
     "user_header": "Remote-User", "oidc_redirects": ("https://evil.example/cb",), "expose": ("22",),
-    "public_ports": ("22",), "oidc_email_verified": True,
+    "public_ports": ("22",), "oidc_email_verified": True, "audience": ("members", "0" * 64),
 }  # fmt: skip
 
 
@@ -214,8 +214,9 @@ def test_key_and_gateway_together_change_no_fixed_setting() -> None:
     shop = KeyedService(volume=VolumeSpec())
     flagged = replace(shop.owner.core.catalog.service(shop.id).specification, env={"MODE": "live"})
     shop.call(shop.owner, ModifyService(shop.id, flagged, SettingOrigins("files", ("env.GONE", "env.MODE"))))
+    kept = shop.owner.core.catalog.service(shop.id).specification.env
     changes = [{name: value} for name, value in FIXED.items()]
-    changes += [{"env": {}}, {"env": {"MODE": "live", "GONE": "1"}}, {"owner": b"x" * 32}]
+    changes += [{"env": {}}, {"env": kept | {"GONE": "1"}}, {"owner": b"x" * 32}]
     changes += [{"volume": replace(flagged.volume, imports={"/data": 0})}]
     for change in changes:
         data = shop.sign("evil", **change)
@@ -225,9 +226,9 @@ def test_key_and_gateway_together_change_no_fixed_setting() -> None:
     # A gateway that invents a flag makes the CI job sign its value, but then no node accepts the result.
     shop.forge(shop.sign("good", command=("evil",), flags=("command", "env.GONE", "env.MODE")))
     shop.forge(shop.sign("good", version=2**53))
-    shop.forge(shop.sign("good", env={"MODE": "live", "BIG": "x" * 46_500}))
+    shop.forge(shop.sign("good", env=kept | {"BIG": "x" * 46_500}))
     assert shop.get_object() == shop.first
-    shop.submit(shop.sign("good", command=("serve",), env={"MODE": "live", "NEW": "1"}))
+    shop.submit(shop.sign("good", command=("serve",), env=kept | {"NEW": "1"}))
     assert shop.get_object() == name_object("good")
 
 

@@ -57,7 +57,10 @@ class UpdatedService:
                 replica.specification for host in hosts for replica in host.environment.get_replicas(self.id)
             ]
             is_wanted = "".join(service.specification.command) == command
-            return is_wanted and service.release.is_proven and found == [service.specification]
+            launched = self.group.get_up_hosts()[0].core.keyring.reveal_variables(
+                self.id, service.specification
+            )
+            return is_wanted and service.release.is_proven and found == [launched]
 
         self.group.run_until(is_done, 180.0, f"the version {command!r} serves")
 
@@ -184,7 +187,8 @@ def test_version_that_never_served_is_not_restored():
     shop.group.run(10.0)
     shop.update("false", env={"STEP": "2"})
     shop.group.run(20.0)
-    assert shop.get_service().specification.env == {"STEP": "2"}
+    stored = shop.get_service().specification
+    assert shop.group[0].core.keyring.reveal_variables(shop.id, stored).env == {"STEP": "2"}
     shop.update("fixed")
     shop.wait_for("fixed")
 

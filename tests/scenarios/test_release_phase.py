@@ -329,7 +329,8 @@ async def test_rollback_skips_a_version_that_never_replaced_the_one_before(repai
     await change("3", launch_error="it exits")
     await change("4", repair)
     await change("5", "rollback")
-    assert catalog.service(service).specification.env == {"STEP": target}
+    stored = catalog.service(service).specification
+    assert group[0].core.keyring.reveal_variables(service, stored).env == {"STEP": target}
 
 
 @pytest.mark.parametrize("cause", ["command", "refusal"])

@@ -22,6 +22,7 @@ PARTS = {
     # The tests that use tests/support/container_cluster.py share fixed user ids, so they must be in the same
     # part.
     "compose-apps": (
+        "tests/cluster/test_audience.py",
         "tests/cluster/test_pods.py",
         "tests/conformance/environments/test_unprivileged_user.py",
     ),

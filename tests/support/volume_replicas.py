@@ -88,6 +88,7 @@ class VolumeHost:
         self.requests: list[object] = []
         self.acked: dict[NodeId, VolumePosition] = {}
         self.quorum_size = 2
+        self.disallowed_nodes: list[NodeId] = []
         self.sent_bytes = 0
         self.bytes_max = 1 << 34
         self.contributed_bytes = 1 << 34
@@ -108,6 +109,7 @@ class VolumeHost:
             lambda _: self.bytes_max,
             lambda: self.contributed_bytes,
             UploadLimiter(lambda: 0),
+            lambda service, node: node not in self.disallowed_nodes,
         )
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)

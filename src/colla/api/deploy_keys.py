@@ -22,7 +22,7 @@ import msgspec
 from colla.model.deploy_keys import ServiceIdField, TimeMsField
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.findings import Finding
-from colla.model.ids import KEY
+from colla.model.ids import KEY, GroupId, NodeId
 from colla.model.keys import SecretKey, verify
 from colla.model.node_platform import NodePlatform
 from colla.model.record import encode_body
@@ -125,6 +125,8 @@ class DeployState(msgspec.Struct, frozen=True):
         outdated: How many replicas of other versions still serve.
         failure: How a replica of the current version failed recently, or "".
         starting: How many replicas of the current version have been launched and are not ready yet.
+        group: The group's ID, to which the encrypted variables are bound.
+        readers: The nodes for which the holder encrypts the variables.
     """
 
     specification: SignedSpecification
@@ -137,6 +139,8 @@ class DeployState(msgspec.Struct, frozen=True):
     outdated: int = 0
     failure: str = ""
     starting: int = 0
+    group: GroupId = GroupId(b"")
+    readers: tuple[Annotated[NodeId, KEY], ...] = ()
 
 
 class DeploymentProgress(msgspec.Struct, frozen=True):

@@ -64,6 +64,10 @@ class ServiceInfo(msgspec.Struct, frozen=True):
 
     The owner is listed by name.
     """
+    audience: tuple[str, ...] = ("members",)
+    """Who may use the service besides its owner and delegates, as in `AudienceRequest`."""
+    can_use: bool = True
+    """Whether this node's member may use the service's main port."""
     dispatcher_missing: bool = False
     """Whether no node that may be the service's master is online. No replica is started or replaced then."""
     purge_at_s: float = 0.0
@@ -393,6 +397,17 @@ class DeployRequest(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"DeployRequest({self.specification.name})"
+
+
+class AudienceRequest(msgspec.Struct, frozen=True):
+    """A request to set who may use a service, in addition to its owner and delegates.
+
+    Attributes:
+        audience: Members and guests, as `MEMBER` or `member:MEMBER`, by name or ID. `members` stands for all
+            who are not guests, and `mine` for nobody.
+    """
+
+    audience: Annotated[tuple[str, ...], Meta(min_length=1)]
 
 
 class RunsOnRequest(msgspec.Struct, frozen=True):

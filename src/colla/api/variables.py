@@ -11,7 +11,7 @@ VARIABLES_PER_REQUEST_MAX = 256
 
 
 class ServiceVariableInfo(msgspec.Struct, frozen=True):
-    """One environment variable of a service. Every member can read it.
+    """One environment variable of a service. Every node that may run the service can read it.
 
     Attributes:
         value: The value. In a pod, `{{secret:NAME}}` stands for the value of that secret.

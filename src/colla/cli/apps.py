@@ -10,15 +10,17 @@ from msgspec.structs import replace
 from colla.cli.command import WAIT_S, TimeoutOption, WaitOption, YesOption, parse_option
 from colla.cli.context import CommandContext
 from colla.cli.deploy import (
-    RunsOnOption,
+    AudienceOption,
     ConsistencyOption,
     DomainOption,
+    ExposeOption,
     InternetOption,
     MemoryOption,
     OidcEmailVerifiedOption,
     OidcRedirectOption,
     PublicOption,
     PublicPortOption,
+    RunsOnOption,
     SecretsOption,
     UnsetOption,
     UserHeaderOption,
@@ -146,6 +148,7 @@ async def install(
     secrets: SecretsOption = None,
     memory: MemoryOption = "",
     internet: InternetOption = None,
+    audience: AudienceOption = None,
     allowed: RunsOnOption = None,
     consistency: ConsistencyOption = "",
     public: PublicOption = None,
@@ -153,6 +156,7 @@ async def install(
     user_header: UserHeaderOption = "",
     oidc_redirect: OidcRedirectOption = None,
     oidc_email_verified: OidcEmailVerifiedOption = False,
+    expose: ExposeOption = None,
     public_port: PublicPortOption = None,
     unset: UnsetOption = None,
     yes: YesOption = False,
@@ -166,7 +170,7 @@ async def install(
 
     Examples:
         colla app install wiki
-        colla app install wiki --name recipes --runs-on mine
+        colla app install wiki --name diary --audience mine --runs-on mine
         colla app install ghost --env MAIL_OPTIONS_PORT=587 --public --domain blog.example.org
     """
     from colla.project.deploy_plan import DeployOptions
@@ -178,6 +182,7 @@ async def install(
         env=parse_option(parse_pairs, env or [], "--env"),
         memory_bytes=parse_option(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
+        audience=tuple(audience or ()),
         runs_on=tuple(allowed or ()),
         consistency=consistency,
         public=public,
@@ -185,6 +190,7 @@ async def install(
         user_header=user_header,
         oidc_redirects=tuple(oidc_redirect or ()),
         oidc_email_verified=oidc_email_verified,
+        expose=tuple(expose or ()),
         public_ports=tuple(public_port or ()),
         unset=parse_unset(unset or ()),
     )

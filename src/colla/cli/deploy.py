@@ -79,7 +79,22 @@ RUNS_ON_HELP = "A member, node:NAME, `mine` (only your nodes) or `any`."
 RunsOnOption = Annotated[
     list[str] | None,
     typer.Option(
-        "--runs-on", metavar="WHO", help=f"Restrict who may run the service. {RUNS_ON_HELP} Repeatable."
+        "--runs-on",
+        metavar="WHO",
+        help=f"Whose nodes may run and store the service. {RUNS_ON_HELP} Repeatable.",
+    ),
+]
+VariableOption = Annotated[
+    list[str] | None,
+    typer.Option("--env", metavar="KEY=VALUE", help="Set an environment variable. Repeatable."),
+]
+AudienceOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--audience",
+        metavar="WHO",
+        help="Who may use the service besides you and its delegates. A member, a guest, `members` (all but "
+        "guests, the default) or `mine` (nobody). Repeatable.",
     ),
 ]
 EnvironmentOption = Annotated[
@@ -166,7 +181,7 @@ ExposeOption = Annotated[
     typer.Option(
         "--expose",
         metavar="PORT",
-        help="A further port of the program for members, such as 5432 or 27015/udp. Repeatable.",
+        help="A further port that the audience may use, such as 5432 or 27015/udp. Repeatable.",
     ),
 ]
 PublicPortOption = Annotated[
@@ -229,11 +244,9 @@ async def deploy(
     replicas: ReplicasOption = None,
     environment: EnvironmentOption = None,
     run: Annotated[str | None, typer.Option("--command", help="The command that starts the program.")] = None,
-    env: Annotated[
-        list[str] | None,
-        typer.Option("--env", metavar="KEY=VALUE", help="Set an environment variable. Repeatable."),
-    ] = None,
+    env: VariableOption = None,
     secrets: SecretsOption = None,
+    audience: AudienceOption = None,
     allowed: RunsOnOption = None,
     volume_paths: VolumeOption = None,
     no_copy: NoCopyOption = None,
@@ -302,6 +315,7 @@ async def deploy(
         public_ports=tuple(public_port or ()),
         env=parse_option(parse_pairs, env or [], "--env"),
         health_path=health,
+        audience=tuple(audience or ()),
         runs_on=tuple(allowed or ()),
         volume_paths=tuple(volume_paths or ()),
         no_copy=tuple(no_copy or ()),

@@ -39,9 +39,9 @@ async def set_variables(
 ) -> None:
     """Set or remove environment variables of a service. Its replicas restart one by one.
 
-    Later deploys keep the values, even if the project's files have others. Every member can read the
-    variables of a program, so use `colla secret set` for passwords. The values for a Compose app are
-    stored as secrets.
+    Later deploys keep the values, even if the project's files have others. Every member whose nodes may run
+    a program can read its variables, so use `colla secret set` for passwords. The values for a Compose app
+    are stored as secrets.
 
     A removed variable that came from the project's files stays removed until you deploy with --unset env.KEY.
     For one that you set yourself, the next deploy uses the files' value again, if they have one.
@@ -87,7 +87,7 @@ async def list_variables(context: CommandContext, service: ServiceArgument) -> N
     """List the environment variables of a service, and where each one came from.
 
     In a Compose app, {{secret:NAME}} stands for the value of a secret. The service's owner sees the values
-    that `colla env set` added.
+    that `colla env set` added. {{encrypted:TAG}} stands for a value that this node cannot read.
 
     Examples:
         colla env ls shop

@@ -129,7 +129,8 @@ async def set_role(
     """Change the role of a member.
 
     Administrators can change any role, and everyone can lower their own. An administrator manages the group
-    and all of its services. A member can deploy services and invite people. A guest can only use services. A
+    and all of its services. A member can deploy services and invite people. A guest can only use the services
+    whose audience names them. A
     group always has at least one administrator.
 
     Examples:

@@ -30,6 +30,7 @@ from colla.cli.completion import (
 from colla.cli.context import CommandContext
 from colla.cli.deploy import (
     RUNS_ON_HELP,
+    AudienceOption,
     format_node_names,
     wait_until_ready,
     warn_about_unpersisted_files,
@@ -49,7 +50,7 @@ from colla.cli.output import (
 from colla.cli.service_access import check_active
 from colla.client.client import Client
 from colla.model.errors import CollaError
-from colla.model.service import REPLICAS_MAX
+from colla.model.service import ALL_MEMBERS, MINE, REPLICAS_MAX
 from colla.model.text import ELSEWHERE
 from colla.project.egress_diagnosis import REQUEST_HINT, format_blocked_warning, is_network_error
 
@@ -129,6 +130,7 @@ async def inspect_service(
             *((("release command", shlex.join(release)),) if release else ()),
             *((f"worker {key}", shlex.join(words)) for key, words in report.specification.workers.items()),
             *((f"job {key}", job.schedule) for key, job in report.specification.jobs.items()),
+            ("audience", _format_audience(report)),
             ("runs on", _format_allowed(report)),
             *((("preferred node", report.preferred_node),) if report.preferred_node else ()),
             *(() if plain else (("master", report.master or "–"),)),
@@ -148,6 +150,11 @@ async def inspect_service(
         context.out.warn(
             f"Two concurrent changes to the service's {kind} conflicted. The later change applies."
         )
+
+
+def _format_audience(report: ServiceInfo) -> str:
+    words = {ALL_MEMBERS: "all members", MINE: "only its owner and delegates"}
+    return format_list([words.get(entry, entry) for entry in report.audience])
 
 
 def _format_allowed(report: ServiceInfo) -> str:
@@ -237,7 +244,8 @@ async def set_allowed_nodes(
     """Choose which members and nodes may run a service.
 
     A node that runs a service can read its secrets and its requests. The owner's nodes are always allowed.
-    Without --add, the new list replaces the previous one.
+    Without --add, the new list replaces the previous one. Who may use the service is a different setting,
+    its audience.
 
     Examples:
         colla service runs-on shop ben node:attic
@@ -379,8 +387,12 @@ async def configure_service(
             autocompletion=complete_nodes,
         ),
     ] = "",
+    audience: AudienceOption = None,
 ) -> None:
-    """Set the owner, the delegates or the preferred node of a service.
+    """Set the audience, the owner, the delegates or the preferred node of a service.
+
+    A new audience replaces the previous one, and closes the connections of everyone else. It does not change
+    which nodes may run the service and so read its data: `colla service runs-on` does that.
 
     When a member leaves or is removed, their services stop until they have a new owner. A transfer removes
     the service's delegates, and its scheduled backups stop until the new owner enables them.
@@ -389,14 +401,20 @@ async def configure_service(
     return that does not last an hour, the next one waits four times as long.
 
     Examples:
+        colla service set diary --audience ben --audience cleo
         colla service set calendar --owner ben
         colla service set calendar --delegate ben --delegate cleo
         colla service set wiki --prefer attic
     """
-    if sum(map(bool, (owner, delegates, preferred))) != 1:
-        raise typer.BadParameter("pass exactly one of --owner, --delegate and --prefer")
+    if sum(map(bool, (audience, owner, delegates, preferred))) != 1:
+        raise typer.BadParameter("pass exactly one of --audience, --owner, --delegate and --prefer")
     async with context.open_client() as client:
-        if preferred:
+        if audience:
+            change = await client.set_audience(service, audience)
+            report = await client.get_service(change.name)
+            context.out.print_result(report, f"The audience of {report.name}: {_format_audience(report)}.")
+            context.out.warn(*change.findings)
+        elif preferred:
             await _prefer_node(context, client, service, "" if preferred == "none" else preferred)
         elif delegates:
             members = [] if "none" in delegates else delegates

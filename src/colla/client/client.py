@@ -124,6 +124,7 @@ from colla.api.public_relays import PublicRelaysInfo, PublicRelaysRequest
 from colla.api.release_phase import ReleasePhaseInfo
 from colla.api.secrets import SecretInfo, SecretValuesResponse, SetSecretsRequest
 from colla.api.services import (
+    AudienceRequest,
     DeployRequest,
     FailureForecastInfo,
     FaultToleranceInfo,
@@ -570,6 +571,19 @@ class Client:
         """
         path = f"services/{_quote_segment(service)}/runs-on"
         return await self._call("POST", path, ServiceChangeResponse, RunsOnRequest(tuple(allowed)))
+
+    async def set_audience(self, service: str, audience: Sequence[str]) -> ServiceChangeResponse:
+        """Set who may use a service, in addition to its owner and delegates. This replaces the previous list.
+
+        Args:
+            audience: The names of members and guests. `members` stands for all who are not guests, and `mine`
+                for nobody.
+
+        Raises:
+            CollaError: `not_owner`, `not_found` or `bad_option`.
+        """
+        path = f"services/{_quote_segment(service)}/audience"
+        return await self._call("POST", path, ServiceChangeResponse, AudienceRequest(tuple(audience)))
 
     async def set_delegates(self, service: str, members: Sequence[str]) -> GroupChangeResponse:
         """Set the members who may modify a service in addition to its owner. This replaces the previous list.

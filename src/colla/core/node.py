@@ -107,6 +107,7 @@ from colla.core.services.release_phase import ReleasePhaseCoordinator
 from colla.core.services.requests import ServiceRequests
 from colla.core.services.secrets import KeyDistributor, SecretKeyring
 from colla.core.services.switchover import MoveRequester
+from colla.core.services.variable_keys import VariableKeyFetcher
 from colla.core.volumes.controller import VolumeSubsystem
 from colla.core.volumes.status import VolumeStatusCollector
 from colla.model.contribution import AgentKind, Contribution
@@ -398,7 +399,8 @@ class Core:
         )
         self.executor.on_replicas_changed = self.release_phases.on_replicas_changed
         return (
-            ServiceRequests(context, self.catalog_editor, self.writes),
+            ServiceRequests(context, self.catalog_editor, self.writes, self.keyring),
+            VariableKeyFetcher(context, self.keyring),
             self.key_deployments,
             ServiceReactivator(context, self.catalog_editor, self.writes),
             self.user,

@@ -214,6 +214,16 @@ class Resolver(Protocol):
         """
         ...
 
+    def explain_denial(self, service: ServiceId, port: int | None) -> str:
+        """Return why this node's member may not use a port of the service, or "" if they may.
+
+        This only spares the user a vague error. The replica's node decides.
+
+        Args:
+            port: An index into the service's extra ports, or None for its main port.
+        """
+        ...
+
     def expects_replica(self, service: ServiceId) -> bool:
         """Return whether a new replica of the service is on its way, so that requests should wait for it.
 

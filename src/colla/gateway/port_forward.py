@@ -356,7 +356,8 @@ class PortForwardManager:
                 selects any free port.
             to: The container port, as `find_port` accepts it. Defaults to the service's main port.
         Raises:
-            CollaError: `service_unknown`, `port_unknown`, `port_in_use` or `too_many_forwards`.
+            CollaError: `service_unknown`, `port_unknown`, `not_allowed`, `port_in_use` or
+                `too_many_forwards`.
         """
         if len(self._open) >= FORWARDS_MAX:
             raise CollaError(
@@ -375,6 +376,9 @@ class PortForwardManager:
             )
         what = f"the port forward to {host_name}"
         target_port = find_port(located, to) if to else None
+        index = None if target_port is None else located.ports.index(target_port)
+        if reason := self.resolver.explain_denial(located.service, index):
+            raise CollaError("not_allowed", reason, f"Run `colla inspect {host_name}` to see who may use it.")
         kind = PortForward
         if target_port is not None and target_port.protocol == "udp":
             listeners = [bind_udp(address, port or 0, what)]
@@ -478,7 +482,7 @@ class PortForwardManager:
                     if error.code == "refused":
                         raise TunnelError(
                             "refused",
-                            f"{host_name} denied access to this caller; check its `used_by` setting",
+                            f"{host_name} denied access to this caller; check its `used_by` and its audience",
                         ) from None
                     last = error
             before = loop.time()

@@ -56,6 +56,7 @@ class TokenHolder(msgspec.Struct, frozen=True):
         member: The name of the member who created the token.
         sees_dashboard: Whether that member let the token open the dashboard.
         operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
+        issuer_may_use: Returns whether the member who created the token may use a service.
     """
 
     name: str
@@ -65,10 +66,11 @@ class TokenHolder(msgspec.Struct, frozen=True):
     member: str = ""
     sees_dashboard: bool = False
     operator_host: str = ""
+    issuer_may_use: Callable[[ServiceId], bool] = lambda service: True
 
     def may_use(self, service: ServiceId) -> bool:
         """Return whether the token grants access to `service`."""
-        return not self.services or service in self.services
+        return (not self.services or service in self.services) and self.issuer_may_use(service)
 
 
 class HostedService(NamedTuple):

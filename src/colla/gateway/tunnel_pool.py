@@ -3,11 +3,16 @@
 A tunnel holds a slot on the node that opens it and on the node that serves it. The first keeps one class of
 callers from using up the streams of a link. The second protects the serving node and its replicas from any
 one gateway.
+
+The pool also ends the tunnels that it serves when their callers lose access, because a WebSocket or a TCP
+connection has no further request that could be refused.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from enum import IntEnum
 from typing import Final, assert_never
 from weakref import WeakValueDictionary
 
@@ -44,6 +49,26 @@ It is below the limits of the environments and a program's limit on open files, 
 """
 
 
+ACCESS_CHECK_INTERVAL_S: Final = 1.0
+
+
+class AccessLevel(IntEnum):
+    """How a replica's node treats the caller of a tunnel."""
+
+    REFUSED = 0
+    ANONYMOUS = 1
+    IDENTIFIED = 2
+
+
+class _CallerTunnels:
+    """The open tunnels that one access check covers, and the latest result of that check."""
+
+    def __init__(self, check: Callable[[], AccessLevel], level: AccessLevel) -> None:
+        self.check = check
+        self.level = level
+        self.tunnels: dict[_PooledTunnel, None] = {}
+
+
 def choose_share(peer: NodeId, header: TunnelHeader) -> SharePath:
     """Return the share of a tunnel to or from the node `peer`.
 
@@ -66,6 +91,41 @@ class TunnelPool:
     def __init__(self) -> None:
         self._all = FairPool(fit_to_file_limit(TUNNELS_MAX, FILES_DIVISOR))
         self._by_replica: WeakValueDictionary[ReplicaId, FairPool] = WeakValueDictionary()
+        self._callers: dict[Hashable, _CallerTunnels] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def supervise(
+        self, tunnel: ByteStream, caller: Hashable, level: AccessLevel, check: Callable[[], AccessLevel]
+    ) -> None:
+        """End a tunnel from `open` within `ACCESS_CHECK_INTERVAL_S` after the result of `check` falls.
+
+        Args:
+            caller: Equal for tunnels whose checks are equivalent, so that one check covers them all.
+            level: The result with which the tunnel was admitted.
+        """
+        assert isinstance(tunnel, _PooledTunnel)
+        watched = self._callers.setdefault(caller, _CallerTunnels(check, level))
+        watched.level = max(watched.level, level)
+        watched.tunnels[tunnel] = None
+        tunnel.siblings = watched.tunnels
+        self._schedule_check()
+
+    def _schedule_check(self) -> None:
+        if self._callers and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(ACCESS_CHECK_INTERVAL_S, self._check_access)
+
+    def _check_access(self) -> None:
+        self._timer = None
+        try:
+            for caller, watched in list(self._callers.items()):
+                if watched.tunnels and (level := watched.check()) >= watched.level:
+                    watched.level = level
+                    continue
+                del self._callers[caller]
+                for tunnel in list(watched.tunnels):
+                    tunnel.evict()
+        finally:  # An exception must not end the periodic check.
+            self._schedule_check()
 
     async def open(
         self,
@@ -107,17 +167,28 @@ def _full_error() -> TunnelError:
 
 
 def _evicted_error() -> ConnectionResetError:
-    return ConnectionResetError("the connection was closed to make room for others")
+    return ConnectionResetError("the connection was closed to make room for others or to revoke access")
 
 
 class _PooledTunnel:
     """A `ByteStream` that reports its progress and its stalls to its slots."""
 
-    __slots__ = ("_ended", "_finished", "_moved_bytes", "delivery_reports", "evicted", "slots", "stream")
+    __slots__ = (
+        "_ended",
+        "_finished",
+        "_moved_bytes",
+        "delivery_reports",
+        "evicted",
+        "siblings",
+        "slots",
+        "stream",
+    )
 
     def __init__(self) -> None:
         self.stream: ByteStream | None = None
         self.slots: list[PoolSlot] = []
+        self.siblings: dict[_PooledTunnel, None] = {}
+        """The supervised tunnels of the same caller, which this one leaves when it ends."""
         self._moved_bytes = 0
         self.delivery_reports = self.evicted = self._ended = self._finished = False
 
@@ -178,5 +249,6 @@ class _PooledTunnel:
             self._release()
 
     def _release(self) -> None:
+        self.siblings.pop(self, None)
         for slot in self.slots:
             slot.release()

@@ -56,6 +56,8 @@ RESERVED_NAMES = ("PORT", "HOST", "PATH", "HOME", "TMPDIR", "USER")
 """Variables that the execution environment sets for a program, so they cannot be the names of secrets."""
 WRAPPED_KEY_BYTES = 80
 """The size of a wrapped content key: 32 bytes plus the overhead of HPKE."""
+ENCRYPTED_SETS_MAX = 8
+"""The most `EncryptedVariables` in one specification. A writer that cannot read the others adds one."""
 
 _Seconds = Annotated[float, Meta(ge=0.0, le=SECONDS_MAX)]
 _Bytes = Annotated[int, Meta(ge=0, le=BYTES_MAX)]
@@ -154,7 +156,11 @@ class VolumeSpec(msgspec.Struct, frozen=True):
 
 
 NAMED_MAX = 64
-"""The most members, and the most nodes, that can be listed as allowed to run one service."""
+"""The most members, and the most nodes, that can be listed as allowed to run or to use one service."""
+ALL_MEMBERS = "members"
+"""The entry of an audience that stands for every member who is not a guest."""
+MINE = "mine"
+"""The entry of an audience or of a `runs_on` list that stands for the service's owner."""
 
 
 class AllowedNodes(msgspec.Struct, frozen=True):
@@ -313,6 +319,8 @@ class ContainerPort(msgspec.Struct, frozen=True, omit_defaults=True):
     protocol: Literal["http", "tcp", "udp"] = "http"
     published: _ContainerPort | None = None
     """The port number that clients use, if it differs from `number`."""
+    loopback: bool = False
+    """Whether the Compose file binds it only to a loopback address."""
 
 
 def secret_placeholder(name: str) -> str:
@@ -419,7 +427,7 @@ class Specification(msgspec.Struct, frozen=True):
     A deploy reads this from the files. If it is empty, no node is excluded.
     """
     expose: tuple[str, ...] = ()
-    """Further ports of a program or single image, for members, such as `5432` or `27015/udp`."""
+    """The further ports that the audience may use, such as `5432` or `27015/udp`."""
     public_ports: tuple[str, ...] = ()
     """The further ports that anyone may use, once a domain publishes them. They need not be in `expose`."""
     release_command: tuple[str, ...] = ()
@@ -446,6 +454,12 @@ class Specification(msgspec.Struct, frozen=True):
     """Whether its OpenID Connect provider presents the e-mail addresses that it generates as verified."""
     drain_timeout_s: _Seconds = DRAIN_TIMEOUT_S
     """How long requests in progress may delay an update or a planned move of a replica, in seconds."""
+    audience: Annotated[tuple[str, ...], Meta(max_length=NAMED_MAX)] = ()
+    """Who may use the service besides its owner and delegates: members and guests by name, `members` for all
+    who are not guests, or `mine` for nobody. If it is empty, all members may, but no guest.
+
+    Names are replaced by hexadecimal ids at deploy.
+    """
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.
@@ -469,6 +483,30 @@ class Specification(msgspec.Struct, frozen=True):
 SpecificationT = TypeVar("SpecificationT", bound=Specification)
 
 
+class WrappedKey(msgspec.Struct, frozen=True, array_like=True):
+    """A symmetric key, encrypted with the public key of `node` so that only that node can use it.
+
+    The symmetric key decrypts a secret, a message or a stored object. `wrapped` is the result of
+    `encryption.wrap_key`.
+    """
+
+    node: Annotated[NodeId, KEY]
+    wrapped: Annotated[bytes, Meta(min_length=WRAPPED_KEY_BYTES, max_length=WRAPPED_KEY_BYTES)]
+
+
+class EncryptedVariables(msgspec.Struct, frozen=True, array_like=True):
+    """Values of a specification's variables, encrypted together like one secret (see `encrypted_variables`).
+
+    Attributes:
+        tags: Identify the values. The placeholders in the specification contain them.
+        keys: The key of `ciphertext`, encrypted separately for each node that could read it from the start.
+    """
+
+    tags: tuple[str, ...]
+    keys: tuple[WrappedKey, ...]
+    ciphertext: bytes
+
+
 class SignedSpecification(Specification, frozen=True, kw_only=True):
     """One version of a service's definition, as it is stored in the group's signed, replicated state.
 
@@ -477,12 +515,14 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
         version: Grows with every modification.
         object: The id of the stored directory with the service's files.
         object_bytes: The size of those files.
+        encrypted_variables: The values for which the variables have only placeholders.
     """
 
     owner: MemberId
     version: int
     object: ObjectId
     object_bytes: _Bytes
+    encrypted_variables: Annotated[tuple[EncryptedVariables, ...], Meta(max_length=ENCRYPTED_SETS_MAX)] = ()
 
     @property
     def unsigned(self) -> Specification:
@@ -778,17 +818,6 @@ class SecretText(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return "SecretText(…)"
-
-
-class WrappedKey(msgspec.Struct, frozen=True, array_like=True):
-    """A symmetric key, encrypted with the public key of `node` so that only that node can use it.
-
-    The symmetric key decrypts a secret, a message or a stored object. `wrapped` is the result of
-    `encryption.wrap_key`.
-    """
-
-    node: Annotated[NodeId, KEY]
-    wrapped: Annotated[bytes, Meta(min_length=WRAPPED_KEY_BYTES, max_length=WRAPPED_KEY_BYTES)]
 
 
 class EncryptedSecret(msgspec.Struct, frozen=True):

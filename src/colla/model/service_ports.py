@@ -1,7 +1,8 @@
-"""The ports of a service besides its main one, and which of them anyone on the Internet may use.
+"""The ports of a service besides its main one, and which of them its owner has opened to others.
 
-A pod's ports come from its Compose file. Any other service declares them in `expose` and `public_ports`, as
-`NUMBER`, `NUMBER/tcp` or `NUMBER/udp`. A connection names a port by its index in `list_extra_ports`.
+`expose` opens a port to the audience, and `public_ports` to anyone. Both have the form `NUMBER`, `NUMBER/tcp`
+or `NUMBER/udp`. A pod's ports come from its Compose file, and any other service has only the ports that it
+opens. A connection names a port by its index in `list_extra_ports`.
 
 Invariant: the port that receives a service's HTTP requests never becomes a raw TCP port, because a client
 could then forge the identity headers.
@@ -38,6 +39,26 @@ def matches_port(port: ContainerPort, number: int, protocol: str) -> bool:
     return number in (port.number, port.published) and (port.protocol == "udp") == (protocol == "udp")
 
 
+def find_main_port(specification: Specification) -> ContainerPort | None:
+    """Return a pod's first port that is not UDP, or else its first port. Other services have none here."""
+    ports = specification.ports
+    return next((port for port in ports if port.protocol != "udp"), ports[0] if ports else None)
+
+
+def is_for_audience(specification: Specification, port: ContainerPort | None) -> bool:
+    """Return whether the audience may use one of `list_extra_ports`, or with None the main port.
+
+    A main port that is bound to loopback is open only if the owner has said who may use the service.
+    """
+    main = find_main_port(specification)
+    if (port := port or main) is None:
+        return True
+    if port == main and (not port.loopback or specification.audience or specification.public):
+        return True
+    opened = _parse_ports((*specification.expose, *specification.public_ports))
+    return any(matches_port(port, *opened_port) for opened_port in opened)
+
+
 def list_extra_ports(specification: Specification) -> tuple[ContainerPort, ...]:
     """Return the ports that a connection can name. Malformed declarations are left out.
 
@@ -52,7 +73,7 @@ def list_extra_ports(specification: Specification) -> tuple[ContainerPort, ...]:
             ContainerPort(SINGLE_CONTAINER_NAME, number, "udp" if protocol == "udp" else "tcp")
             for number, protocol in declared
         )
-    main = next((port for port in specification.ports if port.protocol != "udp"), None)
+    main = find_main_port(specification)
     return tuple(
         replace(port, protocol="tcp")
         if port.protocol == "http"
@@ -92,10 +113,9 @@ def _find_fault(specification: Specification, text: str) -> tuple[str, str] | No
         return f"A program runs without root, so it cannot listen on port {text}.", hint
     if not specification.containers:
         return None
-    if specification.expose:
-        return "The ports of a Compose app come from its file.", f"Add {text} under `ports` there."
     if not any(matches_port(declared, *port) for declared in specification.ports):
         return f"The Compose file has no port {text}.", "Add it under `ports`."
-    if not any(matches_port(declared, *port) for declared in list_public_ports(specification)):
+    is_public = any(matches_port(declared, *port) for declared in list_public_ports(specification))
+    if text in specification.public_ports and not is_public:
         return f"Port {text} receives the app's HTTP requests.", "Publish it with --public and --domain."
     return None

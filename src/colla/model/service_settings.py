@@ -43,6 +43,7 @@ FILES: Final = "files"
 API: Final = "api"
 SECRET_PREFIX: Final = "secret."
 JOB_PREFIX: Final = "jobs."
+AUDIENCE: Final = "audience"
 VOLUME_PATHS: Final = "volume.paths"
 VOLUME_SIZE: Final = "volume.max_size_bytes"
 OWN_RECORD_SETTINGS: Final = ("replicas", "runs_on")
@@ -60,7 +61,7 @@ FLAG_NAMES: Final = {
 }
 """The flags whose names cannot be derived from the name of their setting."""
 UNRECORDED_FLAGS: Final = (
-    "command", "domains", "healthcheck.path", "internet", "limits.memory_bytes", "public",
+    AUDIENCE, "command", "domains", "healthcheck.path", "internet", "limits.memory_bytes", "public",
     "volume.max_size_bytes", "volume.replicas",
 )  # fmt: skip
 """The settings, besides variables, that may have come from a flag or a command if no origins are recorded."""
@@ -257,7 +258,7 @@ def revert_update(
 
     The name and the volume's directories and imports stay. So does a later change by another command to the
     replicas, the allowed nodes or the volume, as `kubectl rollout undo` keeps the replicas, and the jobs of
-    `colla job`.
+    `colla job`. The audience always stays, so that a rollback admits nobody.
     """
     now = current.specification
     origins = before.origins
@@ -280,7 +281,7 @@ def revert_update(
         volume = replace(volume, **reverted)
 
     def is_reverted(path: str) -> bool:
-        if path.startswith(JOB_PREFIX):
+        if path.startswith(JOB_PREFIX) or path == AUDIENCE:
             return False
         return not path.startswith("volume.") or path.removeprefix("volume.") in reverted
 
@@ -290,7 +291,7 @@ def revert_update(
     earlier_flags = before.origins.flags
     jobs = {name: job for name, job in earlier_jobs.items() if JOB_PREFIX + name not in earlier_flags}
     jobs |= {name: job for name, job in now.jobs.items() if JOB_PREFIX + name in flags}
-    restored = replace(before.specification, jobs=jobs)
+    restored = replace(before.specification, jobs=jobs, audience=now.audience)
     return ServiceSettings(
         replace(restored, name=now.name, version=now.version, runs_on=runs_on, volume=volume),
         1 if volume else replicas,
@@ -299,7 +300,7 @@ def revert_update(
 
 
 def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[SettingChange]:
-    """Return the differences between two versions of a service, except in the allowed nodes.
+    """Return the differences between two versions of a service, except in the allowed nodes and audience.
 
     The result never contains the value of a variable or a secret.
     """
@@ -307,7 +308,7 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
     def list_compared(settings: ServiceSettings) -> dict[str, Any]:
         specification = settings.specification
         found = {"files": specification.object, "replicas": settings.replicas} | list_settings(specification)
-        del found["containers"]
+        del found["containers"], found[AUDIENCE]
         for container in specification.containers:
             prefix = f"containers.{container.name}"
             found |= {f"{prefix}.{name}": value for name, value in asdict(container).items() if name != "env"}

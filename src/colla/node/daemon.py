@@ -39,6 +39,7 @@ from colla.core.contract.events import (
 )
 from colla.core.contract.views import NodeIdentity
 from colla.core.node import ContributionApplied, Core, SetContribution
+from colla.core.volumes.quorum import is_eligible_voter
 from colla.core.volumes.requests import HandOverVolumes
 from colla.files.atomic_file import write_atomically
 from colla.gateway.port_forward import PortForwardManager
@@ -283,6 +284,7 @@ class NodeDaemon:
             bytes_max,
             lambda: self.core.contribution.disk_bytes - self.core.holdings.count_bytes_besides_volumes(),
             upload,
+            lambda service, node: is_eligible_voter(self.core.context, service, node),
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 

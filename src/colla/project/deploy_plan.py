@@ -36,9 +36,11 @@ from colla.model.manifest import EMPTY_DIRECTORY_MARKER
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.processes import check_processes, get_main_worker, split_command
 from colla.model.service import (
+    ALL_MEMBERS,
     DRAIN_TIMEOUT_S,
     EGRESS_USE,
     JOB_TIMEOUT_S,
+    MINE,
     RELEASE_TIMEOUT_S,
     RELEASE_TIMEOUT_S_MAX,
     REPLICAS_MAX,
@@ -403,6 +405,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     secrets: tuple[str, ...] = ()
     protocol: Literal["http", "tcp"] = "http"
     socket_activation: bool = False
+    audience: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
     used_by: tuple[str, ...] | None = None
     allowed_origins: tuple[str, ...] = ()
     public: bool = False
@@ -452,6 +455,7 @@ class DeployOptions(msgspec.Struct, frozen=True):
     domains: tuple[str, ...] = ()
     env: dict[str, str] = {}
     health_path: str | None = None
+    audience: tuple[str, ...] = ()
     runs_on: tuple[str, ...] = ()
     volume_paths: tuple[str, ...] = ()
     consistency: str = ""
@@ -655,6 +659,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         uses=_check_uses(settings.uses),
         raw_tcp=settings.protocol == "tcp",
         socket_activation=settings.socket_activation,
+        audience=options.audience or settings.audience,
         used_by=settings.used_by,
         allowed_origins=check_origins(settings.allowed_origins),
         secrets=_read_secret_names(settings, environment),
@@ -790,6 +795,9 @@ def request_privileges(plan: DeployPlan) -> Iterator[GrantRequest]:
         yield GrantRequest(f"uses:{name}", "let the service call this other service")
     for name in specification.used_by or ():
         yield GrantRequest(f"used-by:{name}", "let this other service call the service")
+    for who in () if options.audience else specification.audience:
+        if who not in (ALL_MEMBERS, MINE):  # A name may be that of a guest.
+            yield GrantRequest(f"audience:{who}", "let this member or guest use the service")
     for origin in specification.allowed_origins:
         if not re.fullmatch(rf"http://(\d+\.)?{specification.name}\.localhost", origin):
             yield GrantRequest(f"origin:{origin}", "let this site's pages use the service as their visitor")
@@ -990,7 +998,7 @@ def _read_secret_names(settings: CollaTomlSettings, environment: str) -> tuple[s
     names = check_secret_names(settings.secrets)
     both = sorted(set(names) & set(settings.env))
     if both:
-        hint = "Remove it from `[env]`, whose values every member can read."
+        hint = "Remove it from `[env]`, whose values every member can read in the deployed files."
         raise CollaError(
             "bad_colla_toml",
             f"{both[0]} is listed as a secret but also has a value in {SETTINGS_NAME}.",

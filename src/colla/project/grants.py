@@ -8,6 +8,7 @@ grant's name is what `colla deploy --grant` takes:
 | --- | --- |
 | `public`, `domain:NAME`, `public-port:PORT`, `internet` | the setting of that name |
 | `uses:NAME`, `used-by:NAME`, `origin:URL`, `runs-on:WHO` | that entry of the service's access lists |
+| `audience:MEMBER` | that member or guest to use the service |
 | `replace:NAME` | updating the existing service whose name a file gives |
 | `read:PATH`, `env:NAME` | reading that file, directory or variable of the deploying machine |
 | `read:HOST` | fetching packages from that server in the deploying machine's network |
@@ -133,6 +134,7 @@ async def _is_held(name: str, service: ServiceInfo | None, find_service: Service
         return caller.owner == service.owner if used_by is None else caller.id in used_by
     held = {
         "public": specification.public,
+        "audience": value in service.audience,
         "domain": value in specification.domains,
         "public-port": value in specification.public_ports,
         "internet": specification.needs_egress,

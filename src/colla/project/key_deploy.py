@@ -12,6 +12,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from random import Random
 from typing import Final, NamedTuple, TypeVar
 
 import aiohttp
@@ -30,7 +31,9 @@ from colla.api.protocol import ApiError
 from colla.files.source_files import scan, split_into_chunks
 from colla.model.deploy_keys import Deployment, list_fixed_differences, sign_deployment, with_program_of
 from colla.model.domains import list_valid_domains
+from colla.model.encrypted_variables import encrypt_variables, list_values
 from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import digest
 from colla.model.keys import SecretKey
 from colla.model.manifest import BuiltObject, ChunkData, is_excluded
 from colla.model.node_platform import IMAGE_ARCHITECTURES, NodePlatform
@@ -53,7 +56,15 @@ RESPONSE_TIMEOUT_S: Final = 1800.0
 RESPONSE_BYTES_MAX: Final = 8 * 1024 * 1024
 UPLOAD_ROUNDS_MAX: Final = 6
 """An upload takes three rounds at most (manifest, parts and data), and more if the gateway restarts."""
-CHOSEN_BY_NODE: Final = ("volume.", "labels.colla.", "used_by", "runs_on", "base_url", "limits.processes")
+CHOSEN_BY_NODE: Final = (
+    "volume.",
+    "labels.colla.",
+    "used_by",
+    "audience",
+    "runs_on",
+    "base_url",
+    "limits.processes",
+)
 """The fixed settings that can differ from a project's files although nobody has changed those."""
 
 
@@ -94,7 +105,7 @@ class DeployGatewayClient:
             The service's new specification, and the gateway's last response or None if nothing has changed.
         """
         built = await asyncio.to_thread(_split_directory, directory, lambda chunk: None)
-        wanted = with_program_of(seen.specification, seen.flags, program)
+        wanted = self._encrypt_variables(seen, with_program_of(seen.specification, seen.flags, program))
         # The build may have taken long, so the base and version are read again. The settings must not be.
         latest = await self.fetch_state()
         wanted = replace(
@@ -121,6 +132,13 @@ class DeployGatewayClient:
             await self._upload(directory, built, set(progress.missing), report)
         text = f"{self._url} keeps asking for files that it has received, or they change during the upload."
         raise CollaError("upload_failed", text, "Deploy again, or use another gateway.")
+
+    def _encrypt_variables(self, seen: DeployState, wanted: SignedSpecification) -> SignedSpecification:
+        """Encrypt the variables so that equal ones give an equal result, which shows that nothing changed."""
+        credential = self._credential
+        inputs = (credential.seed, credential.service, seen.group, seen.readers, list_values(wanted))
+        rng = Random(digest(msgspec.msgpack.encode(inputs)))
+        return encrypt_variables(wanted, {}, seen.group, credential.service, seen.readers, rng)
 
     async def _upload(
         self, directory: Path, built: BuiltObject, missing: set[bytes], report: Callable[[str], None]

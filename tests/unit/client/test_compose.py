@@ -238,11 +238,29 @@ def test_main_port_is_the_web_app(read: Read) -> None:
     assert read(text).plan.specification.ports == (
         ContainerPort("app", 4000, "http", 81),
         ContainerPort("tool", 8080, "http", 8081),
-        ContainerPort("db", 5432, "tcp", 5433),
+        ContainerPort("db", 5432, "tcp", 5433, loopback=True),
         ContainerPort("app", 17, "udp", 7),
         ContainerPort("app", 18, "udp", 8),
     )
     assert read(text + "\nx-colla: {port: 'tool:8080'}").plan.specification.ports[0].container == "tool"
+
+
+@pytest.mark.parametrize(
+    ("ports", "is_loopback"),
+    [
+        ("'127.0.0.1:6379:6379'", True),
+        ("'127.0.0.2::6379/tcp'", True),
+        ("'[::1]:6379:6379'", True),
+        ("'::1:6379:6379'", True),
+        ("{target: 6379, host_ip: 127.0.0.1}", True),
+        ("'0.0.0.0:6379:6379'", False),
+        ("'127.0.0.1:6379:6379', '6380:6379'", False),
+    ],
+)
+def test_a_main_port_on_loopback_is_marked_and_reported(read: Read, ports: str, is_loopback: bool) -> None:
+    plan = read(one_service(f"ports: [{ports}], expose: [6379]")).plan
+    assert [port.loopback for port in plan.specification.ports] == [is_loopback]
+    assert any("--audience members" in warning for warning in plan.warnings) == is_loopback
 
 
 def test_overrides_includes_extends_anchors_and_profiles(read: Read) -> None:

@@ -9,15 +9,28 @@ import threading
 from collections.abc import Iterator
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
-from colla.api.deploy_keys import DeployCredential, DeployState, format_credential, parse_credential
+from colla.api.deploy_keys import (
+    DeployCredential,
+    DeploymentProgress,
+    DeployState,
+    format_credential,
+    parse_credential,
+)
+from colla.model.deploy_keys import parse_deployment
+from colla.model.encrypted_variables import as_secret, encrypt_variables, parse_values, reveal_variables
+from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
+from colla.model.keys import SecretKey
 from colla.model.record import encode_body
-from colla.model.service import ContainerPort, ContainerSpec, SignedSpecification
+from colla.model.secret_encryption import decrypt_value, unwrap_content_key
+from colla.model.service import ContainerPort, ContainerSpec, SignedSpecification, Specification
 from colla.project import engine
 from colla.project.app_catalog import read_catalog
 from colla.project.compose.context import ComposeInputs
@@ -334,6 +347,33 @@ async def test_deploy_key_refuses_a_pod_that_has_moved_its_port(tmp_path: Path, 
     (tmp_path / "compose.yaml").write_text(f"services: {{{name}: {{image: a, expose: [{port}]}}}}")
     with pytest.raises(CollaError, match=f"the port {port} of {name}"):
         await deploy_with_key(tmp_path, state)
+
+
+async def test_deploy_key_encrypts_its_variables_and_notices_an_unchanged_deploy(tmp_path: Path) -> None:
+    reader = SecretKey(b"r" * 32)
+    state = replace(build_state("process", ("env.KEPT",), env={"KEPT": "flag"}), readers=(reader.public,))
+    stored = encrypt_variables(state.specification, {}, state.group, b"s" * 16, state.readers, Random(1))
+    states = [replace(state, specification=stored)]
+
+    class Gateway(DeployGatewayClient):
+        async def _send(self, method: str, path: str, body: bytes | None = None) -> bytes:
+            if body is None:
+                return encode_body(states[-1])
+            assert b"hunter" not in body
+            states.append(replace(state, specification=parse_deployment(body).specification))
+            return encode_body(DeploymentProgress(durable_nodes=1))
+
+    (tmp_path / "main.py").write_text("")
+    client = Gateway(None, "https://example.org", DeployCredential(b"s" * 16, b"k" * 32, "", ""))
+    for password in ("hunter1", "hunter2", "hunter2"):
+        program = Specification("shop", "process", env={"PASSWORD": password})
+        deployed, _ = await client.deploy(states[-1], program, tmp_path, print)
+    assert len(states) == 3 and len(deployed.encrypted_variables) == 2
+    known = {}
+    for secret in map(as_secret, deployed.encrypted_variables):
+        key = unwrap_content_key(state.group, b"s" * 16, secret, reader.public, DecryptionKey(reader.seed))
+        known |= parse_values(decrypt_value(secret, key))
+    assert reveal_variables(deployed, known).env == {"PASSWORD": "hunter2", "KEPT": "flag"}
 
 
 async def test_gateway_cannot_obtain_the_sources_of_an_image(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ ADA = MemberId(b"a" * 32)
 ONLY_ADA = AllowedNodes((ADA.hex(),))
 GRANTS = ("public", "internet", "domain:a.example.org")
 FLAGS: dict[str, dict[str, Any]] = {
-    "allow": {"runs_on": ("mine",)},
+    "runs-on": {"runs_on": ("mine",)},
     "command": {"command": "python3 app.py $PORT"},
     "domain": {"domains": ("a.example.org",)},
     "env.MODE": {"env": {"MODE": "live"}},

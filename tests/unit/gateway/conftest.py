@@ -257,6 +257,9 @@ class FakeGroup:
             self.located = self.fresh
         return self.locate(host_name)
 
+    def explain_denial(self, service: ServiceId, port: int | None) -> str:
+        return ""
+
     def expects_replica(self, service: ServiceId) -> bool:
         return self.is_replica_expected
 

@@ -16,7 +16,7 @@ from waiting import eventually
 
 from colla.environments.shim.extra_ports import ExtraPortServer
 from colla.gateway import public_forward
-from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, TunnelError
+from colla.gateway.interface import ANONYMOUS_CALLER
 from colla.gateway.public_forward import PublicTcpForward, PublicUdpForward, PublicUdpSession
 from colla.model.contribution import Contribution
 from colla.model.domains import PublicPort
@@ -24,7 +24,6 @@ from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, ContainerSpec, Specification
 from colla.model.service_ports import check_ports, list_extra_ports, list_public_ports
 from colla.node.domains import published_ports
-from colla.node.ingress.service_access import _select_port
 
 WEB = ContainerPort("a", 3000)
 SSH = ContainerPort("a", 22, "tcp", 222)
@@ -50,22 +49,12 @@ def test_pod_ports_are_public_by_either_number_but_never_the_http_port() -> None
         (Specification("a", "static", expose=("2222",)), "has no ports"),
         (make_pod(public_ports=("3000",)), "HTTP requests"),
         (make_pod(public_ports=("23",)), "has no port 23"),
-        (make_pod(expose=("23",)), "come from its file"),
+        (make_pod(expose=("23",)), "has no port 23"),
     ],
 )
 def test_unusable_port_is_refused_at_deploy(specification: Specification, reason: str) -> None:
     with pytest.raises(CollaError, match=reason):
         check_ports(specification)
-
-
-def test_anonymous_caller_reaches_only_the_ports_that_are_marked_public() -> None:
-    service = SimpleNamespace(
-        specification=Specification("a", "process", public=True, expose=("5432",), public_ports=("2222",))
-    )
-    assert _select_port(service, SimpleNamespace(port=1, caller=ANONYMOUS_CALLER)).number == 2222
-    assert _select_port(service, SimpleNamespace(port=0, caller=MEMBER_CALLER)).number == 5432
-    with pytest.raises(TunnelError, match="only members"):
-        _select_port(service, SimpleNamespace(port=0, caller=ANONYMOUS_CALLER))
 
 
 @pytest.mark.parametrize(("declared", "reserved"), [(True, False), (False, False), (True, True)])

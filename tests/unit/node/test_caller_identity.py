@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,13 +11,35 @@ from msgspec.structs import replace
 
 from colla.core.contract.roles import Role
 from colla.gateway.identity_proxy import RequestRejectedError
-from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, CallerClaim, ServiceCaller, TokenCaller
+from colla.gateway.interface import (
+    ANONYMOUS_CALLER,
+    MEMBER_CALLER,
+    CallerClaim,
+    ServiceCaller,
+    TokenCaller,
+    TunnelError,
+)
 from colla.gateway.tunnels import TunnelHeader
-from colla.model.service import AllowedNodes, Service, SignedSpecification
-from colla.node.ingress.service_access import build_identity_headers
+from colla.model.service import AllowedNodes, ContainerPort, ContainerSpec, Service, SignedSpecification
+from colla.node.ingress.service_access import _select_port, build_identity_headers
 
-ROLES = {b"anna": Role.MEMBER, b"ben": Role.MEMBER, b"gil": Role.GUEST}
+ROLES = {b"anna": Role.MEMBER, b"ben": Role.MEMBER, b"ada": Role.ADMINISTRATOR, b"gil": Role.GUEST}
 """Each member owns one node, whose ID equals the member's."""
+TOKENS = {
+    member: SimpleNamespace(member=member, id=b"t", grant=SimpleNamespace(name="phone")) for member in ROLES
+}
+"""Each member has issued one token, whose proof equals the member's ID."""
+BEN = b"ben".hex()
+GIL = b"gil".hex()
+EVERYONE = "anna ben ada gil"
+POD: dict[str, Any] = {
+    "containers": (ContainerSpec("web"),),
+    "ports": (
+        ContainerPort("web", 80),
+        ContainerPort("db", 6379, "tcp", loopback=True),
+        ContainerPort("admin", 8081),
+    ),
+}
 
 
 def service(name: str, owner: bytes, **more: Any) -> Service:
@@ -24,9 +47,11 @@ def service(name: str, owner: bytes, **more: Any) -> Service:
     return Service(name.encode(), signed, True, 1)
 
 
-def identity_headers(peer: bytes, asks: CallerClaim, **shop: Any) -> list[str]:
+def identity_headers(
+    peer: bytes, asks: CallerClaim, port: int | None = None, delegates: tuple[bytes, ...] = (), **shop: Any
+) -> list[str]:
     services = {
-        b"shop": service("shop", b"anna", **shop),
+        b"shop": replace(service("shop", b"anna", **shop), delegates=delegates),
         b"front": service("front", b"anna", uses=("shop",)),
         b"pinned": service("pinned", b"anna", uses=("shop",), runs_on=AllowedNodes(members=(b"anna".hex(),))),
         b"blog": service("blog", b"anna"),
@@ -35,18 +60,34 @@ def identity_headers(peer: bytes, asks: CallerClaim, **shop: Any) -> list[str]:
     }
     core: Any = SimpleNamespace(
         catalog=SimpleNamespace(service=services.get, by_name=lambda name: services.get(name.encode())),
+        identity=SimpleNamespace(node=b"anna"),
         membership=SimpleNamespace(
-            group_name="club", role_of=ROLES.get, owner_of={node: node for node in ROLES}.get
+            group_name="club",
+            role_of=ROLES.get,
+            owner_of={node: node for node in ROLES}.get,
+            member=ROLES.get,
         ),
-        access_tokens=SimpleNamespace(verify_gateway_proof=lambda *_: None),
+        access_tokens=SimpleNamespace(verify_gateway_proof=lambda proof, *_: TOKENS.get(proof)),
         member_name=bytes.decode,
         display_name=lambda service: service.name,
     )
-    return build_identity_headers(core, peer, TunnelHeader(b"shop", b"r", asks)).split("\r\nX-Colla-")[2:]
+    header = TunnelHeader(b"shop", b"r", asks, port)
+    selected = _select_port(services[b"shop"], header)
+    return build_identity_headers(core, peer, header, selected).split("\r\nX-Colla-")[2:]
+
+
+def list_admitted(asks: CallerClaim = MEMBER_CALLER, port: int | None = None, **shop: Any) -> str:
+    """Return the members from whose nodes the caller is let in, whether by name or anonymously."""
+    admitted = []
+    for peer in ROLES:
+        with contextlib.suppress(RequestRejectedError):
+            identity_headers(peer, asks, port, **shop)
+            admitted.append(peer.decode())
+    return " ".join(admitted)
 
 
 def test_member_and_service_callers_get_distinct_identity_headers() -> None:
-    assert identity_headers(b"gil", MEMBER_CALLER) == ["Member: gil", f"Member-Id: {b'gil'.hex()}"]
+    assert identity_headers(b"gil", MEMBER_CALLER, audience=(GIL,)) == ["Member: gil", f"Member-Id: {GIL}"]
     assert identity_headers(b"ben", ServiceCaller(b"front")) == [
         "Service: front",
         f"Service-Id: {b'front'.hex()}",
@@ -79,3 +120,72 @@ def test_invalid_identity_claim_is_treated_as_anonymous(peer: bytes, asks: Calle
     assert identity_headers(peer, asks, public=True) == []
     with pytest.raises(RequestRejectedError):
         identity_headers(peer, asks)
+
+
+@pytest.mark.parametrize(
+    ("shop", "admitted"),
+    [
+        ({}, "anna ben ada"),
+        ({"audience": ("mine",)}, "anna"),
+        ({"audience": (BEN,)}, "anna ben"),
+        ({"audience": (GIL,)}, "anna gil"),
+        ({"audience": ("members", GIL)}, EVERYONE),
+        ({"audience": ("mine",), "delegates": (b"ben", b"gil")}, "anna ben"),
+    ],
+)
+def test_only_the_audience_and_its_tokens_are_admitted(shop: dict[str, Any], admitted: str) -> None:
+    assert list_admitted(**shop) == admitted
+    for issuer in ROLES:
+        expected = EVERYONE if issuer.decode() in admitted else ""
+        assert list_admitted(TokenCaller(issuer), **shop) == expected
+
+
+def test_a_public_service_takes_those_outside_its_audience_for_anonymous() -> None:
+    for caller in (MEMBER_CALLER, TokenCaller(b"ben"), ServiceCaller(b"front")):
+        assert identity_headers(b"ben", caller, audience=("mine",), public=True) == []
+
+
+def test_a_node_outside_the_audience_cannot_pose_as_a_calling_service() -> None:
+    front = ServiceCaller(b"front")
+    assert list_admitted(front) == "anna ben ada"
+    assert list_admitted(front, audience=("mine",)) == "anna"
+    assert list_admitted(front, audience=(BEN,)) == "anna ben"
+    assert list_admitted(front, audience=("mine",), runs_on=AllowedNodes(members=(BEN,))) == "anna ben"
+
+
+def test_a_calling_service_needs_an_owner_in_the_audience() -> None:
+    used_by = (b"till".hex(),)
+    assert list_admitted(ServiceCaller(b"till"), used_by=used_by, audience=("mine",)) == ""
+    assert list_admitted(ServiceCaller(b"till"), used_by=used_by, audience=(BEN,)) == "anna ben"
+
+
+@pytest.mark.parametrize("port", [1, 2])
+def test_further_ports_are_for_the_owner_and_delegates_until_they_are_opened(port: int) -> None:
+    numbers = ("6379", "8081")
+    assert list_admitted(port=0, **POD) == "anna ben ada"
+    assert list_admitted(port=port, **POD) == "anna"
+    assert list_admitted(port=port, delegates=(b"ben",), **POD) == "anna ben"
+    assert list_admitted(port=port, expose=numbers, audience=(GIL,), **POD) == "anna gil"
+    assert list_admitted(port=port, public=True, **POD) == "anna"
+    for caller in (ANONYMOUS_CALLER, TokenCaller(b"anna"), ServiceCaller(b"front")):
+        assert list_admitted(caller, port, public=True, **POD) == ""
+    assert list_admitted(ANONYMOUS_CALLER, port, public=True, expose=numbers, **POD) == ""
+    assert list_admitted(ANONYMOUS_CALLER, port, public_ports=numbers, **POD) == EVERYONE
+
+
+def test_only_members_reach_an_exposed_tcp_port() -> None:
+    shop: dict[str, Any] = {"public": True, "expose": ("5432",), "public_ports": ("2222",)}
+    assert list_admitted(port=0, **shop) == "anna ben ada"
+    assert list_admitted(ANONYMOUS_CALLER, 1, **shop) == EVERYONE
+    for caller in (ANONYMOUS_CALLER, TokenCaller(b"anna"), ServiceCaller(b"front")):
+        assert list_admitted(caller, 0, **shop) == ""
+    for port in (2, -1):
+        with pytest.raises(TunnelError):
+            identity_headers(b"anna", MEMBER_CALLER, port, **shop)
+
+
+@pytest.mark.parametrize("port", [None, 0])
+def test_a_main_port_on_loopback_is_closed_until_the_owner_names_an_audience(port: int | None) -> None:
+    pod = POD | {"ports": POD["ports"][1:2], "raw_tcp": True}
+    assert list_admitted(port=port, **pod) == "anna"
+    assert list_admitted(port=port, audience=("members",), **pod) == "anna ben ada"

@@ -52,6 +52,8 @@ WRITE_ROUTES = {
     "POST services/{name}/release/cancel",
     "POST services/{name}/owner",
     "POST services/{name}/name",
+    "POST services/{name}/audience",
+    "POST services/{name}/runs-on",
     "DELETE services/{name}",
     # Jobs
     "POST services/{name}/jobs/{job}",

@@ -63,6 +63,7 @@ from colla.core.services.requests import (
     ServiceWritten,
     SetActive,
     SetAllowedNodes,
+    SetAudience,
     SetJob,
     SetPreferredNode,
     SetReplicas,
@@ -927,6 +928,9 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             return GroupEvent(
                 "updated", f"{who} updated {_service_name(context, service)}", service, member=me
             )
+        case SetAudience(service=service):
+            text = f"{who} changed who may use {_service_name(context, service)}"
+            return GroupEvent("updated", text, service, member=me)
         case SubmitDeployment(service=service):
             return GroupEvent("updated", f"a deploy key updated {_service_name(context, service)}", service)
         case ModifyService(service=service, specification=specification):

@@ -6,6 +6,7 @@
   `catalog_merge` merges them. `name_claims` decides who holds a contested name or domain, from the records
   that `confirmations` writes. `deploy_keys` decides which deployments of CI jobs count, from the records that
   `key_deployments` writes.
+- `audience`: who may use it, and who may read its variables, whose keys `variable_keys` fetches.
 - `mastership`: each dispatcher tracks the master of each active service.
 - `election`: dispatchers elect a master for a service that has none.
 - `master_protocol`: dispatchers announce mastership to each other and resolve conflicts between two masters.

@@ -403,6 +403,7 @@ def with_program(specification: SignedSpecification, other: SignedSpecification)
         "public",
         "domains",
         "used_by",
+        "audience",
         "allowed_origins",
     )
     return msgspec.structs.replace(other, **{name: getattr(specification, name) for name in staying})

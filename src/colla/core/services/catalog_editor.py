@@ -61,10 +61,12 @@ from colla.model.service import (
     REPLICAS_MAX,
     AllowedNodes,
     JobSpec,
+    Service,
     SettingOrigins,
     SignedSpecification,
 )
 from colla.model.service_settings import (
+    AUDIENCE,
     FLAG,
     JOB_PREFIX,
     VOLUME_SIZE,
@@ -105,8 +107,11 @@ class CatalogEditor:
         release_id: int = 0,
         *,
         is_guarded: bool = True,
+        encrypt: Callable[[Service, SignedSpecification], SignedSpecification] | None = None,
     ) -> tuple[ServiceId, RecordItems]:
         """Return the id of a new service owned by `author`, and the records that create it.
+
+        `encrypt` encrypts its variables, which needs that id.
 
         Raises:
             CollaError: `bad_name`, `bad_specification`, `name_taken`, `domain_taken`, `not_owner`, `guest`,
@@ -116,6 +121,8 @@ class CatalogEditor:
         self._check_change(specification, author, None)
         _check_replicas(replicas)
         service, nonce = new_service_id(rng, specification.owner)
+        if encrypt is not None:
+            specification = encrypt(Service(service, specification, active, replicas), specification)
         allowed_nodes = AllowedNodesBody(specification.runs_on, (), origins.runs_on)
         specification = msgspec.structs.replace(specification, runs_on=AllowedNodes())
         body = SpecificationBody(
@@ -318,6 +325,24 @@ class CatalogEditor:
         origins = replace(origins, flags=tuple(sorted({*origins.flags, VOLUME_SIZE})))
         body = entry.make_body(resized, origins)
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]
+
+    def set_audience(self, service: ServiceId, audience: tuple[str, ...], author: MemberId) -> RecordItems:
+        """Return the records that set who may use the service, as a flag that deploys keep.
+
+        The version stays the same, so the replicas are not replaced.
+
+        Raises:
+            CollaError: Any error of `modify`.
+        """
+        entry = self._require_changeable_entry(service, author)
+        replace = msgspec.structs.replace
+        after = replace(
+            entry.service.specification, audience=audience, version=entry.version, runs_on=AllowedNodes()
+        )
+        self._check_change(after, author, service)
+        origins = entry.service.origins
+        origins = replace(origins, flags=tuple(sorted({*origins.flags, AUDIENCE})))
+        return [(RecordKey(KIND_SPEC, service), encode_body(entry.make_body(after, origins)))]
 
     def set_job(self, service: ServiceId, name: str, job: JobSpec | None, author: MemberId) -> RecordItems:
         """Return the records that set a job as a flag that deploys keep, or remove it if `job` is None.

@@ -123,10 +123,8 @@ class MergedService(msgspec.Struct, frozen=True):
         if phase.state != "starting":
             is_released = phase.applied_id > 0 and phase.is_proven
             return replace(body, release_id=phase.applied_id, is_released=is_released)
-        if (
-            phase.has_fallback
-            and replace(specification, version=current.version, runs_on=current.runs_on) != current
-        ):
+        staying = {"version": current.version, "runs_on": current.runs_on, "audience": current.audience}
+        if phase.has_fallback and replace(specification, **staying) != current:
             return body
         return replace(body, release_id=phase.id, is_guarded=phase.is_guarded)
 
@@ -280,7 +278,7 @@ def _merge_release(
     # As in a rollback, a volume and its directories are never taken away.
     earlier = previous.specification.volume
     volume = replace(earlier, paths=latest.volume.paths) if earlier and latest.volume else latest.volume
-    restored = replace(previous.specification, name=latest.name, volume=volume)
+    restored = replace(previous.specification, name=latest.name, volume=volume, audience=latest.audience)
     phase = replace(phase, reverted=True, applied_id=previous.release_id if previous.is_guarded else 0)
     return replace(previous, claimed=body.claimed, specification=restored), phase
 

@@ -83,7 +83,7 @@ from colla.core.services.replicas import (
     StopRetryDue,
     SurveyDue,
 )
-from colla.core.services.secrets import LocalSecrets
+from colla.core.services.secrets import LocalSecrets, list_needed_secrets
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.failures import FailureCode
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
@@ -707,7 +707,7 @@ class SecretKeyFetcher:
         These nodes have just come online, so a replica that failed for lack of keys can be retried at once.
         """
         for service in self._context.catalog.services():
-            if any(key.node in nodes for secret in service.secrets for key in secret.keys):
+            if any(key.node in nodes for secret in list_needed_secrets(service) for key in secret.keys):
                 self._lifecycle.backoff.forget(service.id)
 
     def on_timer(self, timer: KeysDue, now: Instant) -> None:

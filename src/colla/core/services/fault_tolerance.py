@@ -21,6 +21,7 @@ from colla.core.contract.context import Context
 from colla.core.contract.views import NodeAnnouncement
 from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.readiness import PUBLIC_RELAY, ReadinessReport, ServiceReadiness
+from colla.core.services.secrets import list_needed_secrets
 from colla.core.volumes import quorum
 from colla.core.volumes.messages import VoterSet
 from colla.core.volumes.placement import describe_candidate
@@ -645,10 +646,12 @@ class _SurvivingGroup:
 
     def _can_get_keys(self, service: Service, host: NodeId) -> bool:
         reports = {node: self._report(node, service) for node in self._neighbors(host)}
-        if service.unset_secrets or not service.secrets:
+        needed = list_needed_secrets(service)
+        if service.unset_secrets or not needed:
             return not service.unset_secrets
         if any(
-            report.has_keys and (node == host or report.serving_version)
+            # Any node that has the keys of the variables passes them on.
+            report.has_keys and (node == host or report.serving_version or not service.secrets)
             for node, report in reports.items()
             if report
         ):
@@ -656,7 +659,7 @@ class _SurvivingGroup:
         if not self._strict and None in reports.values():
             return True
         # The master asks only these nodes, and those that run a replica, to pass on a key.
-        return all(any(reports.get(key.node) for key in secret.keys) for secret in service.secrets)
+        return all(any(reports.get(key.node) for key in secret.keys) for secret in needed)
 
     def _is_prepared(self, service: Service, node: NodeId) -> bool:
         report = self._report(node, service)

@@ -15,7 +15,7 @@ from colla.core.contract.codec import PeerMessage
 from colla.model.contribution import AgentKind
 from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
 from colla.model.location import Ballot, Replica, ReplicaLocation
-from colla.model.service import SECRETS_MAX
+from colla.model.service import ENCRYPTED_SETS_MAX, SECRETS_MAX
 from colla.model.service_state import ServiceState
 
 NO_REPLICA = ReplicaId(b"")
@@ -24,7 +24,7 @@ FAILURES_MAX = 8
 MOVE_REASON_CHARS_MAX = 300
 SERVICES_REPORTED_MAX = 512
 NODE_NOT_ALLOWED = "the service's owner does not allow this node to run it"
-SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX)]
+SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX + ENCRYPTED_SETS_MAX)]
 
 
 # Messages between dispatchers about mastership.
@@ -617,7 +617,7 @@ class KeyDeliveryOrder(PeerMessage, frozen=True, tag="key>"):
     """An instruction from a service's scheduler to send the decryption keys of some secrets to `node`.
 
     It goes to a node that may hold the keys, after `node` was chosen to run a replica. `secrets` holds the
-    ids of the secrets.
+    ids of the secrets. A node also sends it in its own name, for the keys of variables.
     """
 
     service: ServiceId

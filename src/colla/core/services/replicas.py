@@ -1168,11 +1168,12 @@ class ReplicaLifecycle:
         if local.specification.volume is not None and local.stage is not ReplicaStage.AWAITING_PRIMARY:
             local.stage = ReplicaStage.AWAITING_PRIMARY
             return
+        specification = self._secrets.reveal_variables(local.service, local.specification)
         local.stage = ReplicaStage.LAUNCHING
         local.materializing = local.specification.volume is not None
         request = self._new_effect_id(local, self._on_launched)
         secrets = self._secrets.decrypt_all(local.service)
-        launch = LaunchReplica(request, local.id, local.service, local.specification, secrets)
+        launch = LaunchReplica(request, local.id, local.service, specification, secrets)
         self._context.outbox.put(launch)
 
     def _stop_now(self, local: LocalReplica) -> None:

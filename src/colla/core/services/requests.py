@@ -25,7 +25,7 @@ from colla.core.services.catalog_records import (
     SpecificationBody,
     decode_spec,
 )
-from colla.core.services.secrets import SecretWriter
+from colla.core.services.secrets import SecretKeyring, SecretWriter
 from colla.core.volumes import placement, quorum
 from colla.core.volumes.requests import ForceFailover
 from colla.model.errors import CollaError
@@ -118,6 +118,13 @@ class ResizeVolume(WriteRequest, frozen=True):
     size_bytes: int
 
 
+class SetAudience(WriteRequest, frozen=True):
+    """A request to set who may use a service, as in `Specification.audience`. Response: `ServiceWritten`."""
+
+    service: ServiceId
+    audience: tuple[str, ...]
+
+
 class SetJob(WriteRequest, frozen=True):
     """A request to set a scheduled job, or to remove it if `job` is None. Response: `ServiceWritten`."""
 
@@ -197,6 +204,7 @@ ServiceChangeRequest = (
     | SetAllowedNodes
     | SetPreferredNode
     | ForceFailover
+    | SetAudience
     | SetJob
 )
 
@@ -211,8 +219,11 @@ class ServiceRequests:
     Each handler raises the `CollaError` of the catalog or secrets operation that it calls.
     """
 
-    def __init__(self, context: Context, editor: CatalogEditor, writes: RecordWriter) -> None:
+    def __init__(
+        self, context: Context, editor: CatalogEditor, writes: RecordWriter, keyring: SecretKeyring
+    ) -> None:
         self._context = context
+        self._keyring = keyring
         self._catalog = editor.catalog
         self._editor = editor
         self._secrets = SecretWriter(context, editor.catalog)
@@ -241,6 +252,7 @@ class ServiceRequests:
             request.origins,
             release_id,
             is_guarded=request.release != "watch",
+            encrypt=self._keyring.encrypt_variables,
         )
         self._write(request_id, service, _origin_items(service, origin) + items, now)
 
@@ -254,7 +266,7 @@ class ServiceRequests:
         items = list(self._items(request, now))
         known = self._catalog.service(request.service)
         bodies = [decode_spec(body) for key, body in items if key.kind == KIND_SPEC]
-        if known and bodies:
+        if known and bodies and not isinstance(request, SetAudience):  # A failed release keeps the audience.
             self._refuse_during_release(known, bodies[0])
         self._write(request_id, request.service, items, now)
 
@@ -280,15 +292,11 @@ class ServiceRequests:
         service = request.service
         match request:
             case ModifyService(specification=specification, origins=origins):
-                specification, origin = self._apply_volume_defaults(
-                    specification, self._catalog.require_changeable(service, me)
-                )
+                specification, origin = self._prepare_specification(service, specification, me)
                 items = self._editor.modify(service, specification, me, origins=origins)
                 return _origin_items(service, origin) + items
             case UpdateService(settings=settings, after_failure=failed):
-                specification, origin = self._apply_volume_defaults(
-                    settings.specification, self._catalog.require_changeable(service, me)
-                )
+                specification, origin = self._prepare_specification(service, settings.specification, me)
                 settings = msgspec.structs.replace(settings, specification=specification)
                 release_id = self._choose_release_id(request.release)
                 items = self._editor.update(
@@ -315,6 +323,8 @@ class ServiceRequests:
                 return self._editor.scale(service, replicas, me)
             case ResizeVolume(size_bytes=size_bytes):
                 return self._editor.resize_volume(service, size_bytes, me)
+            case SetAudience(audience=audience):
+                return self._editor.set_audience(service, audience, me)
             case SetJob(name=name, job=job):
                 return self._editor.set_job(service, name, job, me)
             case SetSecrets(values=values):
@@ -339,6 +349,13 @@ class ServiceRequests:
         if action in ("run", "watch"):
             return self._context.rng.randint(1, RELEASE_ID_MAX)
         return 0 if action == "skip" else None
+
+    def _prepare_specification(
+        self, service: ServiceId, specification: SignedSpecification, author: MemberId
+    ) -> tuple[SignedSpecification, VolumeOrigin | None]:
+        """Encrypt the variables of a service's next version, and apply `_apply_volume_defaults`."""
+        before = self._catalog.require_changeable(service, author)
+        return self._apply_volume_defaults(self._keyring.encrypt_variables(before, specification), before)
 
     def _apply_volume_defaults(
         self, specification: SignedSpecification, before: Service | None

@@ -6,6 +6,9 @@ distributed later are sealed together for the one receiving node.
 
 Every wrapped key is bound to the group, the service and its purpose (the secret's name, or the recipient), so
 that a record of another service cannot trick a node into unwrapping it.
+
+The values of a service's variables are one more secret (`model.encrypted_variables`), except that every node
+that may read them gets their key without being chosen to run the service (`variable_keys`).
 """
 
 from __future__ import annotations
@@ -21,14 +24,15 @@ from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import DropLocalEntry, StoreLocalEntry
 from colla.core.contract.time import Instant
+from colla.core.services.audience import may_read_variables
 from colla.core.services.catalog import ServiceCatalog
 from colla.core.services.catalog_records import KEYS_MAX, MEMBERSHIP_HEADS_MAX, SecretBody, secret_key
 from colla.core.services.mastership import UNREADY, Mastership
 from colla.core.services.messages import KeyDeliveryOrder, KeysQuery, KeysResponse
+from colla.model import encrypted_variables
 from colla.model.encryption import (
     CONTENT_KEY_BYTES,
     EPHEMERAL_BYTES,
-    ContentCipher,
     DecryptionError,
     DecryptionKey,
     wrap_key,
@@ -36,12 +40,13 @@ from colla.model.encryption import (
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
 from colla.model.record import RecordKey, encode_body
+from colla.model.secret_encryption import decrypt_value, encrypt_value, unwrap_content_key
 from colla.model.service import (
     SECRETS_MAX,
     EncryptedSecret,
     SecretText,
     Service,
-    WrappedKey,
+    SignedSpecification,
     check_secret_name,
 )
 
@@ -51,53 +56,8 @@ _Id = Annotated[bytes, Meta(min_length=ID_BYTES, max_length=ID_BYTES)]
 _ContentKey = Annotated[bytes, Meta(min_length=CONTENT_KEY_BYTES, max_length=CONTENT_KEY_BYTES)]
 _encoder = msgspec.msgpack.Encoder()
 _keys: msgspec.msgpack.Decoder[dict[bytes, bytes]] = msgspec.msgpack.Decoder(
-    Annotated[dict[_Id, _ContentKey], Meta(max_length=SECRETS_MAX)]
+    Annotated[dict[_Id, _ContentKey], Meta(max_length=2 * SECRETS_MAX)]
 )
-
-
-def encrypt_value(
-    group: GroupId, service: ServiceId, name: str, value: SecretText, nodes: Sequence[NodeId], rng: Random
-) -> tuple[tuple[WrappedKey, ...], bytes]:
-    """Encrypt the `value` of the secret `name` with a new random key, so that only `nodes` can read it.
-
-    Returns:
-        A copy of that key for each node, encrypted to the node's public key, and the encrypted value. The
-        copies are valid only for this group, service and secret name.
-    """
-    content_key = rng.randbytes(CONTENT_KEY_BYTES)
-    info = _value_info(group, service, name)
-    keys = tuple(
-        WrappedKey(node, wrap_key(node, content_key, info, rng.randbytes(EPHEMERAL_BYTES))) for node in nodes
-    )
-    return keys, ContentCipher(content_key).encrypt(0, True, value.text.encode())
-
-
-def unwrap_content_key(
-    group: GroupId, service: ServiceId, secret: EncryptedSecret, node: NodeId, key: DecryptionKey
-) -> bytes | None:
-    """Return the symmetric key that encrypts a secret's value, by decrypting the copy meant for `node`.
-
-    `key` is that node's private key. The result is None if the secret holds no copy for the node, or if the
-    copy cannot be decrypted.
-    """
-    for wrapped in secret.keys:
-        if wrapped.node != node:
-            continue
-        try:
-            return key.unwrap(wrapped.wrapped, _value_info(group, service, secret.name))
-        except DecryptionError:
-            return None
-    return None
-
-
-def decrypt_value(secret: EncryptedSecret, content_key: bytes | None) -> SecretText | None:
-    """Return the secret's plaintext value, or None if the content key is missing or wrong."""
-    if content_key is None:
-        return None
-    try:
-        return SecretText(ContentCipher(content_key).decrypt(0, True, secret.ciphertext).decode())
-    except (DecryptionError, ValueError):
-        return None
 
 
 def seal_keys(
@@ -118,10 +78,6 @@ def open_keys(
         return {}
 
 
-def _value_info(group: GroupId, service: ServiceId, name: str) -> bytes:
-    return b"colla secret 1" + group + service + name.encode()
-
-
 def _keys_info(group: GroupId, service: ServiceId, node: NodeId) -> bytes:
     return b"colla secret keys 1" + group + service + node
 
@@ -140,16 +96,19 @@ class LocalSecrets(Protocol):
     """The interface through which the code that runs replicas decrypts secrets and manages their keys."""
 
     def missing_secrets(self, service: ServiceId) -> tuple[EncryptedSecret, ...]:
-        """Return the secrets of the service that this node cannot decrypt."""
+        """Return the secrets of the service that this node cannot decrypt, including its variables."""
 
     def decrypt_all(self, service: ServiceId) -> tuple[tuple[str, SecretText], ...]:
         """Return (name, value) pairs for all secrets of the service that this node can decrypt."""
+
+    def reveal_variables(self, service: ServiceId, specification: SignedSpecification) -> SignedSpecification:
+        """Return a version of the service with the values of those variables that this node can decrypt."""
 
     def expire_keys(self, running: Sequence[ServiceId], now: Instant) -> None:
         """Delete the decryption keys of secrets that other nodes sent, once they are no longer needed.
 
         The keys of the services in `running` are kept. Other keys are deleted after `kept_s` seconds without
-        use, or at once if their service was removed.
+        use, or at once if their service was removed. The keys of variables stay while they are permitted.
         """
 
     def accept_keys(self, service: ServiceId, sealed: bytes) -> bool:
@@ -177,10 +136,11 @@ class SecretKeyring:
         self._rng = context.rng
         self._outbox = context.outbox
         self._catalog = context.catalog
+        self._membership = context.membership
         self._key = DecryptionKey(identity.secret.seed)
         self._received: dict[ServiceId, dict[bytes, bytes]] = {}
         self._idle_s: dict[ServiceId, float] = {}
-        self._unwrapped: dict[bytes, bytes | None] = {}
+        self._unwrapped: dict[tuple[ServiceId, bytes], bytes | None] = {}
         entries = context.durable.local_entries
         for name in sorted(entries):
             if name.startswith(ENTRY_PREFIX):
@@ -189,7 +149,54 @@ class SecretKeyring:
                 self._received[service] = self._open(service, entries[name])
 
     def missing_secrets(self, service: ServiceId) -> tuple[EncryptedSecret, ...]:
-        return tuple(secret for secret in self._secrets(service) if self._key_of(service, secret) is None)
+        existing = self._catalog.service(service)
+        needed = list_needed_secrets(existing) if existing else []
+        return tuple(secret for secret in needed if self._key_of(service, secret) is None)
+
+    def list_missing_variables(self, service: Service) -> list[EncryptedSecret]:
+        """Return the variables that this node cannot decrypt, including those that a rollback needs."""
+        return [secret for secret in self._list_variables(service.id) if not self._key_of(service.id, secret)]
+
+    def reveal_variables(self, service: ServiceId, specification: SignedSpecification) -> SignedSpecification:
+        if not specification.encrypted_variables:
+            return specification
+        return encrypted_variables.reveal_variables(specification, self._read_values(service, specification))
+
+    def require_variables(
+        self, service: ServiceId, specification: SignedSpecification
+    ) -> SignedSpecification:
+        """Like `reveal_variables`, but raise `CollaError` (`not_allowed`) if a value stays encrypted."""
+        revealed = self.reveal_variables(service, specification)
+        if encrypted_variables.list_tags(revealed):
+            raise CollaError(
+                "not_allowed",
+                f"This node cannot decrypt the variables of {specification.name}.",
+                "Only its owner, its delegates and the nodes that may run it get their key. If this node is "
+                "one of them, start another one that has the key.",
+            )
+        return revealed
+
+    def encrypt_variables(self, service: Service, specification: SignedSpecification) -> SignedSpecification:
+        """Return the next version of `service` with its variables encrypted. A repetition changes nothing."""
+        replace = msgspec.structs.replace
+        stored = specification.encrypted_variables or service.specification.encrypted_variables
+        specification = replace(specification, encrypted_variables=stored)
+        # One request can both restrict the nodes and set a variable. An empty list may mean "no change".
+        runs_on = (service.specification if specification.runs_on.allows_any else specification).runs_on
+        restricted = replace(service, specification=replace(service.specification, runs_on=runs_on))
+        return encrypted_variables.encrypt_variables(
+            specification,
+            self._read_values(service.id, specification),
+            self._identity.group,
+            service.id,
+            list(dict.fromkeys((self._identity.node, *self.list_variable_readers(restricted)))),
+            self._rng,
+        )
+
+    def list_variable_readers(self, service: Service) -> list[NodeId]:
+        """Return the nodes that may read the service's variables, with those of its owner first."""
+        nodes = sorted(self._membership.nodes(), key=lambda node: node.member != service.owner)
+        return [node.id for node in nodes if may_read_variables(self._membership, service, node.id)]
 
     def decrypt_all(self, service: ServiceId) -> tuple[tuple[str, SecretText], ...]:
         opened = [
@@ -199,24 +206,20 @@ class SecretKeyring:
         return tuple((name, value) for name, value in opened if value is not None)
 
     def accept_keys(self, service: ServiceId, sealed: bytes) -> bool:
-        missing = {secret.id: secret for secret in self.missing_secrets(service)}
+        present = {secret.id: secret for secret in (*self._secrets(service), *self._list_variables(service))}
+        missing = {key: secret for key, secret in present.items() if self._key_of(service, secret) is None}
         keys = {
             secret_id: content_key
             for secret_id, content_key in self._open(service, sealed).items()
             if secret_id in missing and decrypt_value(missing[secret_id], content_key) is not None
         }
         if keys:
-            present = {secret.id for secret in self._secrets(service)}
             kept = {
                 secret_id: key
                 for secret_id, key in self._received.get(service, {}).items()
                 if secret_id in present
             }
-            self._received[service] = kept | keys
-            own = seal_keys(
-                self._identity.group, service, self._received[service], self._identity.node, self._rng
-            )
-            self._outbox.persist(StoreLocalEntry(_entry_name(service), own))
+            self._store_keys(service, kept | keys)
         return bool(keys)
 
     def export_keys(self, service: Service, wanted: Sequence[bytes], node: NodeId) -> bytes | None:
@@ -226,11 +229,16 @@ class SecretKeyring:
         if it has none of them. The caller must check that `node` may receive them.
         """
         keys: dict[bytes, bytes] = {}
-        for secret in service.secrets:
+        for secret in (*service.secrets, *self._list_variables(service.id)):
             content_key = self._key_of(service.id, secret) if secret.id in wanted else None
             if content_key is not None:
                 keys[secret.id] = content_key
         return seal_keys(self._identity.group, service.id, keys, node, self._rng) if keys else None
+
+    def export_variable_keys(self, service: Service, wanted: Sequence[bytes], node: NodeId) -> bytes | None:
+        """Like `export_keys`, but without the keys of any secret."""
+        ids = [secret.id for secret in self._list_variables(service.id) if secret.id in wanted]
+        return self.export_keys(service, ids, node)
 
     def expire_keys(self, running: Sequence[ServiceId], now: Instant) -> None:
         for service in list(self._received):
@@ -240,10 +248,40 @@ class SecretKeyring:
             since_s = self._idle_s.setdefault(service, now.boot_s)
             gone = self._catalog.is_removed(service)
             if gone or now.boot_s - since_s >= self._config.kept_s:
-                del self._received[service], self._idle_s[service]
-                self._outbox.persist(DropLocalEntry(_entry_name(service)))
+                del self._idle_s[service]
+                known = self._catalog.service(service)
+                may_read = known and may_read_variables(self._membership, known, self._identity.node)
+                staying = [secret.id for secret in self._list_variables(service)] if may_read else []
+                received = self._received[service]
+                self._store_keys(service, {name: key for name, key in received.items() if name in staying})
 
     # Helpers.
+
+    def _store_keys(self, service: ServiceId, keys: dict[bytes, bytes]) -> None:
+        if not keys:
+            del self._received[service]
+            self._outbox.persist(DropLocalEntry(_entry_name(service)))
+        elif keys != self._received.get(service):
+            self._received[service] = keys
+            own = seal_keys(self._identity.group, service, keys, self._identity.node, self._rng)
+            self._outbox.persist(StoreLocalEntry(_entry_name(service), own))
+
+    def _list_variables(self, service: ServiceId) -> list[EncryptedSecret]:
+        """Return the encrypted variables of the current version and of those that may be restored."""
+        if (existing := self._catalog.service(service)) is None:
+            return []
+        versions = (existing.specification, *self._catalog.list_rollback_targets(service))
+        stored = dict.fromkeys(variables for version in versions for variables in version.encrypted_variables)
+        return list(map(encrypted_variables.as_secret, stored))
+
+    def _read_values(
+        self, service: ServiceId, specification: SignedSpecification
+    ) -> dict[str, encrypted_variables.SaltedValue]:
+        values: dict[str, encrypted_variables.SaltedValue] = {}
+        for secret in map(encrypted_variables.as_secret, specification.encrypted_variables):
+            if (plaintext := decrypt_value(secret, self._key_of(service, secret))) is not None:
+                values |= encrypted_variables.parse_values(plaintext)
+        return values
 
     def _secrets(self, service: ServiceId) -> tuple[EncryptedSecret, ...]:
         existing = self._catalog.service(service)
@@ -253,16 +291,22 @@ class SecretKeyring:
         received = self._received.get(service, {}).get(secret.id)
         if received is not None:
             return received
-        if secret.id not in self._unwrapped:
+        # The service is part of the key, because another service can copy this one's encrypted variables.
+        if (service, secret.id) not in self._unwrapped:
             if len(self._unwrapped) >= UNWRAPPED_MAX:
                 self._unwrapped.clear()
             identity = self._identity
             found = unwrap_content_key(identity.group, service, secret, identity.node, self._key)
-            self._unwrapped[secret.id] = found
-        return self._unwrapped[secret.id]
+            self._unwrapped[service, secret.id] = found
+        return self._unwrapped[service, secret.id]
 
     def _open(self, service: ServiceId, sealed: bytes) -> dict[bytes, bytes]:
         return open_keys(self._identity.group, service, sealed, self._identity.node, self._key)
+
+
+def list_needed_secrets(service: Service) -> list[EncryptedSecret]:
+    """Return what a node must decrypt to start the service: its secrets, and the values of its variables."""
+    return [*service.secrets, *map(encrypted_variables.as_secret, service.specification.encrypted_variables)]
 
 
 def _entry_name(service: ServiceId) -> str:
@@ -398,11 +442,17 @@ class KeyDistributor:
 
         The instruction is silently ignored if `peer` is not that scheduler, the service is not active, the
         named node may not run it, this node has none of the keys, or the disk is too full to record the
-        transfer.
+        transfer. A node that may read the service's variables can order their keys for itself.
         """
+        service = self._context.catalog.service(order.service)
+        if service and order.node == peer and may_read_variables(self._context.membership, service, peer):
+            sealed = self._keyring.export_variable_keys(service, order.secrets, peer)
+            if sealed is not None:
+                self._context.outbox.send(peer, KeysResponse(service.id, sealed))
+            if not any(secret.id in order.secrets for secret in service.secrets):
+                return
         if self._context.outbox.disk_full:
             return
-        service = self._context.catalog.service(order.service)
         if service is None or not service.active or not self._is_master(order.service, peer, now):
             return
         self._send_keys(service, order, peer)
@@ -468,7 +518,7 @@ def relay_keys_query(context: Context, mastership: Mastership | None, peer: Node
     runs_release = service.is_held_back and service.release.state == "pending"
     if peer not in mastership.occupied_nodes() and not (runs_release and peer == service.release.node):
         return
-    possible_holders = [key.node for secret in service.secrets for key in secret.keys]
+    possible_holders = [key.node for secret in list_needed_secrets(service) for key in secret.keys]
     possible_holders += [
         node for node, reported in mastership.replicas.items() if reported.replica.phase not in UNREADY
     ]

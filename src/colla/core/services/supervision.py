@@ -58,6 +58,7 @@ from colla.core.services.placement import (
     plan_replicas,
 )
 from colla.core.services.replica_tracking import ExecutorUpdate, ReplicaTracker
+from colla.core.services.secrets import list_needed_secrets
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId
 from colla.model.location import Replica, ReplicaPhase
@@ -124,7 +125,7 @@ class ReplicaSupervisor:
         for mastership in self._mine.values():
             mastership.next_prefetch_s = now.boot_s
             service = self._context.catalog.service(mastership.service)
-            secrets = service.secrets if service is not None else ()
+            secrets = list_needed_secrets(service) if service is not None else []
             if any(key.node in appeared for secret in secrets for key in secret.keys):
                 # A key holder has come online, so executors that refused for lack of keys can be retried at
                 # once.

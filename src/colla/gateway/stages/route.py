@@ -22,6 +22,7 @@ from aiohttp import web
 from colla.fair_pool import MEMBERS
 from colla.gateway.browser_state import BrowserStateCleaner, OriginHistory
 from colla.gateway.error_pages import (
+    GatewayErrorPage,
     GatewayRejectionError,
     inactive_service_page,
     make_html_response,
@@ -111,7 +112,7 @@ class RequestRouter:
         """Return where a request goes, or the response if the request ends here.
 
         Raises:
-            GatewayRejectionError: The service is unknown, hidden from the request, or inactive.
+            GatewayRejectionError: The service is unknown, hidden from the request, denied or inactive.
         """
         if isinstance(grant, TokenGrant):
             return await self._route_by_token(incoming, grant)
@@ -143,6 +144,8 @@ class RequestRouter:
                 return make_denial_response(incoming, denial)
             suggestions = self._resolver.list_services() if is_member else []
             raise GatewayRejectionError(unknown_service_page(host, suggestions))
+        if is_member and (reason := self._resolver.explain_denial(located.service, located.port)):
+            raise GatewayRejectionError(GatewayErrorPage(403, "not_allowed", "Access denied", reason, ""))
         if not located.active:
             raise GatewayRejectionError(inactive_service_page(located, show_details=is_member))
         headers = await self._check_browser(incoming, located, public=incoming.listener.public_only)

@@ -32,9 +32,10 @@ from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
-from colla.model.service import AllowedNodes, SecretText, Service, SignedSpecification
+from colla.model.service import ALL_MEMBERS, MINE, AllowedNodes, SecretText, Service, SignedSpecification
 from colla.model.volume import VolumeStatus
-from colla.node.api.deploy_settings import MEMBER_PREFIX, NODE_PREFIX
+from colla.node.api.audience import MEMBER_PREFIX
+from colla.node.api.deploy_settings import NODE_PREFIX
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.backups.backup_tree import (
     MANIFEST,
@@ -288,6 +289,14 @@ def _adapt_specification(
             text = "The members and nodes that were allowed to run it are not all in this group."
             hint = f"Your own nodes may run it. Allow others with `colla service runs-on {name} MEMBER`."
             warnings.append(warn_about_service(name, "allowed_nodes_changed", text, hint=hint))
+    known = {ALL_MEMBERS, MINE, *(member.id.hex() for member in core.membership.members())}
+    if not known.issuperset(specification.audience):
+        # An empty audience would admit all members.
+        audience = tuple(entry for entry in specification.audience if entry in known) or (MINE,)
+        specification = replace(specification, audience=audience)
+        text = "Not all members of its audience are in this group."
+        hint = f"Name them again with `colla service set {name} --audience MEMBER`."
+        warnings.append(warn_about_service(name, "audience_changed", text, hint=hint))
     if not services.issuperset(specification.used_by or ()):
         specification = replace(
             specification, used_by=tuple(sorted(services & set(specification.used_by or ())))

@@ -42,6 +42,7 @@ from colla.core.services.messages import PlacementExplanation
 from colla.core.services.requests import ServiceWritten
 from colla.gateway.listener import GatewayConnection
 from colla.model.deploy_keys import DEPLOYMENT_BYTES_MAX
+from colla.model.encrypted_variables import READERS_MAX
 from colla.model.errors import CollaError
 from colla.model.findings import warn_about_service
 from colla.model.ids import MemberId, ObjectId, ServiceId, digest
@@ -146,6 +147,8 @@ class DeployEndpoint:
             list_group_platforms(nodes, service.specification.environment),
             blocker or (unset_secrets_message(service) if service.unset_secrets else ""),
             (phase.reason or "It failed.") if phase.state == "failed" else "",
+            group=self._node.core.identity.group,
+            readers=tuple(self._node.core.keyring.list_variable_readers(service)[:READERS_MAX]),
         )
 
     async def _add_rollout(self, service: Service, state: DeployState) -> DeployState:

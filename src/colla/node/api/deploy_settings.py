@@ -12,8 +12,9 @@ from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
-from colla.model.service import AllowedNodes, Service, SettingOrigins, SignedSpecification
+from colla.model.service import MINE, AllowedNodes, Service, SettingOrigins, SignedSpecification
 from colla.model.service_settings import (
+    AUDIENCE,
     FILES,
     FLAG,
     OWN_RECORD_SETTINGS,
@@ -29,15 +30,12 @@ from colla.model.service_settings import (
     parse_unset,
     with_setting,
 )
+from colla.node.api.audience import MEMBER_PREFIX, format_audience
 from colla.node.api.routes import ApiContext, NodeComponents
 
 CONSISTENCY = "volume.consistency"
 ANY = "any"
 """The keyword of a `runs_on` list that allows every node."""
-MINE = "mine"
-"""The keyword of a `runs_on` list for a member's own nodes."""
-MEMBER_PREFIX = "member:"
-"""Precedes the name of a member in a `runs_on` list."""
 NODE_PREFIX = "node:"
 """Precedes the name of a node in a `runs_on` list."""
 
@@ -128,6 +126,9 @@ def describe_changes(call: ApiContext, before: Service) -> list[SettingChange]:
     if before.specification.runs_on != after.specification.runs_on:
         allowed = (" ".join(format_runs_on(call.node, service)) for service in (before, after))
         changes.append(SettingChange(format_setting("runs_on"), values=" -> ".join(allowed)))
+    if before.specification.audience != after.specification.audience:
+        audiences = (" ".join(format_audience(call.core, service)) for service in (before, after))
+        changes.append(SettingChange(AUDIENCE, values=" -> ".join(audiences)))
     return changes
 
 

@@ -16,6 +16,7 @@ from colla.api.dashboard import LoginLinkResponse
 from colla.api.protocol import EmptyResponse
 from colla.api.secrets import SecretInfo, SecretValuesResponse, SetSecretsRequest
 from colla.api.services import (
+    AudienceRequest,
     DeployRequest,
     LogsQuery,
     NodePlacementInfo,
@@ -49,6 +50,7 @@ from colla.core.services.requests import (
     ServiceWritten,
     SetActive,
     SetAllowedNodes,
+    SetAudience,
     SetReplicas,
     SetSecrets,
     UpdateService,
@@ -62,6 +64,7 @@ from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.release_phase import ReleaseAction
 from colla.model.service import (
+    MINE,
     NAMED_MAX,
     REPLICAS_MAX,
     VOLUME_REPLICAS_MAX,
@@ -75,16 +78,16 @@ from colla.model.service import (
 )
 from colla.model.service_settings import (
     API,
+    AUDIENCE,
     SECRET_PREFIX,
     ServiceSettings,
     SettingChange,
     format_setting,
 )
 from colla.model.volume import VolumeStatus, choose_default_size
+from colla.node.api.audience import MEMBER_PREFIX, format_audience, parse_audience, warn_about_audience
 from colla.node.api.deploy_settings import (
     ANY,
-    MEMBER_PREFIX,
-    MINE,
     NODE_PREFIX,
     describe_changes,
     format_runs_on,
@@ -105,7 +108,7 @@ from colla.node.api.routes import (
 from colla.node.api.volume_size import list_contributed_disks
 from colla.node.api.volumes import snapshot_before_change
 from colla.node.ingress.single_sign_on import generate_oidc_secrets
-from colla.node.ingress.token_lookup import find_sign_in_page
+from colla.node.ingress.token_lookup import can_use, find_sign_in_page
 from colla.node.monitoring.connectivity import check_network, explain_isolation
 from colla.node.monitoring.fault_tolerance import assess_fault_tolerance
 from colla.node.runner import now
@@ -194,7 +197,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         version=specification.version,
         object=specification.object.hex(),
         object_bytes=specification.object_bytes,
-        specification=specification.unsigned,
+        specification=core.keyring.reveal_variables(service.id, specification).unsigned,
         url=f"http://{name}.localhost:{port}/" if serves_http else "",
         master=core.node_name(master) if master and service.active else "",
         locations=locations if service.active else (),
@@ -204,6 +207,8 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         orphaned=core.membership.former_member(service.owner) is not None,
         purge_at_s=purge_at_s(service),
         runs_on=format_runs_on(node, service),
+        audience=format_audience(core, service),
+        can_use=me is not None and can_use(core, service, me),
         dispatcher_missing=not core.context.dispatchers_for(service.id),
         origins=service.origins,
         lost_domains=service.lost_domains,
@@ -371,6 +376,7 @@ async def _collect_failures(
         replica.node for replica, _ in found.failed if call.core.context.may_run(replica.node, service.id)
     ]
     exits = await call.node.replica_rpc.fetch_failures(service.id, nodes) if nodes else {}
+    specification = call.core.keyring.reveal_variables(service.id, service.specification)
     reports = []
     for replica, age_s in found.failed:
         known = exits.get(replica.node, [])
@@ -383,7 +389,7 @@ async def _collect_failures(
         for ago_s, text, lines, code in failures or [
             (age_s, replica.detail, (), replica.failure or "failed")
         ]:
-            cause = await asyncio.to_thread(diagnose_failure, text, lines, service.specification, code)
+            cause = await asyncio.to_thread(diagnose_failure, text, lines, specification, code)
             reports.append(ReplicaFailureInfo(name, replica.version, ago_s, text, *cause, code))
     return tuple(sorted(reports, key=lambda report: -report.age_s))
 
@@ -572,6 +578,8 @@ async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChange
     existing = core.catalog.by_name(specification.name)
     if existing is not None and existing.owner != core.membership.owner_of(core.identity.node):
         existing = None
+    audience = parse_audience(call, specification.audience, existing)
+    specification = msgspec.structs.replace(specification, audience=audience)
     listed = existing.specification.domains if existing else ()
     added = [domain for domain in specification.domains if domain not in listed]
     core.domains.check_claims(added, existing.id if existing else None)
@@ -583,6 +591,9 @@ async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChange
         check_secret_names(body.secrets)
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
+    if existing is not None:  # Only then can the settings be compared with the stored ones.
+        encrypted = core.keyring.encrypt_variables(existing, settings.specification)
+        settings = msgspec.structs.replace(settings, specification=encrypted)
     values = await _add_single_sign_on_secrets(body, settings, existing)
     release = plan_release_phase(call, body, settings, existing)
     if existing is not None:
@@ -596,10 +607,15 @@ async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChange
     if body.activate and not activate:
         written = await call.submit(SetActive(written.service, True))
     response = _build_change_response(call, written, created=True)
-    findings = tuple(list_name_conflicts(core, written.service))
+    findings = (*list_name_conflicts(core, written.service), *_check_audience(call, written.service))
     return msgspec.structs.replace(
         response, findings=findings, release=_get_release_id(call, written, release)
     )
+
+
+def _check_audience(call: ApiContext, service_id: ServiceId) -> tuple[Finding, ...]:
+    service = call.core.catalog.service(service_id)
+    return warn_about_audience(call.core, service) if service else ()
 
 
 def _get_release_id(call: ApiContext, written: ServiceWritten, release: ReleaseAction) -> int:
@@ -670,6 +686,8 @@ async def _update_service(
         written = await call.submit(SetActive(existing.id, True))
         changes.append(SettingChange("active", values="no -> yes"))
     findings += list_name_conflicts(core, existing.id)
+    if any(change.setting in (AUDIENCE, "public", "public-port", "runs-on") for change in changes):
+        findings += _check_audience(call, existing.id)
     if kept and body.origins.source == API:
         text = f"These settings keep their earlier values until you unset them: {', '.join(kept)}."
         findings.append(warn_about_service(core.display_name(existing), "settings_kept", text))
@@ -761,13 +779,23 @@ async def _scale(call: ApiCall[ScaleRequest]) -> ServiceChangeResponse:
     )
 
 
-@routes.post("services/{name}/runs-on", "bad_runs_on", *_SERVICE_WRITE_ERRORS)
+@routes.post("services/{name}/runs-on", "bad_runs_on", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _set_runs_on(call: ApiCall[RunsOnRequest]) -> ServiceChangeResponse:
     """Set which nodes may run a service, act as its master and receive its secrets."""
     runs_on = _parse_runs_on(call, call.body.runs_on)
     service = call.resolve_service()
     findings = await warn_about_allowed_nodes(call, service, runs_on)
     written: ServiceWritten = await call.submit(SetAllowedNodes(service.id, runs_on))
+    return msgspec.structs.replace(_build_change_response(call, written), findings=findings)
+
+
+@routes.post("services/{name}/audience", "bad_option", *_SERVICE_WRITE_ERRORS, dashboard="write")
+async def _set_audience(call: ApiCall[AudienceRequest]) -> ServiceChangeResponse:
+    """Set who may use a service. Nothing restarts, and the connections of everyone else are closed."""
+    service = call.resolve_service()
+    audience = parse_audience(call, call.body.audience, service)
+    written: ServiceWritten = await call.submit(SetAudience(service.id, audience))
+    findings = _check_audience(call, service.id)
     return msgspec.structs.replace(_build_change_response(call, written), findings=findings)
 
 
@@ -806,7 +834,7 @@ async def _create_login_link(call: ApiCall[None]) -> LoginLinkResponse:
     return LoginLinkResponse(name, call.node.gateway.create_login_link(name), not can_identify_peers())
 
 
-@routes.post("forwards", "service_unknown", "port_unknown", "port_in_use", "too_many_forwards")
+@routes.post("forwards", "service_unknown", "port_unknown", "not_allowed", "port_in_use", "too_many_forwards")
 async def _open_forward(call: ApiCall[PortForwardRequest]) -> PortForwardResponse:
     """Forward a local port to the running replicas of a service."""
     if call.body.shared:

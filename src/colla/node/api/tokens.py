@@ -22,7 +22,7 @@ from colla.model.record import Record
 from colla.node.api.domains import require_domain
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.ingress.single_sign_on import describe_token_user
-from colla.node.ingress.token_lookup import explain_shared_domain
+from colla.node.ingress.token_lookup import can_use, explain_shared_domain
 from colla.node.runner import now
 
 ID_CHARS_MIN = 6
@@ -42,6 +42,10 @@ async def _list_tokens(call: ApiCall[None]) -> tuple[AccessTokenInfo, ...]:
 async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateResponse:
     """Create an access token that lets a phone or a visitor use services on behalf of this member."""
     services = tuple(call.require_service(name).id for name in call.body.services)
+    for service in map(call.require_service, call.body.services):
+        if not can_use(call.core, service, call.core.context.require_member()):
+            text = f"You may not use {service.name}, so a token of yours cannot open it."
+            raise CollaError("bad_token", text, f"Ask {call.core.member_name(service.owner)}.")
     password = make_password(secrets.token_bytes(16))
     key = derive_token_key(call.core.identity.group, password)
     body = call.body

@@ -17,10 +17,15 @@ routes = RouteTable()
 
 @routes.get("services/{name}/env", "not_found", dashboard="write")
 async def _list_variables(call: ApiCall[None]) -> tuple[ServiceVariableInfo, ...]:
-    """List the environment variables of a service. The values of secrets are not included."""
+    """List the environment variables of a service. The values of secrets are not included.
+
+    A node that may not read the values returns `{{encrypted:TAG}}` for each.
+    """
     from colla.node.api.variable_changes import describe_variables
 
-    return describe_variables(call.resolve_service())
+    service = call.resolve_service()
+    specification = call.core.keyring.reveal_variables(service.id, service.specification)
+    return describe_variables(replace(service, specification=specification))
 
 
 @routes.post(
@@ -42,6 +47,8 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
     service = core.catalog.require_changeable(call.resolve_service().id, core.context.require_member())
     stored = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
     request = plan_variable_change(service, call.body, stored)
+    encrypted = core.keyring.encrypt_variables(service, request.settings.specification)
+    request = replace(request, settings=replace(request.settings, specification=encrypted))
     written = ServiceWritten(service.id, 1)
     if has_not_started:  # The target of a rollback stays, and so do the secrets that it needs.
         request = replace(request, after_failure=True, removed_secrets=())
@@ -54,7 +61,7 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
     findings = []
     exposed = [key for key, value in call.body.set.items() if looks_private(key, value)]
     if exposed and not service.specification.containers:
-        text = f"Every member can read {', '.join(exposed)}."
+        text = f"Every member whose nodes may run {name} can read {', '.join(exposed)}."
         fix = Fix("make_secret", value=exposed[0])
         findings.append(warn_about_service(name, "variable_exposed", text, fix))
     return ServiceChangeResponse(

@@ -44,12 +44,12 @@ from colla.core.services.requests import (
     SetSecrets,
     UpdateService,
 )
-from colla.core.services.secrets import decrypt_value, unwrap_content_key
 from colla.core.volumes.requests import DescribeVolume, ForceFailover
 from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
+from colla.model.secret_encryption import decrypt_value, unwrap_content_key
 from colla.model.service import SecretText, Service, VolumeSpec
 from colla.model.service_settings import ServiceSettings
 from colla.model.text import ELSEWHERE
@@ -663,6 +663,7 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
     volume = _require_volume(service)
     if found.snapshot and before and found.snapshot.metadata.version <= before.version:
         specification = with_program(specification, before)
+    specification = core.keyring.require_variables(service.id, specification)
     clone_volume = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
     # Isolate the clone. Otherwise it could resend old mail or write to the services that the original uses.
     specification = replace(

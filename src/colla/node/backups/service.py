@@ -559,8 +559,9 @@ class BackupService:
             service = core.catalog.service(service.id) or service
             values = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
             missing = tuple(secret.name for secret in service.secrets if secret.name not in values)
+            specification = core.keyring.require_variables(service.id, service.specification)
             await tree.update_manifest(
-                BackupManifest(service.id.hex(), service.specification, service.origins, values, missing)
+                BackupManifest(service.id.hex(), specification, service.origins, values, missing)
             )
             with self._objects.pinned(program := service.specification.object):
                 await self._files.ensure_local(program, status.primary)

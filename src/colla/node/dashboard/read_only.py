@@ -20,9 +20,12 @@ from colla.api.members import GroupStatusResponse
 from colla.api.messaging import EventsQuery
 from colla.api.services import ServiceInfo, WhyQuery, WhyResponse
 from colla.api.volumes import VolumeStatusResponse
+from colla.core.node import Core
 from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
 from colla.model.service import Specification
 from colla.node.api.routes import ApiCall, ApiRoute
+from colla.node.ingress.token_lookup import can_use
 from colla.node.monitoring.causes import RISK_CODES
 
 
@@ -33,14 +36,25 @@ def make_read_only_error() -> CollaError:
     )
 
 
-def restrict_route(route: ApiRoute[Any, Any]) -> ApiRoute[Any, Any]:
-    """Return a route that has `dashboard="read"` as a read-only dashboard gets it."""
+def restrict_route(route: ApiRoute[Any, Any], member: str) -> ApiRoute[Any, Any]:
+    """Return a route that has `dashboard="read"` as the read-only dashboard of the named member gets it."""
 
     async def handle(call: ApiCall[Any]) -> Any:
         _check_query(call.body)
-        return _redact(await cast(Awaitable[Any], route.handler(call)))
+        response = _redact(await cast(Awaitable[Any], route.handler(call)))
+        if isinstance(response, GroupStatusResponse):
+            services = (_mark_usable(call.core, service, member) for service in response.services)
+            return replace(response, services=tuple(services))
+        return response
 
     return dataclasses.replace(route, handler=handle)
+
+
+def _mark_usable(core: Core, info: ServiceInfo, member: str) -> ServiceInfo:
+    """Set `can_use` for the named member, in place of the member who owns this node."""
+    service = core.catalog.service(ServiceId(bytes.fromhex(info.id)))
+    viewers = [viewer.id for viewer in core.membership.members() if viewer.name == member]
+    return replace(info, can_use=bool(service and viewers and can_use(core, service, viewers[0])))
 
 
 def _check_query(query: object) -> None:

@@ -158,7 +158,7 @@ class DashboardServer:
         if request.method == "GET" and len(parts) == 3 and (parts[0], parts[2]) == ("services", "icon"):
             return _json_response(await self._get_upload_manager().app_installer.fetch_icon(parts[1]))
         if session.read_only:
-            return await self._serve_read_only(request, parts)
+            return await self._serve_read_only(request, parts, session.member)
         if parts == [TERMINAL_PATH]:
             from colla.node.dashboard.terminal import serve_websocket
 
@@ -181,7 +181,9 @@ class DashboardServer:
         work = serve_route(self._node, route, request, variables)
         return await (work if request.method == "GET" else self._run_shielded(work))
 
-    async def _serve_read_only(self, request: web.BaseRequest, parts: list[str]) -> web.StreamResponse:
+    async def _serve_read_only(
+        self, request: web.BaseRequest, parts: list[str], member: str
+    ) -> web.StreamResponse:
         from colla.node.dashboard.read_only import make_read_only_error, restrict_route
 
         try:
@@ -190,7 +192,7 @@ class DashboardServer:
             raise make_read_only_error() from None
         if route.dashboard != "read":
             raise make_read_only_error()
-        return await serve_route(self._node, restrict_route(route), request, variables)
+        return await serve_route(self._node, restrict_route(route, member), request, variables)
 
     async def _store_upload(self, request: web.BaseRequest, upload_id: str) -> web.StreamResponse:
         body = msgspec.json.decode(await request.read(), type=DashboardFileRequest)

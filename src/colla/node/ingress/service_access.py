@@ -21,6 +21,7 @@ import msgspec
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
+from colla.core.services.audience import is_in_audience, may_use
 from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
 from colla.gateway.access_log import ACCESS_LOG_NAME, AccessLog
@@ -56,7 +57,7 @@ from colla.gateway.request_counts import RequestCounter
 from colla.gateway.server import Gateway
 from colla.gateway.sign_in import HttpsSignIn, RemoteDashboardHandler
 from colla.gateway.stages.authorize import LOGIN_PATH, DashboardHandler
-from colla.gateway.tunnel_pool import TunnelPool
+from colla.gateway.tunnel_pool import AccessLevel, TunnelPool
 from colla.gateway.tunnels import (
     EndpointLookup,
     TunnelHeader,
@@ -67,10 +68,10 @@ from colla.gateway.tunnels import (
 )
 from colla.model.contribution import AgentKind, Contribution, check_trusted_proxy, check_vpn_address
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.processes import get_main_worker
 from colla.model.service import ContainerPort, Service
-from colla.model.service_ports import list_extra_ports, list_public_ports
+from colla.model.service_ports import find_main_port, is_for_audience, list_extra_ports, list_public_ports
 from colla.node.ingress.lan_gateway import LanGatewayManager
 from colla.node.ingress.own_url import check_own_host, list_own_hosts, list_own_ports
 from colla.node.ingress.single_sign_on import OidcProviders, apply_trusted_header, is_oidc_request
@@ -84,6 +85,7 @@ from colla.platforms import get_user_id, get_user_name
 from colla.tasks import spawn_awaited
 
 TUNNEL_STREAM = "tunnel"
+MEMBERS_ONLY = "This service is only for members of its group. Access it through a member's local gateway."
 UNKNOWN_RTT_S = 0.05
 """The round-trip time assumed for a node without a measurement when the nearest replica is chosen."""
 RTT_CACHE_S = 1.0
@@ -161,6 +163,18 @@ class NodeResolver:
         if not done.cancelled():
             done.exception()  # Mark the exception as retrieved, in case no waiter is left.
 
+    def explain_denial(self, service: ServiceId, port: int | None) -> str:
+        """Return why this node's member may not use a port of the service, or "" if they may."""
+        core = self._core()
+        if (known := core.catalog.service(service)) is None:
+            return ""
+        header = TunnelHeader(service, ReplicaId(b""), MemberCaller(), port)
+        try:
+            authorize_tunnel(core, core.identity.node, header, _select_port(known, header))
+        except (RequestRejectedError, TunnelError) as refusal:
+            return str(refusal)
+        return ""
+
     def expects_replica(self, service: ServiceId) -> bool:
         """Return whether the group is about to start a replica, and its volume does not prevent that."""
         core = self._core()
@@ -182,10 +196,12 @@ class NodeResolver:
             self._core().user.get_state(known, now(), ask=True)
 
     def list_services(self) -> Sequence[ListedService]:
-        """Return all services of the group with their cached replica counts."""
+        """Return the services that this node's member may use, with their cached replica counts."""
         core = self._core()
         listed = []
         for service in core.catalog.services():
+            if self.explain_denial(service.id, None):
+                continue
             name = core.display_name(service)
             owner = core.membership.member(service.owner)
             listed.append(
@@ -271,7 +287,7 @@ class NodeTunnels:
         self._volumes = volumes
         self._pool = TunnelPool()
         self.oidc = OidcProviders(core)
-        self._identities: dict[tuple[NodeId, TunnelHeader], tuple[Service, str]] = {}
+        self._identities: dict[tuple[NodeId, TunnelHeader, ContainerPort | None], tuple[Service, str]] = {}
 
     async def open(
         self,
@@ -303,9 +319,8 @@ class NodeTunnels:
         """Return the host names and the ports at which a local replica of the service reaches itself."""
         if (service := self._core().catalog.service(service_id)) is None:
             return (), ()
-        return list_own_hosts(self._core(), service), list_own_ports(
-            service.specification, self.oidc.gateway_port
-        )
+        specification = self._core().keyring.reveal_variables(service_id, service.specification)
+        return list_own_hosts(self._core(), service), list_own_ports(specification, self.oidc.gateway_port)
 
     async def open_to_self(self, service: ServiceId, replica: ReplicaId) -> ByteStream:
         """Open a stream from a local replica to itself, in the service's own name. Raises `TunnelError`."""
@@ -334,27 +349,34 @@ class NodeTunnels:
             raise TunnelError("no_such_replica")
         port = _select_port(service, header)
         raw = service.specification.raw_tcp if port is None else port.protocol != "http"
-        # Reject a gateway now, so that it tries another replica. A service that speaks HTTP instead gets the
-        # reason in the response to its first request.
-        if port is not None and port in list_public_ports(service.specification):
-            if self._core().membership.owner_of(peer) is None:
-                raise TunnelError("refused", "the gateway is not a member of the group")
-        elif raw or not isinstance(header.caller, ServiceCaller):
-            try:
-                build_identity_headers(self._core(), peer, header)
-            except RequestRejectedError as refusal:
+        try:
+            level = authorize_tunnel(self._core(), peer, header, port)
+        except RequestRejectedError as refusal:
+            # Reject a gateway now, so that it tries another replica. A service that speaks HTTP instead gets
+            # the reason in the response to its first request.
+            if raw or not isinstance(header.caller, ServiceCaller):
                 raise TunnelError("refused", str(refusal)) from None
+            level = AccessLevel.REFUSED
         connect = functools.partial(self._connect, header, port)
         if not raw:
             connect = functools.partial(self._connect_through_proxy, peer, header, port)
-        return await self._pool.open(peer, header, connect, serving=True)
+        tunnel = await self._pool.open(peer, header, connect, serving=True)
+        check = functools.partial(self._check_access, peer, header, port)
+        self._pool.supervise(tunnel, (peer, header, port), level, check)
+        return tunnel
+
+    def _check_access(self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None) -> AccessLevel:
+        try:
+            return authorize_tunnel(self._core(), peer, header, port)
+        except RequestRejectedError:
+            return AccessLevel.REFUSED
 
     async def _connect_through_proxy(
         self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None
     ) -> ByteStream:
         connect = functools.partial(self._connect, header, port)
         key = self._token_of(header.replica)
-        subject = (peer, header)
+        subject = (peer, header, port)
 
         policy = None
         is_for_oidc = False
@@ -362,7 +384,7 @@ class NodeTunnels:
 
         def add_identity(head: bytes) -> bytes:
             nonlocal is_for_oidc
-            service, identity = self._identities.get(subject) or self._verify_caller(peer, header)
+            service, identity = self._identities.get(subject) or self._verify_caller(*subject)
             if get_main_worker(service.specification):
                 raise RequestRejectedError(
                     404, "no_web_process", "This service has only workers, and no pages."
@@ -396,15 +418,17 @@ class NodeTunnels:
             await self._drainer.admit(header.replica, stream)
         return stream
 
-    def _verify_caller(self, peer: NodeId, header: TunnelHeader) -> tuple[Service, str]:
+    def _verify_caller(
+        self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None
+    ) -> tuple[Service, str]:
         """Return a tunnel's service and its caller's identity headers, which hold for this loop iteration."""
         core = self._core()
-        identity = build_identity_headers(core, peer, header)
+        identity = build_identity_headers(core, peer, header, port)
         service = core.catalog.service(header.service)
         assert service is not None
         if not self._identities:
             asyncio.get_running_loop().call_soon(self._identities.clear)
-        self._identities[peer, header] = service, identity
+        self._identities[peer, header, port] = service, identity
         return service, identity
 
     async def _connect(
@@ -447,21 +471,13 @@ def wrap_in_output_gate(
 
 
 def _select_port(service: Service, header: TunnelHeader) -> ContainerPort | None:
-    """Return the requested extra port, or None for the main port.
-
-    Raises `TunnelError` if there is no such port or access is denied. Non-HTTP ports, such as a database's,
-    are for members only, even if the service is public, unless its owner has marked them public.
-    """
-    ports = list_extra_ports(service.specification)
+    """Return the requested extra port, or None for the main port. Raises `TunnelError` if there is none."""
     if header.port is None:
         return None
+    ports = list_extra_ports(service.specification)
     if not 0 <= header.port < len(ports):
         raise TunnelError("endpoint_refused", "the service has no such port")
-    port = ports[header.port]
-    is_open = port.protocol == "http" or port in list_public_ports(service.specification)
-    if not is_open and not isinstance(header.caller, MemberCaller):
-        raise TunnelError("refused", "only members may use that port")
-    return port
+    return ports[header.port]
 
 
 async def _connect_port(
@@ -481,69 +497,134 @@ async def _connect_port(
     return stream
 
 
-def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> str:
+def authorize_tunnel(
+    core: Core, peer: NodeId, header: TunnelHeader, port: ContainerPort | None
+) -> AccessLevel:
+    """Return whether `build_identity_headers` identifies a tunnel's caller. Raises like that function."""
+    identity = build_identity_headers(core, peer, header, port)
+    is_anonymous = identity == _format_header("Group", core.membership.group_name)
+    return AccessLevel.ANONYMOUS if is_anonymous else AccessLevel.IDENTIFIED
+
+
+def build_identity_headers(
+    core: Core, peer: NodeId, header: TunnelHeader, port: ContainerPort | None = None
+) -> str:
     """Return the `X-Colla-*` HTTP header lines that tell a service who is calling it.
 
-    `peer` is the node that forwarded the connection, and `header` names the service and the supposed caller.
-    That identity is verified against the group's signed records. A caller who fails verification or may not
-    use the service is treated as anonymous, and gets only the header with the group's name.
+    The caller's identity is verified against the group's signed records. A caller who fails verification or
+    may not use the port is treated as anonymous, and gets only the header with the group's name.
 
+    Args:
+        peer: The node that forwarded the connection. Nothing that it claims is trusted.
+        header: Names the service and the supposed caller.
+        port: The extra port that `header` names, or None for the main port.
     Raises:
-        RequestRejectedError: If the peer or service is unknown, or if the caller is anonymous and the service
-            is not public.
+        RequestRejectedError: If the peer or service is unknown, or if the caller is anonymous and the port is
+            not public.
     """
     target = core.catalog.service(header.service)
     member = core.membership.owner_of(peer)
-    reason = "This service is only for members of its group. Access it through a member's local gateway."
     if target is None or member is None:
-        raise RequestRejectedError(403, "not_allowed", reason)
+        raise _refuse(MEMBERS_ONLY)
     group = _format_header("Group", core.membership.group_name)
+    specification = target.specification
+    if port is not None and port in list_public_ports(specification):
+        return group
+    try:
+        return group + _identify_caller(core, peer, member, header, target, port)
+    except RequestRejectedError:
+        is_main = port is None or (port.protocol == "http" and port == find_main_port(specification))
+        if specification.public and is_main:
+            return group
+        raise
+
+
+def _identify_caller(
+    core: Core,
+    peer: NodeId,
+    member: MemberId,
+    header: TunnelHeader,
+    target: Service,
+    port: ContainerPort | None,
+) -> str:
+    """Return the header lines that name a caller who may use `port`. Raises `RequestRejectedError`."""
+    is_open = port is None or (port.protocol == "http" and is_for_audience(target.specification, port))
+    if not is_open and not isinstance(header.caller, MemberCaller):
+        raise _refuse("Only members may use that port.")
     match header.caller:
         case MemberCaller():
-            return (
-                group
-                + _format_header("Member", core.member_name(member))
-                + _format_header("Member-Id", member.hex())
-            )
+            _require_use(core, target, member, port)
+            return _format_member(core, member)
         case ServiceCaller(service):
             caller = core.catalog.service(service)
-            is_own = _is_own_request(core, peer, header)
-            if caller is None or not (is_own or _may_act_for(core, peer, caller, target)):
-                reason = (
-                    f"No service that this node may run lists {target.name} in `uses`. If it was just "
-                    "deployed, try again."
-                )
-            elif is_own or target.allows_caller(caller):
-                return (
-                    group
-                    + _format_header("Service", core.display_name(caller))
-                    + _format_header("Service-Id", caller.id.hex())
-                )
-            else:
-                name = f"{caller.name}--{core.member_name(caller.owner)}"
-                reason = (
-                    f"{target.name} does not allow access from {caller.name}. Its owner can allow it in "
-                    f'colla.toml: used_by = ["{name}"]'
-                )
+            if caller is None or not _is_own_request(core, peer, header):
+                caller = _require_calling_service(core, peer, member, caller, target)
+                _require_use(core, target, caller.owner, port)
+            name = _format_header("Service", core.display_name(caller))
+            return name + _format_header("Service-Id", caller.id.hex())
         case TokenCaller(shown):
-            if (token := core.access_tokens.verify_gateway_proof(shown, peer, target.id, now())) is not None:
-                issuer_headers = _format_header("Member", core.member_name(token.member)) + _format_header(
-                    "Member-Id", token.member.hex()
-                )
-                return (
-                    group
-                    + issuer_headers
-                    + _format_header("Token-Name", quote(token.grant.name))
-                    + _format_header("Token-Id", token.id.hex())
-                )
-            reason = "This access token is not valid for this service. Ask a member for a new one."
+            if (token := core.access_tokens.verify_gateway_proof(shown, peer, target.id, now())) is None:
+                raise _refuse("This access token is not valid for this service. Ask a member for a new one.")
+            _require_use(core, target, token.member, port)
+            return (
+                _format_member(core, token.member)
+                + _format_header("Token-Name", quote(token.grant.name))
+                + _format_header("Token-Id", token.id.hex())
+            )
         case AnonymousCaller():
-            pass
+            raise _refuse(MEMBERS_ONLY)
         case _:
             assert_never(header.caller)
-    if not target.specification.public:
-        raise RequestRejectedError(403, "not_allowed", reason)
-    return group
+
+
+def _require_use(core: Core, target: Service, member: MemberId, port: ContainerPort | None) -> None:
+    """Raise `RequestRejectedError` unless `member` may use the port."""
+    if may_use(core.membership, target, member, port):
+        return
+    name = core.display_name(target)
+    owner = core.member_name(target.owner)
+    if is_in_audience(core.membership, target, member):
+        raise _refuse(f"Only {owner} and the delegates of {name} may use that port. {owner} can expose it.")
+    raise _refuse(f"{core.member_name(member)} is not in the audience of {name}. {owner} can change that.")
+
+
+def _require_calling_service(
+    core: Core, peer: NodeId, member: MemberId, caller: Service | None, target: Service
+) -> Service:
+    """Return `caller` if `peer`, a node of `member`, may call `target` in its name.
+
+    Any node that may run `caller` can claim that a request comes from it. So the node's owner must be in the
+    audience too, unless the node runs `target` or its owner has named the node in `runs_on`.
+
+    Raises:
+        RequestRejectedError: It may not.
+    """
+    if caller is None or not _may_act_for(core, peer, caller, target):
+        raise _refuse(
+            f"No service that this node may run lists {target.name} in `uses`. If it was just deployed, try "
+            "again."
+        )
+    if not target.allows_caller(caller):
+        name = f"{caller.name}--{core.member_name(caller.owner)}"
+        raise _refuse(
+            f"{target.name} does not allow access from {caller.name}. Its owner can allow it in colla.toml: "
+            f'used_by = ["{name}"]'
+        )
+    is_named = not target.specification.runs_on.allows_any and target.allows_node(peer, member)
+    if not (peer == core.identity.node or is_named or is_in_audience(core.membership, target, member)):
+        raise _refuse(
+            f"{caller.name} runs on a node of {core.member_name(member)}, who is not in the audience of "
+            f"{target.name}. Its owner can restrict it with `colla service runs-on {caller.name} mine`."
+        )
+    return caller
+
+
+def _refuse(reason: str) -> RequestRejectedError:
+    return RequestRejectedError(403, "not_allowed", reason)
+
+
+def _format_member(core: Core, member: MemberId) -> str:
+    return _format_header("Member", core.member_name(member)) + _format_header("Member-Id", member.hex())
 
 
 def _is_own_request(core: Core, peer: NodeId, header: TunnelHeader) -> bool:

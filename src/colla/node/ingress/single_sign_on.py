@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from colla.core.members.access_tokens import AccessToken
 from colla.core.node import Core
+from colla.core.services.audience import may_use
 from colla.gateway.identity_proxy import RequestRejectedError, check_for_header_line
 from colla.gateway.interface import GATEWAY_PORT
 from colla.gateway.local_responder import BufferedRequest, LocalResponder, LocalResponse, make_text_response
@@ -185,7 +186,7 @@ class OidcProviders:
             ],
             stored[OIDC_CLIENT_SECRET],
             user,
-            functools.partial(_has_access, core),
+            functools.partial(_has_access, core, service),
             has_other_replicas=service.replicas > 1,
             email_verified=specification.oidc_email_verified,
         )
@@ -212,6 +213,10 @@ class OidcProviders:
             return loaded
 
 
-def _has_access(core: Core, user: SignedInUser) -> bool:
-    is_member = core.membership.member(MemberId(user.credential)) is not None
-    return is_member or core.access_tokens.find_valid(user.credential, now()) is not None
+def _has_access(core: Core, service: Service, user: SignedInUser) -> bool:
+    member = MemberId(user.credential)
+    if core.membership.member(member) is None:
+        if (token := core.access_tokens.find_valid(user.credential, now())) is None:
+            return False
+        member = token.member
+    return may_use(core.membership, service, member)

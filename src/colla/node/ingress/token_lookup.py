@@ -25,6 +25,7 @@ from colla.core.members.access_tokens import (
     make_gateway_proof,
 )
 from colla.core.node import Core
+from colla.core.services.audience import may_use
 from colla.gateway.interface import TokenCaller
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.gateway.token_auth import HostedService, TokenHolder
@@ -51,6 +52,11 @@ _ANY_GATEWAY = NodeId(digest(b"colla browser session 1"))
 """Takes the place of a gateway's id in the signature that gateways verify. No node has the key of this id."""
 
 _decode_session = msgspec.msgpack.Decoder(tuple[bytes, dict[bytes, bytes]]).decode
+
+
+def can_use(core: Core, service: Service, member: MemberId) -> bool:
+    """Return whether the service's main port is open to `member`, if only as an anonymous visitor."""
+    return service.specification.public or may_use(core.membership, service, member)
 
 
 def list_service_hosts(core: Core, service: Service) -> list[str]:
@@ -128,22 +134,26 @@ class NodeAccessTokens:
             *(grant.name, group, grant.services, grant.expires_s, core.member_name(token.member)),
             sees_dashboard=token.opens_dashboard,
             operator_host=domain.login_host if domain and operates else "",
+            issuer_may_use=partial(self._may_use, token.member),
         )
+
+    def _may_use(self, member: MemberId, service_id: ServiceId) -> bool:
+        core = self._core()
+        service = core.catalog.service(service_id)
+        return service is not None and can_use(core, service, member)
 
     def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
         return TokenCaller(self._make_proof(self._key(password), self._core().identity.node, service))
 
     def list_accessible_services(self) -> dict[ServiceId, str]:
         core = self._core()
-        scopes = [
-            token.grant.services for token in core.access_tokens.list_all(now()) if token.state == "valid"
+        holders = [
+            self._describe(token) for token in core.access_tokens.list_all(now()) if token.state == "valid"
         ]
-        named = {service for scope in scopes for service in scope}
-        grants_all = () in scopes
         return {
             service.id: core.display_name(service)
             for service in core.catalog.services()
-            if grants_all or service.id in named
+            if any(holder.may_use(service.id) for holder in holders)
         }
 
     # -- sessions over HTTPS
@@ -167,7 +177,7 @@ class NodeAccessTokens:
             return None
         core = self._core()
         token = core.access_tokens.verify_gateway_proof(proof, _ANY_GATEWAY, service, now())
-        if token is None:
+        if token is None or not self._may_use(token.member, service):
             return None
         own = token.id + signatures.get(core.identity.node[:NODE_PREFIX_BYTES], b"")
         # A wrong proof would make the gateway blame the replicas that refuse it.

@@ -50,6 +50,7 @@ from colla.gateway.interface import TunnelError
 from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
 from colla.http.destinations import is_internal_host
 from colla.model.command_words import list_service_programs
+from colla.model.encrypted_variables import list_tags
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
@@ -432,6 +433,8 @@ class ReplicaManager:
                 (self.directory / HIDDEN_DIRECTORY).mkdir(exist_ok=True)
                 self._hidden_file(effect.replica).touch()
             attempts = self._begin_attempt(effect, hidden)
+            if list_tags(specification):
+                raise CollaError("not_allowed", "This node cannot decrypt the variables of that version.")
             artifact = await self._materialize_artifact(specification)
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()

@@ -157,7 +157,8 @@ class ReleasePhaseRunner:
                 raise ReleaseFailedError(f"No online node gave {name} the keys of the service's secrets.")
             await asyncio.sleep(POLL_S)
         secrets = self._core().keyring.decrypt_all(service.id)
-        return LaunchReplica(0, _new_replica_id(), service.id, require_assignment().specification, secrets)
+        specification = self._core().keyring.reveal_variables(service.id, require_assignment().specification)
+        return LaunchReplica(0, _new_replica_id(), service.id, specification, secrets)
 
     # -- services with a volume -----------------------------------------------------------------------------
 

@@ -176,7 +176,7 @@ class StandbyPreparer:
 
     async def _prepare(self, service: Service) -> None:
         state = self._states[service.id]
-        specification = service.specification
+        specification = self._core().keyring.reveal_variables(service.id, service.specification)
         repair = state.repair_due_s <= now().boot_s
         try:
             await self._fetch(specification.object, self._core().identity.node)

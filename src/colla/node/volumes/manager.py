@@ -449,6 +449,8 @@ class VolumeManager:
         self, peer: NodeId, request: wire.SnapshotQuery | wire.SnapshotOffer, channel: wire.ReplicationChannel
     ) -> None:
         """Answer a query or an offer. Unlike in replication, a full disk here does not fence the volume."""
+        if not self._context.may_store(request.service, peer):
+            return
         snapshots = self._snapshots.get(request.service)
         if snapshots is None:
             await channel.send(wire.SnapshotList(()))

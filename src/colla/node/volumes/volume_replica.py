@@ -114,6 +114,8 @@ class VolumeContext:
     contributed_bytes: Callable[[], int]
     """Returns the disk space that all volume replicas on this node may use together."""
     upload: wire.UploadLimiter
+    may_store: Callable[[ServiceId, NodeId], bool]
+    """Returns whether a node is allowed to store a service's volume."""
 
 
 class VolumeReplica:

@@ -7,6 +7,7 @@ ports, then exposed ports. In a tie, the container that depends on the others wi
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
@@ -159,6 +160,10 @@ class ComposePorts:
         if hint and not found:
             found = [(PUBLISHED, ContainerPort(min(self._services, key=self.rank), hint, "tcp"))]
         ports: dict[tuple[str, int, bool], ContainerPort] = {}
+        bindings: dict[tuple[str, int, bool], bool] = {}
+        for port in (port for origin, port in found if origin == PUBLISHED):
+            key = (port.container, port.number, port.protocol == "udp")
+            bindings[key] = port.loopback and bindings.get(key, True)
         taken: set[tuple[int, bool]] = set()
         for origin, port in sorted(found, key=rank):
             udp = port.protocol == "udp"
@@ -175,6 +180,7 @@ class ComposePorts:
                 port.number,
                 "http" if web and not udp else port.protocol,
                 None if outer == port.number else outer,
+                loopback=bindings.get(key, False),
             )
         if len(ports) > PORTS_MAX:
             self._compose_context.add_error(
@@ -278,15 +284,25 @@ class ComposePorts:
 def _parse_ports(container: str, entry: Any) -> Iterator[ContainerPort]:
     if isinstance(entry, dict):
         inner, outer, kind = (as_text(entry.get(key)) for key in ("target", "published", "protocol"))
+        address = as_text(entry.get("host_ip"))
     else:
         numbers, _, kind = as_text(entry).strip().partition("/")
-        *_, outer, inner = ["", *numbers.split(":")]
+        address, outer, inner = ["", "", *numbers.rsplit(":", 2)][-3:]
     if kind.lower() not in ("", "tcp", "udp"):
         raise ComposeValueError(f"{kind} is neither tcp nor udp")
     outside = _parse_range(outer)
     for at, number in enumerate(_parse_range(inner)):
-        port = ContainerPort(container, number, "udp" if kind.lower() == "udp" else "tcp")
+        port = ContainerPort(
+            container, number, "udp" if kind.lower() == "udp" else "tcp", loopback=_is_loopback(address)
+        )
         yield msgspec.structs.replace(port, published=outside[at]) if at < len(outside) else port
+
+
+def _is_loopback(address: str) -> bool:
+    try:
+        return ipaddress.ip_address(address.strip("[]").removeprefix("::ffff:")).is_loopback
+    except ValueError:
+        return address.lower() == "localhost"
 
 
 def _parse_range(raw: str) -> range:

@@ -25,6 +25,7 @@ from colla.api.members import NodeSummary
 from colla.files.source_files import copy_tree, read_head
 from colla.files.text_files import decode_text
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
+from colla.model.encrypted_variables import OVERHEAD_BYTES, list_values
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.ids import check_name
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
@@ -34,6 +35,7 @@ from colla.model.service import (
     APP_DIGESTS_MAX,
     DRAIN_TIMEOUT_S,
     EGRESS_USE,
+    MINE,
     PROGRAMS_MAX,
     SECRET_PLACEHOLDER,
     SECRETS_MAX,
@@ -50,6 +52,7 @@ from colla.model.service import (
     check_request_timeout,
     secret_placeholder,
 )
+from colla.model.service_ports import is_for_audience
 from colla.model.service_settings import ENV_PREFIX
 from colla.project import engine
 from colla.project.compose.bind_directories import has_entries
@@ -101,7 +104,7 @@ EXTENSION_KEYS: Final = (
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
     "volume.size", "volume.reads", "volume.background", "volume.min_replicas", "code", "request_timeout_s",
     "user_header", "oidc_redirects", "oidc_email_verified", "public_ports", "jobs", "drain_timeout_s",
-    "volume.spread",
+    "volume.spread", "audience", "expose",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -221,7 +224,7 @@ def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeP
             reader = _ProjectReader(ComposeContext(path, inputs), minimize_secrets=True)
             why = (
                 f"A service can have at most {SECRETS_MAX} secrets, so values that do not look like "
-                "passwords can be read by every member."
+                "passwords can be read by every member whose nodes may run it."
             )
             reader.compose_context.warnings[why] = None
         return reader.build_project()
@@ -410,7 +413,8 @@ class _ProjectReader:
                 specification, volume=build_volume_spec(volume_settings, CONTAINER, compose_context.directory)
             )
         self._validate(self.name, specification)
-        if len(msgspec.msgpack.encode(specification)) > SPECIFICATION_BYTES_MAX:
+        overhead_bytes = OVERHEAD_BYTES * len(list_values(specification))
+        if len(msgspec.msgpack.encode(specification)) + overhead_bytes > SPECIFICATION_BYTES_MAX:
             compose_context.add_error(
                 "services",
                 f"the variables and commands exceed {SPECIFICATION_BYTES_MAX >> 10} KiB in total",
@@ -506,11 +510,18 @@ class _ProjectReader:
             oidc_redirects=requested.oidc_redirects or as_texts(extension.get("oidc_redirects")),
             oidc_email_verified=requested.oidc_email_verified
             or parse_bool(extension.get("oidc_email_verified")),
-            expose=requested.expose,
+            expose=requested.expose or as_texts(extension.get("expose")),
+            audience=requested.audience or self._read_audience(),
             public_ports=requested.public_ports or as_texts(extension.get("public_ports")),
             labels={name: as_text(value) for name, value in as_mapping(extension.get("labels")).items()},
             jobs=self._read_jobs(),
         )
+
+    def _read_audience(self) -> tuple[str, ...]:
+        if "audience" not in self.extension:
+            return ()
+        # An empty audience would admit all members.
+        return as_texts(self.extension["audience"]) or (MINE,)
 
     def _read_jobs(self) -> dict[str, JobSpec]:
         jobs = {}
@@ -607,13 +618,21 @@ class _ProjectReader:
     def _note_ports(self, specification: Specification) -> None:
         for at, port in enumerate(specification.ports):
             place = f"{port.container}:{port.number}" if port.number else port.container
+            asked = f"{port.published or port.number}{'/udp' if port.protocol == 'udp' else ''}"
+            is_open = is_for_audience(specification, port)
+            limit = "" if is_open else f", only by you and delegates unless you pass `--expose {asked}`"
+            if not at and not is_open:
+                text = (
+                    f"The file binds the main port {asked} to loopback, so only you and delegates can use "
+                    f"{self.name}. To let others in, deploy it with `--audience members`."
+                )
+                self.compose_context.warnings[text] = None
             if port.protocol != "http":
-                asked = f"{port.published or port.number}{'/udp' if port.protocol == 'udp' else ''}"
                 self.compose_context.add_note(
-                    place, f"reached by `colla port-forward {self.name} --to {asked}`"
+                    place, f"reached by `colla port-forward {self.name} --to {asked}`{limit}"
                 )
             elif at:
-                self.compose_context.add_note(place, f"reached at {self.ports.get_url(port)}")
+                self.compose_context.add_note(place, f"reached at {self.ports.get_url(port)}{limit}")
             elif len(specification.ports) > 1 and not self.inputs.from_catalog:
                 self.compose_context.add_note(
                     place,

@@ -4,7 +4,7 @@ The precedence is: values given by a flag or a command, the `.env` file, secrets
 deployments, generated values, and the file's defaults. The shell's environment is never read.
 
 Invariants:
-- A value that is not in the Compose file itself is stored as a secret. The specification, which every member
+- A value that is not in the Compose file itself is stored as a secret. The specification, which more nodes
   can read, holds only a placeholder. The exceptions are keys that are not passed to a program
   (`reveal_secrets`), and harmless values if there are too many secrets (`minimize_secrets`).
 - A deployment changes a stored password only if the user gives it explicitly, because a database reads its
@@ -80,7 +80,7 @@ def to_secret_name(name: str) -> str:
 class ComposeVariables:
     """Resolves the `$NAME` variables of one Compose project, and decides which values become secrets.
 
-    Every member can read a service's specification, so a value from outside the Compose file is normally
+    Every node that may run a service can read its variables, so a value from outside the file is normally
     stored as an encrypted secret, and the specification gets only a placeholder for it.
 
     Attributes:

@@ -396,3 +396,16 @@ async def test_collecting_what_a_snapshot_uses_is_detected(
     await group.forget_old_versions()
     with pytest.raises(CollaError, match="corrupt"):
         await group.check(group.hosts[2])
+
+
+async def test_a_node_that_may_not_store_the_volume_cannot_list_its_snapshots(
+    group: SnapshotGroup,
+) -> None:
+    await group.commit(*file(b"diary", b"dear diary"))
+    digest = await group.take_snapshot()
+    primary, standby, _ = group.hosts
+    guest = group.add_host("guest")
+    primary.disallowed_nodes.append(guest.node)
+    assert await snapshots_of(standby).query(primary.node) == (digest,)
+    with pytest.raises(OSError):
+        await snapshots_of(guest).query(primary.node)

@@ -80,7 +80,8 @@ function useHealth(status) {
 export function Overview({ status, activity, trash, refresh }) {
   const [clicked, select] = useState('')
   const { health, error } = useHealth(status)
-  const apps = status.services.map(service => describeApp(service, health))
+  const apps = status.services.filter(service => service.can_use)
+    .map(service => describeApp(service, health))
   const [severity, headline, detail] = assessHealth(apps)
   // The upgrade has a notice of its own.
   const findings = (error ? status.findings : health?.causes || [])

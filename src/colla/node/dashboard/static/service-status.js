@@ -3,11 +3,11 @@
 import { request, servicePath, session, updateContribution } from './api.js'
 import { AppUpgrade } from './app-upgrade.js'
 import {
-  ActionButton, Card, ConfirmButton, ErrorNotice, handleSubmit, isUp, listOrEmpty, Properties, ReplicaStepper,
-  runningNodes, serviceHref, useAction, usePoll, Warning,
+  ActionButton, Card, ConfirmButton, ErrorNotice, Field, Form, handleSubmit, isUp, listOrEmpty, Properties,
+  ReplicaStepper, runningNodes, serviceHref, useAction, usePoll, Warning,
 } from './components.js'
 import { formatSize, texts } from './texts.js'
-import { html } from './vendor/preact-htm.js'
+import { html, useState } from './vendor/preact-htm.js'
 import { Volume } from './volume.js'
 import { Findings, InviteButton } from './warnings.js'
 
@@ -35,7 +35,7 @@ export default function ServiceStatus({ service, status, health, refresh }) {
         ${service.origins.app && !session.readOnly && html`
           <${AppUpgrade} ...${{ service, status, refresh }} />`}
       </div>
-      <${Details} ...${{ service, refresh }} />
+      <${Details} ...${{ service, status, refresh }} />
     </div>`
 }
 
@@ -111,7 +111,26 @@ function SecretsForm({ service, refresh }) {
   </form>`
 }
 
-function Details({ service, refresh }) {
+/** Sets who may use the service, and offers to restrict its nodes too. */
+function AudienceForm({ service, status, refresh }) {
+  const [findings, setFindings] = useState([])
+  const save = async fields => {
+    const audience = fields.audience.split(/[\s,]+/).filter(Boolean)
+    setFindings((await request('POST', `${servicePath(service.name)}/audience`, { audience })).findings)
+  }
+  const dismiss = () => {
+    setFindings([])
+    return refresh()
+  }
+  return html`<details class="spaced"><summary>${labels.changeAudience}</summary>
+    <${Form} submit=${labels.saveAudience} action=${save} refresh=${refresh} keep>
+      <${Field} label=${labels.audience} name="audience" required hint=${labels.audienceHint}
+        initial=${service.audience.join(' ')} /><//>
+    <${Findings} findings=${findings} status=${status} refresh=${dismiss} />
+  </details>`
+}
+
+function Details({ service, status, refresh }) {
   const [send, busy, error] = useAction(
     (method, suffix) => request(method, servicePath(service.name) + suffix), refresh)
   const { environment, volume, command, raw_tcp, public: isPublic } = service.specification
@@ -121,6 +140,7 @@ function Details({ service, refresh }) {
     [labels.size, formatSize(service.object_bytes)],
     [labels.version, service.version],
     [labels.access, isPublic ? labels.public : labels.private],
+    [labels.audience, service.audience.map(entry => labels.audiences[entry] || entry).join(', ')],
     ...command.length && !service.origins.app
       ? [[labels.command, html`<samp>${command.join(' ')}</samp>`]] : [],
     ...raw_tcp ? [[labels.connect, html`<samp>colla port-forward ${service.name}</samp>`]] : [],
@@ -141,6 +161,7 @@ function Details({ service, refresh }) {
               onClick=${() => send('POST', '/activate')}>${labels.start}</button>`}
         <${ConfirmButton} label=${labels.remove} busy=${busy} onConfirm=${() => send('DELETE', '')}
           question=${(volume ? labels.confirmTrash : labels.confirmRemove)(service.name)} />
-      </div>`}
+      </div>
+      <${AudienceForm} ...${{ service, status, refresh }} />`}
   <//>`
 }

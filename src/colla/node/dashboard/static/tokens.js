@@ -39,7 +39,8 @@ function TokenForm({ status, tokens, refresh }) {
       </label>
       <label>${labels.scope}<select name="service">
         <option value=${ALL_SERVICES}>${labels.allServices}</option>
-        ${status.services.map(({ id, name }) => html`<option key=${id} value=${name}>${name}</option>`)}
+        ${status.services.filter(service => service.can_use)
+          .map(({ id, name }) => html`<option key=${id} value=${name}>${name}</option>`)}
       </select></label>
       <label>${labels.lifetime}<select name="days">
         ${labels.lifetimes.map(([days, text]) => html`<option key=${days} value=${days}>${text}</option>`)}

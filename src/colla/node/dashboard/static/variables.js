@@ -8,7 +8,7 @@ import { describeFinding } from './warnings.js'
 
 const labels = {
   variables: 'Environment variables',
-  variablesHint: 'Every member can read these. A change restarts the service, and later deploys keep it.',
+  variablesHint: 'Nodes that may run the service can read these. A change restarts it, and deploys keep it.',
   podHint: 'A value that is set here is stored as a secret. A change restarts the service, and later deploys '
     + 'keep it.',
   storedAs: secret => `Stored as the secret ${secret}`,

@@ -50,6 +50,8 @@ const labels = {
   settings: 'Change what this node contributes',
   chooseService: 'Choose one service',
   takeOwnership: 'Take ownership',
+  restrictNodes: 'Restrict the nodes too',
+  confirmRestrictNodes: service => `Keep ${service} off the nodes of members outside the audience?`,
   confirmOwnership: service => `Become the owner of ${service}?`,
   release: 'Give up the name',
   confirmRelease: (service, host) => `Remove ${host} from ${service}?`,
@@ -215,6 +217,9 @@ const SERVICE_BUTTONS = {
   enable_backups: showBackups,
   disable_backups: ({ name, path, ask }) => ask(labels.disableBackups, labels.confirmDisableBackups(name),
     () => request('DELETE', `${path}/backup-schedule`)),
+  restrict_nodes: ({ fix: { value }, name, path, ask, ifAllowed }) =>
+    ifAllowed(ask(labels.restrictNodes, labels.confirmRestrictNodes(name),
+      () => request('POST', `${path}/runs-on`, { runs_on: value.split(' ') }))),
   take_ownership: ({ name, path, ask }) =>
     ask(labels.takeOwnership, labels.confirmOwnership(name), () => request('POST', `${path}/owner`, {})),
   rename_service: ({ name, path, refresh, ifAllowed }) => ifAllowed(html`

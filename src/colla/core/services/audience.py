@@ -1,0 +1,50 @@
+"""Who may use a service, and whose nodes may read its variables (decision 0157).
+
+The node that runs a replica applies `may_use` to every connection. Gateways and the dashboard apply it too,
+but only to explain a refusal and to hide what would be refused.
+"""
+
+from __future__ import annotations
+
+from colla.core.contract.roles import Permission
+from colla.core.contract.views import MembershipView
+from colla.model.ids import MemberId, NodeId
+from colla.model.service import ALL_MEMBERS, ContainerPort, Service
+from colla.model.service_ports import is_for_audience
+
+
+def is_in_audience(membership: MembershipView, service: Service, member: MemberId) -> bool:
+    """Return whether `member` owns the service or belongs to its audience. Administrators are not special."""
+    info = membership.member(member)
+    if info is None:
+        return False
+    audience = service.specification.audience or (ALL_MEMBERS,)
+    if member == service.owner or member.hex() in audience:
+        return True
+    return info.has_permission(Permission.OFFER) and (ALL_MEMBERS in audience or member in service.delegates)
+
+
+def may_use(
+    membership: MembershipView, service: Service, member: MemberId, port: ContainerPort | None = None
+) -> bool:
+    """Return whether `member` may use one of the service's extra ports, or with None its main port."""
+    return is_in_audience(membership, service, member) and (
+        is_for_audience(service.specification, port) or is_maintainer(membership, service, member)
+    )
+
+
+def is_maintainer(membership: MembershipView, service: Service, member: MemberId) -> bool:
+    """Return whether `member` is the service's owner, or one of its delegates and not a guest."""
+    info = membership.member(member)
+    is_delegate = info is not None and info.has_permission(Permission.OFFER) and member in service.delegates
+    return member == service.owner or is_delegate
+
+
+def may_read_variables(membership: MembershipView, service: Service, node: NodeId) -> bool:
+    """Return whether `node` may run the service, or belongs to its owner or to a delegate."""
+    member = membership.owner_of(node)
+    role = membership.role_of(node)
+    if member is None or role is None:
+        return False
+    may_run = role.has_permission(Permission.OFFER) and service.allows_node(node, member)
+    return may_run or is_maintainer(membership, service, member)

@@ -1,0 +1,84 @@
+"""Fetches the keys of services' variables for the nodes that may read them.
+
+Most services have variables, so a node must not depend on another one being online when it has to start a
+replica. Unlike the keys of secrets, these are therefore fetched as soon as a node may read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import CatalogChanged, MembershipChanged, PresenceChanged
+from colla.core.contract.outbox import DeadlineTimer
+from colla.core.contract.time import Instant
+from colla.core.services.audience import may_read_variables
+from colla.core.services.messages import KeyDeliveryOrder
+from colla.core.services.secrets import SecretKeyring
+from colla.model.ids import NodeId
+from colla.model.service import EncryptedSecret, Service
+
+FIRST_DELAY_S = 0.1
+DELAY_S_MAX = 60.0
+"""The delay between attempts doubles up to this."""
+
+
+class VariableKeysDue(Timer, frozen=True):
+    """Timer for the next request for missing keys. `epoch` identifies it to the `DeadlineTimer`."""
+
+    epoch: int
+
+
+class VariableKeyFetcher:
+    """Asks other readers for the missing keys until it has them. `KeyDistributor` responds."""
+
+    def __init__(self, context: Context, keyring: SecretKeyring) -> None:
+        self._context = context
+        self._keyring = keyring
+        self._timer = DeadlineTimer(context.outbox, VariableKeysDue)
+        self._delay_s = FIRST_DELAY_S
+
+    @handles(CatalogChanged, MembershipChanged, PresenceChanged)
+    def on_group_changed(self, *event_args: Any) -> None:
+        """Try again soon, because a key may be newly needed, permitted or available."""
+        now: Instant = event_args[-1]
+        if any(service.specification.encrypted_variables for service in self._context.catalog.services()):
+            self._delay_s = FIRST_DELAY_S
+            self._timer.set(now.boot_s + self._delay_s, now)
+
+    @handles(VariableKeysDue)
+    def on_timer(self, timer: VariableKeysDue, late_s: float, now: Instant) -> None:
+        """Request each missing key from a few nodes, and set the timer again if any is missing."""
+        if not self._timer.consume(timer.epoch):
+            return
+        context = self._context
+        self._delay_s = min(2 * self._delay_s, DELAY_S_MAX)
+        for service in context.catalog.services():
+            if not may_read_variables(context.membership, service, context.me):
+                continue
+            if missing := self._keyring.list_missing_variables(service):
+                order = KeyDeliveryOrder(service.id, tuple(secret.id for secret in missing), context.me)
+                for node in self._choose_holders(service, missing):
+                    context.outbox.send(node, order)
+                self._timer.set(now.boot_s + self._delay_s, now)
+
+    def _choose_holders(self, service: Service, missing: Sequence[EncryptedSecret]) -> list[NodeId]:
+        """Return some online nodes for which a key was wrapped, and some that may have fetched it."""
+        context = self._context
+        wrapped = [key.node for secret in missing for key in secret.keys]
+        peers = context.online_peers()
+        certain = [node for node in peers if node in wrapped]
+        possible = [
+            node
+            for node in peers
+            if node not in wrapped and may_read_variables(context.membership, service, node)
+        ]
+        count = context.config.secrets.holders_asked_max
+        return [
+            node
+            for nodes in (certain, possible)
+            for node in context.rng.sample(nodes, min(count, len(nodes)))
+        ]

@@ -1,0 +1,108 @@
+"""Only the nodes that may run a service can read its variables, and they do not need its owner for that."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+
+from colla.core.contract.events import MessageReceived
+from colla.core.contract.roles import Role
+from colla.core.members.requests import SetMemberRole
+from colla.core.objects.requests import PlaceObject
+from colla.core.services.messages import KeyDeliveryOrder
+from colla.core.services.requests import ModifyService, SetActive, SetAllowedNodes, SetSecrets
+from colla.model.record import TOPIC_CATALOG
+from colla.model.service import AllowedNodes, SecretText
+from sim.group import OBJECT_BYTES
+
+
+def create(group, owner, name="shop", **settings):
+    request = group.make_create_request(name, owner, 1)
+    specification = replace(request.specification, **settings)
+    owner.put_object(specification.object, OBJECT_BYTES)
+    group.call(owner, PlaceObject(specification.object, OBJECT_BYTES))
+    service = group.call(owner, replace(request, specification=specification, active=False)).service
+    group.services[service] = name
+    group.run(3.0)
+    return service
+
+
+def change(group, host, service, **env):
+    specification = host.core.catalog.service(service).specification
+    group.call(host, ModifyService(service, replace(specification, env=specification.env | env)))
+    group.run(3.0)
+
+
+def read(host, service):
+    """Return the variables that the host can decrypt."""
+    stored = host.core.catalog.service(service).specification
+    revealed = host.core.keyring.reveal_variables(service, stored)
+    return {name: value for name, value in revealed.env.items() if value != stored.env[name]}
+
+
+def demand_keys(group, thief, service):
+    """Let `thief` ask every node for all keys of the service, as a modified node would."""
+    ids = tuple(secret.id for secret in thief.core.keyring.missing_secrets(service))
+    assert ids
+    for host in group.hosts:
+        if host is not thief:
+            host.process.post(MessageReceived(thief.node, KeyDeliveryOrder(service, ids, thief.node)))
+    group.run(2.0)
+
+
+@pytest.mark.standard
+def test_guests_and_excluded_members_cannot_read_variables():
+    group = start_sim_group(4, settle_s=3.0)
+    admin, owner, friend, guest = group.hosts
+    group.call(admin, SetMemberRole(group.get_owner(guest).id, Role.GUEST))
+    group.run(2.0)
+    allowed = AllowedNodes(members=(group.get_owner(friend).id.hex(), group.get_owner(guest).id.hex()))
+    service = create(group, owner, env={"PASSWORD": "hunter2"}, runs_on=allowed)
+    assert not any(
+        b"hunter2" in record.body for record in guest.core.context.records.all_records(TOPIC_CATALOG)
+    )
+    for thief in (admin, guest):
+        demand_keys(group, thief, service)
+    assert [bool(read(host, service)) for host in group.hosts] == [False, True, True, False]
+
+    change(group, admin, service, MODE="live")
+    assert read(admin, service) == {"MODE": "live"}, "a change needs no key, and yields none"
+    assert read(owner, service) == {"PASSWORD": "hunter2", "MODE": "live"}
+
+    group.call(owner, SetAllowedNodes(service, AllowedNodes(members=(group.get_owner(owner).id.hex(),))))
+    change(group, owner, service, PASSWORD="rotated")
+    demand_keys(group, friend, service)
+    assert read(friend, service) == {}
+
+
+def test_a_node_that_joins_later_starts_the_service_without_the_owner():
+    group = start_sim_group(1, settle_s=3.0)
+    (owner,) = group.hosts
+    service = create(group, owner, env={"MODE": "live"})
+    late = group.join()
+    group.call(owner, PlaceObject(owner.core.catalog.service(service).specification.object, OBJECT_BYTES))
+    group.call(owner, SetActive(service, True))
+    group.run(10.0)
+    assert read(late, service) == {"MODE": "live"}
+    owner.power_off()
+    late.power_off()
+    late.start()
+    group.run_until(lambda: late in group.get_serving_hosts(service), 120.0, description="it runs again")
+    assert [replica.specification.env for replica in late.environment.get_replicas(service)] == [
+        {"MODE": "live"}
+    ]
+
+
+def test_the_key_of_variables_opens_no_secret_and_no_other_service():
+    group = start_sim_group(2, settle_s=3.0)
+    owner, thief = group.hosts
+    service = create(group, owner, env={"PASSWORD": "hunter2"})
+    group.call(owner, SetSecrets(service, (("TOKEN", SecretText("sesame")),)))
+    group.run(2.0)
+    demand_keys(group, thief, service)
+    assert thief.core.keyring.decrypt_all(service) == ()
+
+    stolen = thief.core.catalog.service(service).specification
+    copy = create(group, thief, "copy", env=stolen.env, encrypted_variables=stolen.encrypted_variables)
+    assert read(owner, service) and read(owner, copy) == {}

@@ -1,0 +1,41 @@
+"""A modified node that skips its own access checks, so that only the replica's node can refuse it.
+
+Run it as `lying_node.py DIRECTORY`, in place of `python -m colla.node DIRECTORY`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from real_nodes import RealNode, everything
+
+from colla.api.invites import InviteRequest
+
+
+@asynccontextmanager
+async def join_as_guest(inviter: RealNode, base: Path, role: str = "guest") -> AsyncIterator[RealNode]:
+    """Yield the modified node of gil, who has just joined with this role."""
+    node = RealNode(base, "den")
+    invite = await inviter.ask(lambda client: client.create_invite(InviteRequest(role=role)))
+    node.prepare_to_join(invite.join_token, everything(()), member="gil")
+    node.prefix = ["sh", "-c", 'exec "$0" "$1" "$2"', sys.executable, __file__, str(node.directory)]
+    try:
+        await node.up()
+        yield node
+    finally:
+        node.cut_power()
+
+
+def main() -> int:
+    from colla.node.__main__ import main as run
+    from colla.node.ingress.service_access import NodeResolver
+
+    NodeResolver.explain_denial = lambda *_: ""  # type: ignore[method-assign]
+    return run()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
