@@ -81,12 +81,24 @@ def test_relative_links_resolve() -> None:
     assert not dead
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/explanation/guarantees.md"])
-def test_tests_that_support_a_guarantee_exist(page: str) -> None:
-    comments = " ".join(re.findall(r"<!--([^>]*)-->", (ROOT / page).read_text("utf-8")))
-    named = set(re.findall(r"\btest_\w+", comments))
+def assert_named_tests_exist(text: str) -> None:
+    named = set(re.findall(r"\btest_\w+", text))
     code = "".join(path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
     assert named and not named - set(re.findall(r"def (test_\w+)", code))
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/explanation/guarantees.md"])
+def test_tests_that_support_a_guarantee_exist(page: str) -> None:
+    assert_named_tests_exist(" ".join(re.findall(r"<!--([^>]*)-->", (ROOT / page).read_text("utf-8"))))
+
+
+def test_each_thing_that_an_inside_attacker_cannot_do_names_a_test() -> None:
+    section = (ROOT / "SECURITY.md").read_text("utf-8").split("## Attackers inside the group\n")[1]
+    table = section.split("\n#")[0]
+    header, _, *rows = [line.split(" | ") for line in table.splitlines() if line.startswith("|")]
+    claims = [sentence for row in rows for sentence in row[header.index("Cannot")].split(". ")]
+    assert not [claim for claim in claims if "`test_" not in claim]
+    assert_named_tests_exist(" ".join(claims))
 
 
 PAGE = """# A page

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from msgspec.structs import replace
 
@@ -198,6 +200,55 @@ def test_creators_records_do_not_count_after_a_transfer(group: SimGroup, attack:
     group.run(20.0)
     assert len(set(group.get_catalog_fingerprints())) == 1, "the attack arrived"
     assert get_agreed(group, shop) == before and not before.delegates
+
+
+@pytest.mark.parametrize("attack", ["runs_on", "delegates", "adopted"])
+def test_a_delegate_cannot_change_the_nodes_the_delegates_or_the_owner(group: SimGroup, attack: str) -> None:
+    delegate = group[2]
+    me = get_member(group, delegate)
+    shop = create(group, group[1], "shop").service
+    group.call(group[1], SetDelegates(shop, (me,)))
+    before = get_agreed(group, shop)
+    only_mine = catalog_records.AllowedNodesBody(AllowedNodes(members=(me.hex(),)))
+    bodies = {
+        "runs_on": only_mine,
+        "delegates": catalog_records.DelegatesBody((me, get_member(group, group[3]))),
+        "adopted": catalog_records.TransferBody(me, only_mine),
+    }
+
+    forge(delegate, attack, shop, encode_body(bodies[attack]))
+    group.run(20.0)
+    assert len(set(group.get_catalog_fingerprints())) == 1, "the attack arrived"
+    assert get_agreed(group, shop) == before
+
+    forge(group[1], attack, shop, encode_body(bodies[attack]))
+    assert get_agreed(group, shop) != before, "the same record counts if the owner signs it"
+
+
+def test_a_node_that_runs_a_service_cannot_change_its_specification(group: SimGroup) -> None:
+    shop = group.deploy("shop", 4, at=group[1])
+    group.run_until(lambda: group[2].is_serving(shop), 30.0, "the attacker's node runs it")
+    before = get_agreed(group, shop)
+
+    forge_domains(group[2], shop, DOMAIN)
+    group.run(20.0)
+    assert len(set(group.get_catalog_fingerprints())) == 1, "the attack arrived"
+    assert get_agreed(group, shop) == before
+
+
+@pytest.mark.parametrize("role", [Role.GUEST, Role.MEMBER])
+def test_a_service_that_a_guest_signs_does_not_exist(group: SimGroup, role: Role) -> None:
+    author = group[3]
+    member = get_member(group, author)
+    specification = group.make_specification("shop", author)
+    shop, records = author.core.catalog_editor.create(Random(1), specification, False, 1, member)
+    group.call(group[0], SetMemberRole(member, role))
+    group.run(1.0)
+
+    author.core.writes.submit(TOPIC_CATALOG, records, author.clock.now())
+    group.run(20.0)
+    assert group[0].core.record_set.winner(TOPIC_CATALOG, RecordKey("spec", shop)), "the records arrived"
+    assert (group[0].core.catalog.service(shop) is None) == (role is Role.GUEST)
 
 
 def test_changes_that_could_have_no_effect_are_refused(group: SimGroup) -> None:
