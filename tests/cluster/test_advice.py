@@ -475,6 +475,9 @@ WITHOUT_CASE = {
         "failover --force", "restore --from",
     ),
     "The problem needs an attacker. `test_incident_response.py` runs this command.": ("invite confirm",),
+    "The problem needs a purge or a full node. `test_restore_points.py` runs this command.": (
+        "snapshot rm --restore-points",
+    ),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run", "backup hosted", "backup hosted --remove",

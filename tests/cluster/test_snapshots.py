@@ -224,6 +224,13 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
         f"{VOLUMES_DIRECTORY}/{json.loads(await cluster.colla('inspect wiki --json'))['id']}"
     )
     await cluster.colla("rm wiki --purge --yes")
+
+    async def is_removed() -> bool:
+        (usage,) = await cluster.attic.ask(lambda client: client.list_restore_point_usage())
+        return usage.is_removed
+
+    await eventually(is_removed, "only restore points remain")
+    await cluster.colla("snapshot rm wiki --restore-points --yes", at="attic")
     await eventually(lambda: not volume_replica.exists(), "the volume replica is deleted")
 
     await cluster.deploy("--volume /data")

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig, QuotaConfig
+from colla.core.contract.events import RemovedVolumesMeasured, RemovedVolumeUsage
 from colla.core.members.removal import RemovalScope, trace_removal
 from colla.core.members.requests import RemoveMember
 from colla.core.node import SetContribution
@@ -13,6 +14,7 @@ from colla.core.objects.names import ObjectNameBody
 from colla.core.objects.requests import NameObject, ObjectPlaced, PlaceObject
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.ids import MemberId, ObjectId, ServiceId, digest
+from colla.model.service import VolumeSpec
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 
@@ -77,6 +79,21 @@ def test_disk_share_cannot_be_bypassed_by_false_size_or_local_program() -> None:
     assert not put(group, anna, "by his program", 6 * MB, service=service)
     put(group, otto, "small, he says", 6 * MB, declared_size=1)
     group.run_until(lambda: contributed_bytes(anna) < 7 * MB, 5.0)
+
+
+def test_restore_points_of_a_removed_volume_count_against_its_creators_share() -> None:
+    group, anna, otto, twin = trio()
+    service_id = group.deploy("wiki", 1, twin, 1000, active=False, volume=VolumeSpec(("/data",)))
+    group.run(2.0)
+    service = anna.core.catalog.service(service_id)
+    assert anna.core.volumes.storage_refusal(service, 5 * MB) == ""
+    before_bytes = contributed_bytes(anna)
+    usage = RemovedVolumeUsage(ServiceId(b"p" * 16), otto.core.context.require_member(), 4 * MB, 2 * MB)
+    anna.post(RemovedVolumesMeasured((usage,)))
+    group.run(0.1)
+    refusal = anna.core.volumes.storage_refusal(service, 5 * MB)
+    assert "share" in refusal and "restore points" in refusal
+    assert contributed_bytes(anna) == before_bytes + 4 * MB
 
 
 def test_copies_beyond_a_smaller_share_move_away() -> None:

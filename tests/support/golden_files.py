@@ -64,6 +64,7 @@ from colla.node.objects import materializer, transfer
 from colla.node.replicas import rpc as replica_rpc
 from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes import import_service, store, wire
+from colla.node.volumes.restore_points import service as restore_points
 from colla.node.volumes.snapshots import retention, rpc
 from colla.node.volumes.snapshots.index import SnapshotIndex
 from colla.project.app_catalog import AppCatalog
@@ -125,6 +126,7 @@ _TYPES: dict[str, Any] = {
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
     "volume/snapshots": store.SnapshotVersions,
+    "volume/restore-points": store.RestorePointList,
     "snapshot/index": SnapshotIndex,
     "snapshot/metadata": retention.SnapshotMetadata,
     "stream/replication-span": store.PageSpan,
@@ -134,6 +136,10 @@ _TYPES: dict[str, Any] = {
     "rpc/volume-read-request": rpc.VolumeReadRequest,
     "rpc/snapshot-request": rpc.SnapshotRequest,
     "rpc/snapshot-response": rpc.SnapshotResponse,
+    "rpc/restore-point-query": restore_points.RestorePointQuery,
+    "rpc/restore-point-listing": restore_points.RestorePointListing,
+    "rpc/restore-point-request": restore_points.RestorePointRequest,
+    "rpc/service-definition": store.ServiceDefinition,
     "rpc/import-call": import_service.ImportCall,
     "rpc/backup-file": backup_host.LIST_FILES.request,
     "rpc/backup-file-range": backup_host.READ_FILE.request,

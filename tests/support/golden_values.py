@@ -95,6 +95,7 @@ class SampleBuilder:
                     f"{serial:064x}",
                     f"0.1.{serial}",
                     f"linux-x{serial}",
+                    f"point-{serial:08x}",
                 )
                 return next(text for text in texts if re.search(info.pattern or "", text))
             case _:

@@ -16,6 +16,7 @@ PARTS = {
         "tests/cluster/test_volume_moves.py",
         "tests/cluster/test_last_writes.py",
         "tests/cluster/test_snapshots.py",
+        "tests/cluster/test_restore_points.py",
     ),
     "programs-mariadb": ("tests/cluster/test_programs_with_mariadb.py",),
     "programs-postgresql": ("tests/cluster/test_programs_with_postgresql.py",),

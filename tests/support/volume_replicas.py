@@ -37,6 +37,7 @@ from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.volume import GateState, VolumeBallot, VolumePosition
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.ingest import SidecarSocket
+from colla.node.volumes.store import ServiceDefinition
 from colla.node.volumes.trial import VolumeTrial
 from colla.tasks import BackgroundTasks
 
@@ -93,6 +94,9 @@ class VolumeHost:
         self.bytes_max = 1 << 34
         self.contributed_bytes = 1 << 34
         self.on_write: Callable[[VolumeHost, bytes], Awaitable[object]] | None = None
+        self.definition: ServiceDefinition | None = None
+        """The service's definition. Without one, the node takes no restore points."""
+        self.boot_offset_s = 0.0
         self.background_tasks = BackgroundTasks()
         self.start()
 
@@ -105,11 +109,12 @@ class VolumeHost:
             self._post,
             self._open,
             lambda notice: self.notices.append(notice.kind),
-            time.monotonic,
+            lambda: time.monotonic() + self.boot_offset_s,
             lambda _: self.bytes_max,
             lambda: self.contributed_bytes,
             UploadLimiter(lambda: 0),
             lambda service, node: node not in self.disallowed_nodes,
+            lambda _: self.definition,
         )
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)

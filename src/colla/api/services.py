@@ -457,7 +457,7 @@ class RemoveServiceQuery(msgspec.Struct, frozen=True):
     """Options for removing a service.
 
     By default, a service with a volume goes to the trash, from which it can be restored for 30 days. With
-    `purge`, its volume and snapshots are deleted at once.
+    `purge`, its volume and snapshots are deleted at once, and only restore points remain, for seven days.
     """
 
     purge: bool = False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -12,6 +12,14 @@ from colla.model.findings import Finding
 
 TRASH_RETENTION_DAYS = 30
 """The number of days for which a removed service's volume stays in the trash."""
+PROTECTION_DAYS = 7
+"""The number of days for which the nodes can undo any change to a volume, including a purge."""
+RESTORE_POINT_PREFIX = "point-"
+
+RestorePointReason = Literal[
+    "scheduled", "daily", "primary", "update", "transfer", "restore", "emptied", "removal"
+]
+"""Why a node took a restore point: its schedule, or the event that was about to change the volume."""
 
 
 class TrashEntryInfo(msgspec.Struct, frozen=True):
@@ -72,6 +80,100 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     size_bytes: int
     writes_since: int
     nodes: tuple[str, ...] = ()
+
+
+class RestorePointInfo(msgspec.Struct, frozen=True):
+    """A state of a service that one node retains by its own decision, with its program and secrets.
+
+    The fields are what that node reports.
+
+    Attributes:
+        service: The service's name at that time.
+        owner: Its owner at that time.
+        at_s: When the node took it (Unix time).
+        written_at_s: When the last write in it reached the node (Unix time).
+        protected_until_s: The Unix time before which only that node's owner can delete it, or 0 if it stays
+            only while there is space.
+        version: The version of the service at that time.
+        digest: A hash of the volume's contents, which is equal on nodes that have the same state.
+        is_confirmed: Whether it is on one of the caller's nodes, or another member's node has the same state.
+        is_own: Whether it is on one of the caller's nodes.
+        is_local: Whether it is on this node, which can therefore export and delete it.
+        can_restore: Whether the caller owned the service at that time, or owns it now.
+        restores_in_place: Whether a restore without a name changes the existing service. Otherwise it creates
+            a new one.
+    """
+
+    id: str
+    service: str
+    service_id: str
+    owner: str
+    node: str
+    reason: RestorePointReason
+    at_s: float
+    written_at_s: float
+    protected_until_s: float
+    version: int
+    size_bytes: int
+    digest: str
+    is_confirmed: bool
+    is_own: bool
+    is_local: bool
+    can_restore: bool
+    restores_in_place: bool
+
+
+class RestorePointsQuery(msgspec.Struct, frozen=True):
+    """Selects the restore points of the services that have or had this name. If it is empty, all match."""
+
+    service: str = ""
+
+
+class RestorePointsResponse(msgspec.Struct, frozen=True):
+    """The caller's restore points on all online nodes and all those on this node, newest first.
+
+    `silent_nodes` are offline or did not answer, and may have more.
+    """
+
+    points: tuple[RestorePointInfo, ...]
+    silent_nodes: tuple[str, ...] = ()
+
+
+class RestorePointRestoreRequest(msgspec.Struct, frozen=True):
+    """A request to bring back a service's data, program and secrets from a restore point.
+
+    Attributes:
+        node: The node that has the restore point.
+        as_copy: Whether to create a new service even if the caller still owns the original.
+        name: The name of a new service. The default is the original's, with `-old` if that is taken.
+    """
+
+    node: str
+    service_id: str
+    as_copy: bool = False
+    name: str = ""
+
+
+class RestorePointExportRequest(msgspec.Struct, frozen=True):
+    """A request to export a restore point of `node` to the new tar archive at the absolute path `path`."""
+
+    node: str
+    service_id: str
+    path: str
+
+
+class RestorePointUsageInfo(msgspec.Struct, frozen=True):
+    """The space that the restore points of one volume take on this node.
+
+    Attributes:
+        size_bytes: The content that the volume's current state does not need, including that of snapshots.
+        is_removed: Whether this node has nothing else of the volume.
+    """
+
+    service: str
+    service_id: str
+    size_bytes: int
+    is_removed: bool
 
 
 class SnapshotCreatedResponse(msgspec.Struct, frozen=True):

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.api import paths
+from colla.api.volumes import RestorePointUsageInfo
 from colla.cli.context import CommandContext
 from colla.cli.output import format_size
 from colla.client.client import Client
@@ -46,7 +49,8 @@ class DiskUsageRow(msgspec.Struct, frozen=True):
 async def show_disk_usage(context: CommandContext) -> None:
     """Show what takes space on this computer: volumes, objects, container images and versions of colla.
 
-    A volume includes its snapshots. Images may share layers, so their sizes are upper bounds. A running node
+    The row for a volume's restore points includes its snapshots, and needs a running node. To free that
+    space, see `colla snapshot rm`. Images may share layers, so their sizes are upper bounds. A running node
     deletes its unused images, and all versions but the current and the previous one, within an hour.
 
     Examples:
@@ -63,7 +67,7 @@ async def show_disk_usage(context: CommandContext) -> None:
     for directory in (
         [context.find_group_directory()] if context.group else paths.list_group_directories(context.home)
     ):
-        rows += _measure_group(meter, directory, await _fetch_service_names(directory))
+        rows += _measure_group(meter, directory, *await _describe_volumes(directory))
         repository = engine_images.get_node_repository(directory / paths.CONTAINER_RUNTIME_NAME)
         rows += _sum_images(directory.name, [image for image in images if image.repository == repository])
     if context.group is None:
@@ -123,22 +127,36 @@ class DiskUsageMeter:
         return 0
 
 
-async def _fetch_service_names(directory: Path) -> dict[str, str]:
-    """Return the names of the group's services by their IDs, or nothing if the node is stopped."""
-    try:
+async def _describe_volumes(directory: Path) -> tuple[dict[str, str], dict[str, RestorePointUsageInfo]]:
+    """Return the services' names and their restore points' space by ID, or nothing if the node is stopped."""
+    names: dict[str, str] = {}
+    usages: dict[str, RestorePointUsageInfo] = {}
+    with contextlib.suppress(CollaError):
         async with Client(directory) as client:
-            return {service.id: service.name for service in await client.list_services()}
-    except CollaError:
-        return {}
+            names = {service.id: service.name for service in await client.list_services()}
+            usages = {usage.service_id: usage for usage in await client.list_restore_point_usage()}
+    return {usage.service_id: usage.service for usage in usages.values()} | names, usages
 
 
-def _measure_group(meter: DiskUsageMeter, directory: Path, names: dict[str, str]) -> list[DiskUsageRow]:
-    parts = [
-        ("volume", names.get(path.name, path.name[:10]), path)
-        for path in sorted((directory / paths.VOLUMES_NAME).glob("*"))
-    ]
-    parts += [(kind, "", directory / name) for name, kind in KINDS.items() if (directory / name).exists()]
-    rows = [
+def _measure_group(
+    meter: DiskUsageMeter, directory: Path, names: dict[str, str], usages: dict[str, RestorePointUsageInfo]
+) -> list[DiskUsageRow]:
+    rows = []
+    for path in sorted((directory / paths.VOLUMES_NAME).glob("*")):
+        row = DiskUsageRow(
+            directory.name, "volume", names.get(path.name, path.name[:10]), meter.measure(path), str(path)
+        )
+        usage = usages.get(path.name)
+        if usage is None:
+            rows.append(row)
+        elif usage.is_removed:
+            rows.append(replace(row, kind="restore points"))
+        else:
+            old_bytes = min(usage.size_bytes, row.size_bytes)
+            rows.append(replace(row, size_bytes=row.size_bytes - old_bytes))
+            rows.append(replace(row, kind="restore points", size_bytes=old_bytes))
+    parts = [(kind, "", directory / name) for name, kind in KINDS.items() if (directory / name).exists()]
+    rows += [
         DiskUsageRow(directory.name, kind, name, meter.measure(path), str(path)) for kind, name, path in parts
     ]
     rest = [path for path in directory.iterdir() if path.name not in (paths.VOLUMES_NAME, *KINDS)]

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from colla.api.services import NodePlacementInfo, ServiceChangeResponse, ServiceInfo, WhyResponse
-from colla.api.volumes import TRASH_RETENTION_DAYS
+from colla.api.volumes import PROTECTION_DAYS, TRASH_RETENTION_DAYS
 from colla.cli.command import (
     WAIT_S,
     ServiceArgument,
@@ -282,7 +282,7 @@ async def remove_service(
     context: CommandContext,
     name: ServiceArgument,
     purge: Annotated[
-        bool, typer.Option("--purge", help="Delete the volume and its snapshots now, bypassing the trash.")
+        bool, typer.Option("--purge", help="Bypass the trash. The nodes keep restore points for seven days.")
     ] = False,
     yes: YesOption = False,
 ) -> None:
@@ -295,17 +295,25 @@ async def remove_service(
         colla rm blog
         colla rm wiki --purge --yes
     """
+    retention = f"The nodes that stored it keep its data for at least {PROTECTION_DAYS} more days."
     async with context.open_client() as client:
         report = await client.get_service(name)
         has_volume = report.specification.volume is not None
         how = f"? It stays in the trash for {TRASH_RETENTION_DAYS} days." if has_volume else " permanently?"
         if has_volume and purge:
-            how = " permanently, with its volume and all snapshots?"
+            how = f" permanently, with its volume and all snapshots? {retention}"
         context.confirm(
             f"Remove {report.name} (owner: {report.owner}){how}", yes, f"{report.name} was not removed."
         )
         change = await client.remove_service(name, purge=purge)
-        if has_volume and not purge:
+        if has_volume and purge:
+            context.out.note(
+                f"{retention} Until then, its owner can run "
+                f"`colla restore {report.specification.name}`{ELSEWHERE}on one of their nodes. "
+                "To free the space sooner, run "
+                f"`colla snapshot rm {report.specification.name} --restore-points`{ELSEWHERE}on each node."
+            )
+        elif has_volume:
             context.out.note(
                 f"{name} stays in the trash until "
                 f"{format_time((await client.get_service(name)).purge_at_s)}. "

@@ -11,11 +11,18 @@ from typing import Annotated
 import typer
 
 from colla.api.services import ServiceInfo
-from colla.api.volumes import SnapshotInfo, VolumeStatusResponse
+from colla.api.volumes import RestorePointInfo, SnapshotInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_restorable_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_list, format_size, format_time, parse_duration
+from colla.cli.restore_points import (
+    choose_point,
+    delete_local_points,
+    describe_point,
+    is_point_id,
+    print_restore_points,
+)
 from colla.cli.services import report_change
 from colla.client.client import Client
 from colla.model.errors import CollaError
@@ -28,12 +35,14 @@ SNAPSHOT_REASONS = {
     "import": "before a restore, with secrets",
 }
 TIME_PATTERN = re.compile(r"(?:(\d{4}-\d\d-\d\d|yesterday)[ T]?)?(?:(\d\d?):(\d\d)(?::(\d\d))?)?")
+LATEST_TIME_S = 2.0**36
+"""A Unix time after every restore point."""
 StateArgument = Annotated[
     str,
     typer.Argument(
         metavar="SERVICE@WHEN",
-        help="The service, and the state to use: a snapshot ID, a branch name, or a time such as 14:05, "
-        "yesterday, '2027-01-31 18:00' or 3h.",
+        help="The service, and the state to use: a snapshot, a branch, a restore point, or a time such as "
+        "14:05, yesterday, '2027-01-31 18:00' or 3h.",
         autocompletion=complete_restorable_services,
     ),
 ]
@@ -109,6 +118,53 @@ def resolve_state(report: VolumeStatusResponse, at: str) -> tuple[str, str]:
     return snapshots[0].name, f"snapshot {snapshots[0].name} ({format_time(snapshots[0].at_s)})"
 
 
+async def _find_volume(client: Client, name: str) -> VolumeStatusResponse | None:
+    """Return the status of a service's volume, or None if the service or its volume is gone."""
+    try:
+        return await client.get_volume(name)
+    except CollaError as error:
+        if error.code not in ("not_found", "no_volume"):
+            raise
+        return None
+
+
+async def find_restore_point(
+    context: CommandContext, client: Client, name: str, at: str
+) -> RestorePointInfo | None:
+    """Return the restore point that `name@at` means, or None if a snapshot or the volume is meant.
+
+    Apart from its ID, a restore point is meant if the service is gone or the user can no longer change it.
+
+    Raises:
+        CollaError: `not_found` if a restore point is meant, but none matches.
+    """
+    if not is_point_id(at):
+        try:
+            service = await client.get_service(name)
+            if service.specification.volume and service.can_modify:
+                return None
+        except CollaError as error:
+            if error.code != "not_found":
+                raise
+    listing = await client.list_restore_points(name)
+    if is_point_id(at):
+        point = next((point for point in listing.points if point.id == at), None)
+    elif not listing.points:
+        return None
+    else:
+        try:
+            moment_s = parse_time(at, time.time()) if at else LATEST_TIME_S
+        except ValueError:
+            return None
+        point = choose_point(listing.points, moment_s)
+        if point and any(point.written_at_s + 1 < other.written_at_s <= moment_s for other in listing.points):
+            context.out.warn(f"`colla snapshot ls {name}` lists later data, which no second node confirms.")
+    if point is None:
+        text = f"No online node has a restore point of {name} that matches {at}."
+        raise CollaError("not_found", text, _format_list_hint(name))
+    return point
+
+
 def _format_list_hint(service: str) -> str:
     return f"Run `colla snapshot ls {service}` to list its snapshots and branches."
 
@@ -154,20 +210,52 @@ async def wait_until_serving(
         )
 
 
-async def list_snapshots(context: CommandContext, name: ServiceArgument) -> None:
-    """List the snapshots and branches of a service's volume, newest first.
+async def list_snapshots(
+    context: CommandContext,
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="SERVICE",
+            help="The service, which may have been purged. Default: list all restore points.",
+            autocompletion=complete_restorable_services,
+        ),
+    ] = "",
+) -> None:
+    """List the snapshots, branches and restore points of a service's volume, newest first.
 
     Snapshots are created every hour if the volume has changed, and before each update or restore. A branch
-    holds the writes that a restore or a failover set aside.
+    holds the writes that a restore or a failover set aside. Each node also takes restore points, which nobody
+    else can delete, and which outlast a purge by seven days.
 
     Examples:
         colla snapshot ls wiki
+        colla snapshot ls
     """
     async with context.open_client() as client:
-        report = await client.get_volume(name)
+        listing = await client.list_restore_points(name)
+        report = None
+        if name:
+            report = await (_find_volume(client, name) if listing.points else client.get_volume(name))
     if context.out.json:
-        context.out.print_json({"snapshots": report.snapshots, "branches": report.branches})
+        context.out.print_json(
+            {
+                "snapshots": report.snapshots if report else (),
+                "branches": report.branches if report else (),
+                "restore_points": listing.points,
+            }
+        )
         return
+    if report is not None:
+        _print_snapshots(context, name, report)
+    if listing.points:
+        if report is not None:
+            context.out.print_text("")
+        print_restore_points(context, listing)
+    elif report is None:
+        context.out.note("No online node has a restore point of yours.")
+
+
+def _print_snapshots(context: CommandContext, name: str, report: VolumeStatusResponse) -> None:
     if not report.snapshots:
         context.out.note(f"{name} has no snapshots yet. Create one with `colla snapshot create {name}`.")
     else:
@@ -245,6 +333,9 @@ async def restore(
     The current data is saved first, so you can undo the restore. An archive also restores the secrets. If the
     group has lost the service, use `colla backup restore`.
 
+    A restore point also restores the program and the secrets. For seven days, it brings back a service that
+    was purged or taken over, as a new service. `colla snapshot ls` lists the restore points.
+
     Only members can open a clone, and it cannot reach other services or the Internet. Without WHEN, the
     current data is cloned.
 
@@ -253,12 +344,18 @@ async def restore(
         colla restore wiki@14:05 --clone
         colla restore wiki --from wiki.tar
         colla restore removed-wiki
+        colla restore purged-wiki@point-5f3a9c01
     """
     name, _, at = reference.partition("@")
     if archive and (at or clone):
         raise typer.BadParameter("it cannot be combined with @WHEN or --clone", param_hint="--from")
     if clone_name and not clone:
         raise typer.BadParameter("it needs --clone", param_hint="--name")
+    if archive is None:
+        async with context.open_client() as client:
+            if point := await find_restore_point(context, client, name, at):
+                await _restore_point(context, client, point, clone, clone_name, yes=yes)
+                return
     if clone:
         await _clone_state(context, name, at, clone_name)
     elif source := archive or at:
@@ -269,6 +366,41 @@ async def restore(
                 raise _missing_state_error(name)
             change = await client.activate(name)
             await report_change(context, client, change, f"Restored {change.name}", WAIT_S)
+
+
+async def _restore_point(
+    context: CommandContext,
+    client: Client,
+    point: RestorePointInfo,
+    clone: bool,
+    clone_name: str,
+    *,
+    yes: bool,
+) -> None:
+    description = describe_point(point)
+    before = None
+    if point.restores_in_place and not clone:
+        before = next(service for service in await client.list_services() if service.id == point.service_id)
+        context.out.note(
+            f"The data, program and secrets of {before.name} will be restored from {description}. "
+            f"{_format_branch_notice(None)}"
+        )
+    else:
+        context.out.note(f"{point.service} will be restored from {description}, as a new service.")
+    if not point.is_own:
+        context.out.note(f"{point.node} supplies the program, so choose a node that you trust.")
+    context.confirm("Restore it?", yes or clone)
+    with context.out.show_progress(f"{point.service}: restoring"):
+        outcome = await client.restore_from_point(point, as_copy=clone, name=clone_name)
+        service = before or await client.get_service(outcome.service)
+        await wait_until_serving(context, client, service, require_new=before is not None)
+    context.out.warn(*outcome.findings)
+    text = f"Restored {outcome.service} from {description}."
+    if outcome.undo_snapshot:
+        text += (
+            f"\nTo get the later data back, run `colla restore {outcome.service}@{outcome.undo_snapshot}`."
+        )
+    context.out.print_result(outcome, text)
 
 
 async def _confirm_and_restore(context: CommandContext, name: str, source: str | Path, *, yes: bool) -> None:
@@ -318,13 +450,30 @@ async def _clone_state(context: CommandContext, name: str, at: str, clone_name: 
     context.out.print_result(clone, clone.url or clone.name)
 
 
-async def remove_snapshot(context: CommandContext, reference: StateArgument, yes: YesOption = False) -> None:
-    """Delete a snapshot or a branch permanently.
+async def remove_snapshot(
+    context: CommandContext,
+    reference: StateArgument,
+    restore_points: Annotated[
+        bool,
+        typer.Option("--restore-points", help="Delete all of this node's restore points of the service."),
+    ] = False,
+    yes: YesOption = False,
+) -> None:
+    """Delete a snapshot or a branch permanently, or restore points on this node.
+
+    Restore points can be deleted only at the computer that stores them, whoever owns the service.
 
     Examples:
         colla snapshot rm wiki@branch-2-40-9f3c
+        colla snapshot rm purged-wiki --restore-points
     """
     name, _, at = reference.partition("@")
+    if restore_points and at:
+        raise typer.BadParameter("it cannot be combined with @WHEN", param_hint="--restore-points")
+    if name and (restore_points or is_point_id(at)):
+        async with context.open_client() as client:
+            await delete_local_points(context, client, name, at, yes=yes)
+        return
     if not at:
         raise _missing_state_error(name)
     async with context.open_client() as client:

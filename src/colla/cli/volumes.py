@@ -14,8 +14,10 @@ from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_nodes, complete_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_duration, format_list, format_size, format_time, parse_size
+from colla.cli.restore_points import describe_point
 from colla.cli.snapshots import (
     StateArgument,
+    find_restore_point,
     print_branches,
     resolve_state,
     wait_until_serving,
@@ -190,7 +192,8 @@ async def export_volume(
 ) -> None:
     """Export a service's volume to a tar archive while the service keeps running.
 
-    The archive contains the service's secrets unencrypted. Without @WHEN, it has the current data.
+    The archive contains the service's secrets unencrypted. Without @WHEN, it has the current data. You can
+    also export any restore point on this node, but without the secrets of another member's service.
 
     Examples:
         colla volume export wiki
@@ -201,14 +204,19 @@ async def export_volume(
     if target.is_dir():
         target /= f"{name}-{time.strftime('%Y-%m-%d-%H%M%S')}.tar"
     async with context.open_client() as client:
-        report = await client.get_volume(name)
+        point = await find_restore_point(context, client, name, at)
+        offline = []
         with context.out.show_progress(f"{name}: writing {target}"):
-            outcome = await client.export_volume(name, target, resolve_state(report, at)[0] if at else "")
-    if (
-        not at
-        and not report.primary
-        and (offline := [item.node for item in report.replicas if not item.online])
-    ):
+            if point is not None:
+                outcome = await client.export_restore_point(point, target)
+            else:
+                report = await client.get_volume(name)
+                outcome = await client.export_volume(name, target, resolve_state(report, at)[0] if at else "")
+                if not at and not report.primary:
+                    offline = [item.node for item in report.replicas if not item.online]
+    if point is not None:
+        context.out.note(f"This is {describe_point(point)}.")
+    if offline:
         context.out.warn(
             f"This is the newest state among the online nodes. {format_list(offline)} may have a newer one."
         )

@@ -161,6 +161,11 @@ from colla.api.volumes import (
     DirectoryImportProgress,
     DirectoryImportRequest,
     InitialImportRequest,
+    RestorePointExportRequest,
+    RestorePointInfo,
+    RestorePointRestoreRequest,
+    RestorePointsResponse,
+    RestorePointUsageInfo,
     SnapshotCreatedResponse,
     TrashEntryInfo,
     VolumeCloneRequest,
@@ -749,7 +754,8 @@ class Client:
         A service with a volume moves to the trash, from which `activate` can restore it for 30 days.
 
         Args:
-            purge: Skip the trash, and delete the volume and its snapshots at once.
+            purge: Skip the trash, and delete the volume and its snapshots at once. The nodes that stored it
+                keep their restore points for seven days.
         """
         return await self._call(
             "DELETE",
@@ -1189,6 +1195,42 @@ class Client:
         path = f"services/{_quote_segment(name)}/volume/restore"
         body = VolumeRestoreRequest(snapshot)
         return await self._call("POST", path, VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def list_restore_points(self, name: str = "") -> RestorePointsResponse:
+        """Return your restore points on all online nodes, and all that this node stores.
+
+        Args:
+            name: Select those of the services that have or had this name, including purged ones.
+        """
+        return await self._call("GET", "restore-points", RestorePointsResponse, query={"service": name})
+
+    async def restore_from_point(
+        self, point: RestorePointInfo, *, as_copy: bool = False, name: str = ""
+    ) -> VolumeRestoreResponse:
+        """Bring back a service's data, program and secrets. See `RestorePointRestoreRequest`.
+
+        Raises:
+            CollaError: `not_owner`, `name_taken`, `object_lost`, or any error of `restore_volume`.
+        """
+        path = f"restore-points/{_quote_segment(point.id)}/restore"
+        body = RestorePointRestoreRequest(point.node, point.service_id, as_copy, name)
+        return await self._call("POST", path, VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def export_restore_point(self, point: RestorePointInfo, target: Path) -> VolumeExportResponse:
+        """Write a restore point's volume to a new tar archive, with the secrets if the service is yours."""
+        path = f"restore-points/{_quote_segment(point.id)}/export"
+        body = RestorePointExportRequest(point.node, point.service_id, _absolute_path(target))
+        return await self._call("POST", path, VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def list_restore_point_usage(self) -> tuple[RestorePointUsageInfo, ...]:
+        """Return the space that restore points take on this node, for each volume."""
+        kind = tuple[RestorePointUsageInfo, ...]
+        return await self._call("GET", "local-restore-points", kind, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def delete_restore_point(self, point_id: str) -> None:
+        """Delete a restore point of this node, even a protected one. Other nodes keep theirs."""
+        path = f"local-restore-points/{_quote_segment(point_id)}"
+        await self._call("DELETE", path, EmptyResponse, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def import_volume(self, name: str, archive: Path) -> VolumeRestoreResponse:
         """Replace the content of a service's volume with a tar archive, and set the secrets that it contains.

@@ -117,6 +117,7 @@ from colla.node.storage.settings import (
 )
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.import_service import ImportService
+from colla.node.volumes.restore_points.service import RestorePointService, ServiceDefinitions
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity
@@ -285,6 +286,7 @@ class NodeDaemon:
             lambda: self.core.contribution.disk_bytes - self.core.holdings.count_bytes_besides_volumes(),
             upload,
             lambda service, node: is_eligible_voter(self.core.context, service, node),
+            ServiceDefinitions(lambda: self.core).describe,
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 
@@ -392,6 +394,8 @@ class NodeDaemon:
         with translate_disk_errors(directory := self.directory / HOSTED_BACKUPS_NAME):
             store = await asyncio.to_thread(HostedRepositoryStore, directory)
         self.backup_host = BackupHost(store, core, self.rpc, self.runner.post)
+        self.restore_points = RestorePointService(core, self.volumes, self.files, self.rpc, self.runner.post)
+        self.objects.is_needed = self.restore_points.needs_object
 
     def _create_release_phase_runner(self, stack: contextlib.AsyncExitStack) -> None:
         runner = ReleasePhaseRunner(
@@ -548,6 +552,8 @@ class NodeDaemon:
         if not self.settings.current.site:
             spawn(self._choose_site)
         spawn(self.snapshot_service.run)
+        spawn(self.restore_points.run)
+        spawn(self.restore_points.fetch_programs)
         spawn(self.backups.run)
         spawn(self.backup_host.run)
         spawn(self.jobs.run)

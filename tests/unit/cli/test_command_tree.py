@@ -22,7 +22,7 @@ from colla.api.invites import InviteResponse
 from colla.api.members import GroupStatusResponse
 from colla.api.secrets import SecretValuesResponse
 from colla.api.services import ServiceChangeResponse, ServiceInfo
-from colla.api.volumes import SnapshotInfo, VolumeReplicaInfo, VolumeStatusResponse
+from colla.api.volumes import RestorePointsResponse, SnapshotInfo, VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli import FIRST_HELP, main
 from colla.cli.app import build_cli
 from colla.cli.command_table import COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS
@@ -201,6 +201,7 @@ def test_scale_and_volume_scale_refer_to_each_other(colla: RunColla, node: Any, 
 def test_listings(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services", (samples.service("blog", "aa"), stateful_service(samples, "bb")))
     node.respond("GET services/wiki/volume", VOLUME)
+    node.respond("GET restore-points", RestorePointsResponse(()))
     assert colla("volume", "inspect").stdout == "wiki\tnas\t1/2\tconsistent\t2 KiB\t1\t/data\n"
     assert colla("snapshot", "ls", "wiki").stdout.split("\t")[:5:2] == ["cut-abc123", "manual", "2 KiB"]
     assert "status\toffline" in colla("node", "ls", "old").stdout
@@ -222,9 +223,8 @@ def test_trash_restore_refuses_a_service_that_was_not_removed(
     node.respond("GET services/wiki", stateful_service(samples, active=False))
     node.respond("POST services/wiki/activate", WRITTEN)
     assert colla("restore", "wiki").exit_code == 2 and not node.bodies("POST services/wiki/activate")
-    node.respond(
-        "GET services/wiki", stateful_service(samples, purge_at_s=2e9), stateful_service(samples, "aa")
-    )
+    trashed = stateful_service(samples, purge_at_s=2e9)
+    node.respond("GET services/wiki", trashed, trashed, stateful_service(samples, "aa"))
     assert colla("restore", "wiki").stdout == "Restored wiki. It runs on aa.\n"
 
 

@@ -98,6 +98,8 @@ WRITE_ROUTES = {
     "POST services/{name}/volume/clone",
     "POST services/{name}/volume/failover",
     "DELETE services/{name}/snapshots/{id}",
+    "GET restore-points",
+    "POST restore-points/{id}/restore",
     # Members, invites and access tokens
     "POST members/{name}/role",
     "DELETE members/{name}",

@@ -297,7 +297,8 @@ class DropVolumeReplica(VolumeEffect, frozen=True):
 
     The copy must have been stopped with `FenceVolume`.
 
-    If `branches` is true, the saved backups of diverged states are deleted too.
+    If `branches` is true, the saved backups of diverged states are deleted too. The runtime keeps its restore
+    points in any case.
     """
 
     id: int

@@ -12,7 +12,7 @@ import msgspec
 from colla.core.contract.codec import NO_PROOF, LivenessProof, PeerMessage, Timer
 from colla.core.contract.views import PresenceChange, RecordChange
 from colla.model.failures import FailureCode
-from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
+from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.record import TOPIC_CATALOG
 from colla.model.runtimes import InstalledRuntimes
 from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
@@ -105,6 +105,21 @@ class HostedBackupsMeasured(CoreEvent, frozen=True):
     """The backups that this node stores for other members now take this much of its contributed disk."""
 
     size_bytes: int
+
+
+class RemovedVolumeUsage(msgspec.Struct, frozen=True):
+    """The disk space that the restore points of a removed volume take, and that of their programs."""
+
+    service: ServiceId
+    creator: MemberId
+    disk_bytes: int
+    program_bytes: int
+
+
+class RemovedVolumesMeasured(CoreEvent, frozen=True):
+    """These are now the volumes of which this node has only restore points."""
+
+    volumes: tuple[RemovedVolumeUsage, ...]
 
 
 class BackupScheduled(CoreEvent, frozen=True):

@@ -47,6 +47,8 @@ from colla.core.contract.events import (
     MembershipChanged,
     NodeResumed,
     PresenceChanged,
+    RemovedVolumesMeasured,
+    RemovedVolumeUsage,
     SegmentStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
@@ -1034,6 +1036,7 @@ class VolumeSubsystem:
         self._objects_bytes = objects_bytes
         self.programs = programs
         self.controllers: dict[ServiceId, VolumeController] = {}
+        self.removed_volumes: tuple[RemovedVolumeUsage, ...] = ()
         self.awake_s = NEVER
         self._handover_requests: list[int] = []
 
@@ -1096,7 +1099,15 @@ class VolumeSubsystem:
 
     def disk_bytes(self) -> int:
         """Return the disk space, in bytes, that all local volume replicas use."""
-        return sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
+        managed_bytes = sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
+        return managed_bytes + sum(usage.disk_bytes for usage in self._list_removed_volumes())
+
+    def _list_removed_volumes(self) -> list[RemovedVolumeUsage]:
+        return [usage for usage in self.removed_volumes if usage.service not in self.controllers]
+
+    @handles(RemovedVolumesMeasured)
+    def on_removed_volumes_measured(self, volumes: tuple[RemovedVolumeUsage, ...], now: Instant) -> None:
+        self.removed_volumes = volumes
 
     def storage_refusal(self, service: Service, size_bytes: int, as_voter: bool = False) -> str:
         """Return why this node will not store the service's volume of `size_bytes`, or "" if it will.
@@ -1121,21 +1132,23 @@ class VolumeSubsystem:
             for service_id, controller in self.controllers.items()
         }
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)
-        if self._objects_bytes() + sum(taken.values()) > contribution.disk_bytes:
-            return "not enough contributed disk space is free"
+        removed = self._list_removed_volumes()
+        removed_bytes = sum(usage.disk_bytes for usage in removed)
+        cause = ", counting the restore points of removed volumes" if removed else ""
+        if self._objects_bytes() + sum(taken.values()) + removed_bytes > contribution.disk_bytes:
+            return f"not enough contributed disk space is free{cause}"
         share = contribution.share
         quota_member = context.quota_member(service.specification.owner)
         if share is not None and quota_member is not None:
             known = filter(None, map(context.catalog.service, taken))
-            if (
-                sum(
-                    taken[known_service.id]
-                    for known_service in known
-                    if context.quota_member(known_service.specification.owner) == quota_member
-                )
-                > share.disk_bytes
-            ):
-                return f"it exceeds one member's share ({contribution.share_percent}%) of this node's disk"
+            charges = [(hosted.specification.owner, taken[hosted.id]) for hosted in known]
+            charges += [(usage.creator, usage.disk_bytes + usage.program_bytes) for usage in removed]
+            charged_bytes = sum(
+                size for creator, size in charges if context.quota_member(creator) == quota_member
+            )
+            if charged_bytes > share.disk_bytes:
+                percent = contribution.share_percent
+                return f"it exceeds one member's share ({percent}%) of this node's disk{cause}"
         return ""
 
     def placement_refusal(self, service: ServiceId, now: Instant) -> str:

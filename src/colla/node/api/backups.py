@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -25,7 +24,6 @@ from colla.api.backups import (
     HostedRepositoryInfo,
 )
 from colla.api.protocol import EmptyResponse
-from colla.capture.protocol import FileEntry
 from colla.core.contract.roles import Permission
 from colla.core.services.requests import CreateService, RemoveService, ServiceWritten, SetActive, SetSecrets
 from colla.core.volumes.requests import DescribeVolume
@@ -51,6 +49,7 @@ from colla.node.backups.schedule import BackupTarget
 from colla.node.objects.service import PutOptions
 from colla.node.runner import now
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
+from colla.node.volumes.snapshots.tree_stream import TreeStream
 
 ID_CHARS_MIN = 8
 
@@ -269,7 +268,7 @@ def _explain_unreadable(backup: BackupInfo) -> Iterator[None]:
         ) from error
 
 
-def _adapt_specification(
+def adapt_specification(
     call: ApiCall[Any], manifest: BackupManifest, name: str, size_bytes: int
 ) -> tuple[SignedSpecification, list[Finding]]:
     """Return the restored service's specification, and a warning for each setting that had to change."""
@@ -346,24 +345,22 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         with _explain_unreadable(backup):
             await call.operation.wait_unless_canceled(repository.restore(backups[backup], files))
         entries = await read_restored_entries(files)
-        specification, warnings = _adapt_specification(
+        specification, warnings = adapt_specification(
             call, manifest, name, sum(entry.size for entry in entries)
         )
-        service = await _create_service(call, specification, manifest, files, entries)
+        program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
+        specification = replace(specification, object=program.object)
+        # A volume that was never written must stay so, because it then starts with the program's own files.
+        tree = read_restored_volume(files, entries) if entries else None
+        service = await create_restored_service(call, specification, manifest, tree)
     written: ServiceWritten = await call.submit(SetActive(service, True))
     return BackupRestoreResponse(name, backup, written.copies, (*notes, *warnings))
 
 
-async def _create_service(
-    call: ApiCall[Any],
-    specification: SignedSpecification,
-    manifest: BackupManifest,
-    files: Path,
-    entries: list[FileEntry],
+async def create_restored_service(
+    call: ApiCall[Any], specification: SignedSpecification, manifest: BackupManifest, tree: TreeStream | None
 ) -> ServiceId:
     """Create the inactive service with its secrets and its volume. After a failure, remove it again."""
-    program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
-    specification = replace(specification, object=program.object)
     written: ServiceWritten = await call.submit(CreateService(specification, 1, False, manifest.origins))
     service = Service(written.service, specification, False, 1)
     try:
@@ -372,9 +369,8 @@ async def _create_service(
         primary = (await call.node.backups.reader.wait_for_primary(service)).primary
         version = (call.core.catalog.service(service.id) or service).specification.version
         request = SnapshotRequest(service.id, "replace", version=version)
-        # A volume that was never written must stay so, because it then starts with the program's own files.
-        if entries:
-            await call.node.snapshot_service.call(primary, request, read_restored_volume(files, entries))
+        if tree is not None:
+            await call.node.snapshot_service.call(primary, request, tree)
     except CollaError:
         await call.submit(RemoveService(service.id))
         raise

@@ -61,6 +61,7 @@ from colla.node.api.local_node import (
 )
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
+from colla.node.api.restore_points import list_restore_point_warnings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
@@ -108,6 +109,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *_check_ownership_and_writes(core),
         *await list_capture_warnings(call),
         *list_unsent_write_warnings(core),
+        *await list_restore_point_warnings(call),
         *secret_rotation_warnings(core),
         *list_name_conflicts(core),
         *(finding for schedule in node.backups.list_schedules() for finding in schedule.findings),

@@ -78,8 +78,8 @@ NAME_STEM_MAX: Final = 55
 """Leaves space in a clone's name for the suffix `-old` and a number."""
 
 routes = RouteTable()
-_READ_ERRORS = ("not_found", "no_volume", "not_allowed", "unreachable", "bad_volume_data", "object_lost")
-_RESTORE_ERRORS = (*_READ_ERRORS, "no_primary", "restore_unconfirmed", "canceled", *WRITE_ERRORS)
+READ_ERRORS = ("not_found", "no_volume", "not_allowed", "unreachable", "bad_volume_data", "object_lost")
+RESTORE_ERRORS = (*READ_ERRORS, "no_primary", "restore_unconfirmed", "canceled", *WRITE_ERRORS)
 _UNCONFIRMED_ERRORS = ("no_primary", "volume_unavailable", "unreachable")
 """After these, the primary may have stored the restored contents, and may still replicate them."""
 
@@ -374,7 +374,7 @@ async def snapshot_before_change(
         return "", (warn_about_service(call.core.display_name(service), "no_undo_snapshot", text),)
 
 
-@routes.post("services/{name}/snapshots", "busy", *_READ_ERRORS, *WRITE_ERRORS, dashboard="write")
+@routes.post("services/{name}/snapshots", "busy", *READ_ERRORS, *WRITE_ERRORS, dashboard="write")
 async def _create_snapshot(call: ApiCall[None]) -> SnapshotCreatedResponse:
     """Create a snapshot of the volume of a service."""
     service = _resolve_owned_service(call)
@@ -423,7 +423,7 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
     return reply.name
 
 
-@routes.post("services/{name}/volume/restore", *_RESTORE_ERRORS, dashboard="write")
+@routes.post("services/{name}/volume/restore", *RESTORE_ERRORS, dashboard="write")
 async def _restore_snapshot(call: ApiCall[VolumeRestoreRequest]) -> VolumeRestoreResponse:
     """Restore a volume from a snapshot or branch. The current contents are preserved."""
     service = _resolve_owned_service(call)
@@ -432,10 +432,10 @@ async def _restore_snapshot(call: ApiCall[VolumeRestoreRequest]) -> VolumeRestor
     if found.snapshot and found.snapshot.metadata.trigger == "import":
         secrets, missing = await _read_secrets(call, service, found.snapshot)
         _check_readable(missing)
-    return await _restore_from(call, service, found, secrets)
+    return await restore_from(call, service, found, secrets)
 
 
-@routes.post("services/{name}/volume/import", "bad_archive", "too_large", *_RESTORE_ERRORS)
+@routes.post("services/{name}/volume/import", "bad_archive", "too_large", *RESTORE_ERRORS)
 async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreResponse:
     """Restore a volume and its secrets from a local tar archive. The current contents are preserved."""
     from colla.node.volumes.snapshots.tar import VolumeArchive
@@ -453,7 +453,7 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
                 f"to {volume.max_size_bytes} bytes."
             )
             raise CollaError("too_large", text, f"Run `colla volume set {service.name} --size SIZE` first.")
-        return await _restore_from(call, service, archive.read_tree(), archive.secrets)
+        return await restore_from(call, service, archive.read_tree(), archive.secrets)
 
 
 def _check_readable(missing: tuple[str, ...]) -> None:
@@ -464,7 +464,7 @@ def _check_readable(missing: tuple[str, ...]) -> None:
         )
 
 
-async def _commit_at_end(
+async def commit_at_end(
     call: ApiCall[Any], tree: TreeStream, then: Callable[[], Awaitable[None]] | None = None
 ) -> AsyncIterator[FileChange]:
     """Yield `tree`, commit the request, and await `then`. A receiver discards a tree that does not end."""
@@ -486,7 +486,7 @@ def _make_unconfirmed_error(name: str, cause: CollaError) -> CollaError:
     )
 
 
-async def _restore_from(
+async def restore_from(
     call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream, new_secrets: Mapping[str, str]
 ) -> VolumeRestoreResponse:
     await wait_for_primary(call, service)
@@ -505,7 +505,7 @@ async def _restore_from(
             call.operation.commit()
             await _set_secrets(call, service, changed)
         else:
-            source = _commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
+            source = commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
         undo_branch = await _replace_contents(call, service, source)
     except CollaError as error:
         if call.operation.committed and error.code in _UNCONFIRMED_ERRORS:
@@ -562,7 +562,7 @@ def _refuse_futile_rollback(call: ApiCall[RollbackRequest], service: Service, ve
     "no_snapshot",
     "domain_taken",
     "not_owner",
-    *_RESTORE_ERRORS,
+    *RESTORE_ERRORS,
     dashboard="write",
 )
 async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
@@ -626,7 +626,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     "directory_missing",
     "disk_full",
     "canceled",
-    *_READ_ERRORS,
+    *READ_ERRORS,
 )
 async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResponse:
     """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
@@ -638,14 +638,21 @@ async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResp
     secrets, missing = await _read_secrets(call, service, found.snapshot)
     files, size_bytes = await write_archive(
         target,
-        _commit_at_end(call, call.node.snapshot_service.read(found.node, service.id, found.name)),
+        commit_at_end(call, call.node.snapshot_service.read(found.node, service.id, found.name)),
         secrets,
         _require_volume(service).paths,
     )
     return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
 
 
-@routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *_RESTORE_ERRORS, dashboard="write")
+def choose_clone_name(core: Core, original: str) -> str:
+    """Return the first free name among `ORIGINAL-old`, `ORIGINAL-old2` and so on."""
+    stem = f"{original[:NAME_STEM_MAX].rstrip('-')}-old"
+    names = (f"{stem}{number if number > 1 else ''}" for number in itertools.count(1))
+    return next(name for name in names if core.catalog.by_name(name) is None)
+
+
+@routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *RESTORE_ERRORS, dashboard="write")
 async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeResponse:
     """Run a snapshot or branch as a separate, private service without outbound access."""
     core = call.core
@@ -654,10 +661,7 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
     found = await _find_source(call, service, call.body.snapshot)
     secrets, missing = await _read_secrets(call, service, found.snapshot)
     _check_readable(missing)
-    names = (
-        f"{service.name[:NAME_STEM_MAX].rstrip('-')}-old{n if n > 1 else ''}" for n in itertools.count(1)
-    )
-    name = call.body.name or next(candidate for candidate in names if core.catalog.by_name(candidate) is None)
+    name = call.body.name or choose_clone_name(core, service.name)
     specification = service.specification
     before = core.catalog.previous_specification(service.id)
     volume = _require_volume(service)
@@ -683,7 +687,7 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
     return ServiceChangeResponse(clone.id.hex(), name, written.copies, created=True)
 
 
-@routes.delete("services/{name}/snapshots/{id}", *_READ_ERRORS, *WRITE_ERRORS, dashboard="write")
+@routes.delete("services/{name}/snapshots/{id}", *READ_ERRORS, *WRITE_ERRORS, dashboard="write")
 async def _remove_snapshot(call: ApiCall[None]) -> EmptyResponse:
     """Delete a snapshot or branch permanently."""
     service = _resolve_owned_service(call)

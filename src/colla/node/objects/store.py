@@ -394,6 +394,8 @@ class ObjectStore:
         self._writers = ThreadPoolExecutor(WRITER_THREADS, "colla-chunks")
         self._puts: dict[PutOperation, None] = {}
         self._pinned: dict[ObjectId, int] = {}
+        self.is_needed: Callable[[ObjectId], bool] = lambda object_id: False
+        """Returns whether this node keeps an object by its own decision, as if it were pinned."""
 
     @classmethod
     async def open(
@@ -529,7 +531,7 @@ class ObjectStore:
 
         Returns False if it is protected, and otherwise True, even if it was not stored here.
         """
-        if object_id in self._pinned:
+        if object_id in self._pinned or self.is_needed(object_id):
             return False
         await self.delete(object_id)
         return True

@@ -23,6 +23,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `store.py`, `chunks.py` | the multi-version SQLite file of a volume replica, and its shared chunks |
 | `retained_snapshots.py` | snapshots as retained versions: handing them to other volume replicas, pruning |
 | `snapshots/` | snapshots, export and restore |
+| `restore_points/` | the states that this node retains by its own decision, whatever others send |
 """
 
 from colla.node.volumes.manager import ReadView, VolumeManager

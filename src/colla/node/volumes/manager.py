@@ -4,8 +4,10 @@ The manager performs the core's `VolumeEffect`s, serves the replication streams 
 and is the interface for the rest of the node. Each service has a directory with its store file. If the
 service has run here, that directory also holds the live directories, which only the capture sidecar inspects.
 
-Invariant: the effects for one volume replica are performed in order, but a fence takes effect as soon as it
-is requested.
+Invariants:
+- The effects for one volume replica are performed in order, but a fence takes effect as soon as it is
+  requested.
+- A store that has restore points is never deleted.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import contextlib
 import logging
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, assert_never
@@ -36,6 +38,7 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import (
     CoreRequest,
+    VolumeContentsChanged,
     VolumeOperationFailed,
     VolumeOperationSucceeded,
     WriteAcknowledged,
@@ -50,11 +53,18 @@ from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
 from colla.node.volumes.live_scrub import LiveScrub
-from colla.node.volumes.retained_snapshots import RetainedSnapshots, prune_for_space
+from colla.node.volumes.restore_points.local import LocalRestorePoints
+from colla.node.volumes.retained_snapshots import PRUNE_BYTES_MIN, RetainedSnapshots, prune_for_space
 from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
-from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, SESSION_ERRORS, VolumeContext, VolumeReplica
+from colla.node.volumes.volume_replica import (
+    CORRUPT_STORE_FILE,
+    SESSION_ERRORS,
+    STORE_FILE,
+    VolumeContext,
+    VolumeReplica,
+)
 from colla.node.volumes.warm_cache import (
     LIVE_DIRECTORY,
     WarmCache,
@@ -78,6 +88,8 @@ STREAMS_MAX = 48
 COMMIT_WAIT_S = 3.0
 CAPTURE_WAIT_S = 10.0
 SUSPEND_S = 600.0
+RESTORE_POINT_CHECK_S = 1.0
+RESTORE_POINT_RETRY_S = 10.0
 
 T = TypeVar("T")
 AwaitedVolumeEffect = (
@@ -144,6 +156,8 @@ class VolumeManager:
         self._background = BackgroundTasks()
         self._warm_caches: dict[ServiceId, WarmCache] = {}
         self._loop = asyncio.get_running_loop()
+        self.refused_for_protection_s: float | None = None
+        """When a write last failed while protected restore points took space, by `VolumeContext.boot_s`."""
         for left in (
             *directory.glob(f"{TEMPORARY_PREFIX}*"),
             *directory.glob(f"[0-9a-f]*/{TEMPORARY_PREFIX}*"),
@@ -156,6 +170,11 @@ class VolumeManager:
         await self._background.cancel_and_wait()
         for volume_replica in list(self._volume_replicas.values()):
             await volume_replica.fenceable_tasks.cancel_and_wait()
+            try:
+                await self.get_restore_points(volume_replica.service).save(with_clock=True)
+            except CollaError as error:
+                name = short_id(volume_replica.service)
+                log.warning("volume of %s: cannot store its restore points: %s", name, error)
             await volume_replica.close()
 
     def get_volume_replica(self, service: ServiceId) -> VolumeReplica:
@@ -173,7 +192,8 @@ class VolumeManager:
                 self._drop_staged_chunks,
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
-            self._snapshots[service] = RetainedSnapshots(self._transfers[service])
+            restore_points = LocalRestorePoints(self._volume_replicas[service])
+            self._snapshots[service] = RetainedSnapshots(self._transfers[service], restore_points)
             self._scrubs[service] = LiveScrub(
                 self._volume_replicas[service],
                 lambda: self._background.spawn(self._restart_to_repair(service)),
@@ -181,7 +201,12 @@ class VolumeManager:
             self._volume_replicas[service].prune_for_space = partial(
                 prune_for_space, self._snapshots.values()
             )
+            self._volume_replicas[service].note_refused_write = self._note_refused_write
+            self._volume_replicas[service].prune_restore_point = restore_points.prune
+            self._volume_replicas[service].list_restore_points = lambda: restore_points.points
+            self._volume_replicas[service].before_advance = restore_points.before_advance
             self._background.spawn_restarting(self._volume_replicas[service].watch_disk)
+            self._background.spawn_restarting(partial(self._maintain_restore_points, restore_points))
         return self._volume_replicas[service]
 
     def get_snapshots(self, service: ServiceId) -> RetainedSnapshots:
@@ -214,6 +239,85 @@ class VolumeManager:
             except CollaError as error:
                 # The failure of one volume must not count against the one that needs the space.
                 log.warning("volume of %s: cannot delete staged chunks: %s", short_id(service), error)
+
+    # -- restore points -------------------------------------------------------------------------------------
+
+    def get_restore_points(self, service: ServiceId) -> LocalRestorePoints:
+        """Return the object that holds this node's restore points of the service's volume."""
+        return self.get_snapshots(service).restore_points
+
+    def list_restore_points(self) -> list[LocalRestorePoints]:
+        """Return that object for each open volume replica that has restore points."""
+        found = [snapshots.restore_points for snapshots in self._snapshots.values()]
+        return [restore_points for restore_points in found if restore_points.points]
+
+    async def open_all(self) -> None:
+        """Open every store on the disk, including those of volumes that the core has forgotten."""
+        for path in await asyncio.to_thread(lambda: sorted(self._directory.glob(f"[0-9a-f]*/{STORE_FILE}"))):
+            try:
+                await self._open_existing(ServiceId(bytes.fromhex(path.parent.name)))
+            except (CollaError, ValueError) as error:
+                log.warning("cannot read the restore points in %s: %s", path, error)
+
+    @contextlib.contextmanager
+    def read_version(self, service: ServiceId, version: VolumeVersion) -> Iterator[ReadView]:
+        """Provide a read-only view of a version that is retained now. It stays readable in the context."""
+        volume_replica = self.get_volume_replica(service)
+        with volume_replica.pinned(version):
+            yield ReadView(volume_replica, version)
+
+    async def update_restore_points(self, service: ServiceId) -> None:
+        """Take and expire the volume's restore points as they are due. Raises `CollaError`."""
+        restore_points = self.get_restore_points(service)
+        had_points = bool(restore_points.points)
+        # During a removal, the data would look as if they had come back after their last restore point.
+        if not self._locks[service].locked():
+            restore_points.update()
+        if had_points and not restore_points.points:
+            await self._delete_if_unused(restore_points.volume_replica)
+        await restore_points.save()
+
+    async def delete_restore_points(self, service: ServiceId, ids: list[str]) -> None:
+        """Delete restore points for this computer's owner. No other node may cause this call."""
+        restore_points = self.get_restore_points(service)
+        await restore_points.delete(ids)
+        await self._delete_if_unused(restore_points.volume_replica)
+
+    async def _maintain_restore_points(self, restore_points: LocalRestorePoints) -> None:
+        volume_replica = restore_points.volume_replica
+        while True:
+            await volume_replica.wait_until(lambda: volume_replica.exists)
+            await volume_replica.wait_until(lambda: not restore_points.is_saved, RESTORE_POINT_CHECK_S)
+            try:
+                await self.update_restore_points(volume_replica.service)
+            except CollaError as error:
+                name = short_id(volume_replica.service)
+                log.warning("volume of %s: cannot store its restore points: %s", name, error)
+                await asyncio.sleep(RESTORE_POINT_RETRY_S)
+
+    async def _delete_if_unused(self, volume_replica: VolumeReplica) -> None:
+        """Delete a store that was kept only for restore points that are now gone."""
+        async with self._locks[volume_replica.service]:
+            has_states = volume_replica.branches or volume_replica.snapshots
+            is_empty = volume_replica.head.position == NO_POSITION and not has_states
+            if is_empty and volume_replica.role == "fenced" and not volume_replica.list_restore_points():
+                await self._drop(volume_replica, including_branches=True)
+                self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
+
+    async def _note_refused_write(self) -> bool:
+        for restore_points in self.list_restore_points():
+            volume_replica = restore_points.volume_replica
+            protects_old_state = any(
+                point.is_protected and point.version.number != volume_replica.head.number
+                for point in restore_points.points
+            )
+            if (
+                protects_old_state
+                and await volume_replica.run(volume_replica.store.measure_old_bytes) >= PRUNE_BYTES_MIN
+            ):
+                self.refused_for_protection_s = self._context.boot_s()
+                return True
+        return False
 
     # -- the core's effects ---------------------------------------------------------------------------------
 
@@ -268,6 +372,7 @@ class VolumeManager:
                 )
                 await volume_replica.refresh_and_sync()
                 self._ensure_warm_cache(volume_replica)
+                await self._take_restore_point_before(effect)
                 await self._apply_effect(
                     volume_replica, effect, lambda: fence_count != self._fence_counts[volume_replica.service]
                 )
@@ -281,6 +386,17 @@ class VolumeManager:
                 )
             else:
                 self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
+
+    async def _take_restore_point_before(self, effect: AwaitedVolumeEffect) -> None:
+        restore_points = self.get_restore_points(effect.service)
+        writer = restore_points.volume_replica.head.position.ballot.node
+        if isinstance(effect, DropVolumeReplica):
+            restore_points.take("removal")
+            await restore_points.save()
+        elif isinstance(effect, FetchVolumeState) or (
+            isinstance(effect, ReplicateFromPrimary | BecomePrimary) and effect.ballot.node != writer
+        ):
+            restore_points.take("primary")
 
     async def _apply_effect(
         self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]
@@ -379,18 +495,20 @@ class VolumeManager:
 
     async def _drop(self, volume_replica: VolumeReplica, *, including_branches: bool) -> None:
         volume_replica.generation += 1
-        if including_branches:
+        deletes_store = including_branches and not volume_replica.list_restore_points()
+        if deletes_store:
             await volume_replica.close()
         else:
             volume_replica.advance(await volume_replica.run(volume_replica.store.clear))
             volume_replica.mark_committed(NO_POSITION)
             await volume_replica.sync()
-        await volume_replica.run(
-            partial(
-                self._delete_in_background,
-                volume_replica.directory if including_branches else volume_replica.directory / LIVE_DIRECTORY,
-            )
-        )
+        unused = volume_replica.directory if deletes_store else volume_replica.directory / LIVE_DIRECTORY
+        await volume_replica.run(partial(self._delete_in_background, unused))
+        if including_branches and not deletes_store:
+            snapshots = self._snapshots[volume_replica.service]
+            await snapshots.release(snapshots.digests)
+            await volume_replica.drop_branches(lambda branch: True)
+            await snapshots.abandon_backfill()
         if self._directory.exists():
             await volume_replica.run(partial(sync_directory, self._directory))
 
@@ -722,6 +840,7 @@ class VolumeManager:
         try:
             version = await _stage(volume_replica, staged, full_tree)
             async with self.suspend_program(service):
+                self.get_restore_points(service).take("restore")
                 return await run_fenceable(volume_replica, _replace(volume_replica, staged, version, reason))
         finally:
             await volume_replica.run(staged.close)

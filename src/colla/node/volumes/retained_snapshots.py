@@ -29,6 +29,7 @@ from colla.model.volume import NO_POSITION
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
+from colla.node.volumes.restore_points.local import LocalRestorePoints
 from colla.node.volumes.store import ChunkWrite, PageSpan, PlannedChange, VolumeVersion
 from colla.node.volumes.volume_replica import run_until_first_completes
 
@@ -54,9 +55,11 @@ class RetainedSnapshots:
     Attributes:
         named: The digests of the snapshots that have a name in the group, as of the last `reconcile`.
         allowed_nodes: The nodes that may offer a named snapshot. The primary may offer any.
+        restore_points: The restore points in the same volume replica, which share the snapshots' space.
     """
 
-    def __init__(self, transfer: ChunkTransfer) -> None:
+    def __init__(self, transfer: ChunkTransfer, restore_points: LocalRestorePoints) -> None:
+        self.restore_points = restore_points
         self._transfer = transfer
         self.volume_replica = transfer.volume_replica
         self.named: Collection[bytes] = ()
@@ -153,6 +156,22 @@ class RetainedSnapshots:
         return min(
             found, key=lambda snapshot: snapshot.totals.digest not in self._unnamed_since_s, default=None
         )
+
+    def choose_old_state(self, *, spare_snapshots: bool = False) -> VolumeVersion | None:
+        """Return the older of the next snapshot and the next unprotected restore point to prune."""
+        snapshot = None if spare_snapshots else self.find_prunable()
+        point = self.restore_points.find_prunable()
+        if point is not None and (snapshot is None or point.version.written_ms < snapshot.written_ms):
+            return point.version
+        return snapshot
+
+    async def prune_old_state(self, version: VolumeVersion, reason: str) -> None:
+        """Delete the snapshot or restore point that `choose_old_state` has returned."""
+        point = self.restore_points.find_prunable()
+        if point is not None and point.version == version:
+            await self.restore_points.prune()
+        else:
+            await self.prune(version, reason)
 
     async def prune(self, version: VolumeVersion, reason: str) -> None:
         """Delete this node's copy of a snapshot now, and decline offers of it for a day."""
@@ -367,8 +386,9 @@ async def _pause(began_s: float) -> None:
 async def prune_for_space(volumes: Iterable[RetainedSnapshots]) -> bool:
     """Free disk space for a write, and return whether to try the write again.
 
-    Unfinished backfills go first, and then the oldest snapshot among this node's `volumes`. The snapshots of
-    a volume are spared if they share practically all content with its head, as in a library that only grows.
+    Unfinished backfills go first, and then the oldest snapshot or unprotected restore point among this node's
+    `volumes`. Those of a volume are spared if they share practically all content with its head, as in a
+    library that only grows.
     """
     candidates = []
     for snapshots in [candidate for candidate in volumes if candidate.volume_replica.exists]:
@@ -376,10 +396,10 @@ async def prune_for_space(volumes: Iterable[RetainedSnapshots]) -> bool:
         if volume_replica.store.backfill.metadata.uncommitted is not None:
             await snapshots.abandon_backfill()
             return True
-        version = snapshots.find_prunable()
+        version = snapshots.choose_old_state()
         if version and await volume_replica.run(volume_replica.store.measure_old_bytes) >= PRUNE_BYTES_MIN:
             candidates.append((snapshots, version))
     if candidates:
         snapshots, version = min(candidates, key=lambda candidate: candidate[1].written_ms)
-        await snapshots.prune(version, "a write needed the disk space")
+        await snapshots.prune_old_state(version, "a write needed the disk space")
     return bool(candidates)

@@ -11,8 +11,8 @@ A 64 KiB block that is written whole is one row that names a shared chunk (see `
 changes later, it is split into one row per page, so a database keeps its small deltas. The form is each
 node's own choice, because the digest depends only on the pages.
 
-A snapshot is a retained version too. One that arrives after the head has passed it is written by
-`BackfillStore`, under a negative version number.
+Snapshots and restore points are retained versions too. A snapshot that arrives after the head has passed it
+is written by `BackfillStore`, under a negative version number.
 
 All methods block and must be called from one thread, except `sync`.
 
@@ -41,6 +41,7 @@ from typing import Any, TypeGuard, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from colla.api.volumes import RestorePointReason
 from colla.capture.protocol import (
     BLOCK_BYTES,
     DENSE_BYTES,
@@ -66,8 +67,11 @@ from colla.capture.protocol import (
     locate_hash,
     measure_listed_bytes,
 )
+from colla.model.encrypted_variables import as_secret
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version
+from colla.model.ids import MemberId
+from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes import chunks
@@ -100,7 +104,7 @@ COPY_CHECK_ROWS = 64
 BACKFILL_ORIGIN = -(1 << 40)
 """The number of the empty tree from which the versions of `BackfillStore` count upward."""
 
-_HEAD_RECORD, _BACKFILL_RECORD, _SNAPSHOTS_RECORD = range(3)
+_HEAD_RECORD, _BACKFILL_RECORD, _SNAPSHOTS_RECORD, _RESTORE_POINTS_RECORD, _CLOCK_RECORD = range(5)
 """The rows of the table `metadata`. They are separate, so that a commit rewrites no snapshot list."""
 _PRAGMAS = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF;
@@ -180,7 +184,52 @@ class SnapshotVersions(msgspec.Struct, frozen=True, array_like=True):
     versions: tuple[VolumeVersion, ...] = ()
 
 
-RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions)
+class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True):
+    """What it takes to run a service again, apart from its volume and the object with its files.
+
+    Attributes:
+        keys: The content key of each of `encrypted_values` that is known, by its ID. It is sealed for the
+            node that holds this value.
+    """
+
+    specification: SignedSpecification
+    owner: MemberId
+    origins: SettingOrigins
+    secrets: tuple[EncryptedSecret, ...]
+    keys: dict[bytes, bytes]
+
+    @property
+    def encrypted_values(self) -> list[EncryptedSecret]:
+        """The secrets, and the values of the variables in the same form."""
+        return [*self.secrets, *map(as_secret, self.specification.encrypted_variables)]
+
+
+class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
+    """A version of a volume that this node retains by its own decision.
+
+    Attributes:
+        is_protected: Whether it stays even if a write needs its space.
+        at_s: When it was taken (Unix time). This never decides when it expires.
+        clock_s: The same moment by the volume's own clock; see `restore_points/policy.py`.
+    """
+
+    id: str
+    reason: RestorePointReason
+    is_protected: bool
+    at_s: float
+    clock_s: float
+    version: VolumeVersion
+    definition: ServiceDefinition
+
+
+class RestorePointList(msgspec.Struct, frozen=True, array_like=True):
+    """A volume's restore points, oldest first, and the definition that the next one will get."""
+
+    points: tuple[RestorePoint, ...] = ()
+    definition: ServiceDefinition | None = None
+
+
+RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions, RestorePointList, float)
 
 
 class PageSpan(msgspec.Struct, frozen=True, array_like=True):
@@ -254,6 +303,7 @@ class VolumeStore:
 
     Attributes:
         snapshots: The versions that are retained as snapshots, oldest first.
+        restore_points: The stored restore points. `clock_s` is the volume's clock when they were last stored.
         backfill: The writer for snapshots that this store does not have as versions of its own.
     """
 
@@ -277,6 +327,8 @@ class VolumeStore:
             self.chunks = ChunkTable(self._db)
             self._load_metadata()
             self.snapshots = self._load_record(_SNAPSHOTS_RECORD, SnapshotVersions()).versions
+            self.restore_points = self._load_record(_RESTORE_POINTS_RECORD, RestorePointList())
+            self.clock_s = self._load_record(_CLOCK_RECORD, 0.0)
             self.backfill = BackfillStore(self)
             self._wal_fd = open_descriptor(f"{path}-wal", os.O_RDWR)
             stack.callback(os.close, self._wal_fd)
@@ -302,7 +354,7 @@ class VolumeStore:
             raise CorruptStoreError("its metadata does not match its checksum")
         return msgspec.msgpack.decode(row[0], type=type(default))
 
-    def _save_record(self, record: int, content: StoreMetadata | SnapshotVersions) -> None:
+    def _save_record(self, record: int, content: RecordT) -> None:
         value = msgspec.msgpack.encode(content)
         self._db.execute(
             "REPLACE INTO metadata VALUES (?, ?, ?)", (record, value, hashlib.sha256(value).digest())
@@ -481,6 +533,15 @@ class VolumeStore:
         with self.transaction():
             self._save_record(_SNAPSHOTS_RECORD, SnapshotVersions(ordered))
         self.snapshots = ordered
+
+    def set_restore_points(self, restore_points: RestorePointList, clock_s: float) -> None:
+        """Replace the restore points, whose versions must still be readable, and the volume's clock."""
+        with self.transaction():
+            if restore_points is not self.restore_points:
+                self._save_record(_RESTORE_POINTS_RECORD, restore_points)
+            self._save_record(_CLOCK_RECORD, clock_s)
+        self.restore_points = restore_points
+        self.clock_s = clock_s
 
     def measure_old_bytes(self) -> int:
         """Return how much file content the head does not need. This reads all rows of other versions."""
@@ -690,10 +751,15 @@ class VolumeStore:
 
         A step deletes data that only unneeded versions contain, or shrinks the file. These versions are kept:
         those whose numbers are in `wanted`, all that are newer than the newest of them, and those saved under
-        a name (branches) or as snapshots. Staged chunks are kept until they expire, unless `including_staged`
-        is set. For the versions of `backfill`, only the negative numbers in `wanted` count.
+        a name (branches), as snapshots or as restore points. Staged chunks are kept until they expire, unless
+        `including_staged` is set. For the versions of `backfill`, only the negative numbers in `wanted`
+        count.
         """
-        saved = (*self.snapshots, *(version for _, version in self.metadata.branches))
+        saved = (
+            *self.snapshots,
+            *(version for _, version in self.metadata.branches),
+            *(point.version for point in self.restore_points.points),
+        )
         retained = sorted({BACKFILL_ORIGIN, 0, *wanted, *(version.number for version in saved)})
         newest_backfilled = max((number for number in wanted if number < 0), default=BACKFILL_ORIGIN)
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}

@@ -17,7 +17,7 @@ import contextlib
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -34,6 +34,7 @@ from colla.core.contract.events import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
+from colla.model.text import ELSEWHERE
 from colla.model.volume import (
     BRANCHES_REPORTED_MAX,
     NEARLY_FULL,
@@ -53,6 +54,8 @@ from colla.node.volumes.store import (
     CorruptStoreError,
     PageKey,
     PlannedChange,
+    RestorePoint,
+    ServiceDefinition,
     VolumeStore,
     VolumeVersion,
     translate_store_errors,
@@ -116,6 +119,8 @@ class VolumeContext:
     upload: wire.UploadLimiter
     may_store: Callable[[ServiceId, NodeId], bool]
     """Returns whether a node is allowed to store a service's volume."""
+    describe_service: Callable[[ServiceId], ServiceDefinition | None] = lambda service: None
+    """Returns the definition for a service's restore points, or None if it is unknown or has no volume."""
 
 
 class VolumeReplica:
@@ -163,7 +168,14 @@ class VolumeReplica:
         """Held by the one task that may use the store's open version."""
         self.pins: Counter[int] = Counter()
         self.prune_for_space: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
-        """Deletes a snapshot on this node when a write does not fit, and returns whether there was one."""
+        """Deletes an old state on this node when a write does not fit, and returns whether there was one."""
+        self.prune_restore_point: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
+        """Deletes an unprotected restore point of this volume, and returns whether there was one."""
+        self.note_refused_write: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
+        """Notes that a write did not fit, and returns whether protected restore points take space."""
+        self.list_restore_points: Callable[[], Sequence[RestorePoint]] = tuple
+        self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
+        """Is called with each committed version, while `head` is still the one before."""
         self._total_used_bytes = total_used_bytes
         self._drop_staged_chunks = drop_staged_chunks
         self._store: VolumeStore | None = None
@@ -424,6 +436,7 @@ class VolumeReplica:
         runs here as out of date. Nothing happens if `head` is already the newest version.
         """
         if head != self.head:
+            self.before_advance(head)
             ballot = self.head.position.ballot
             written_here = ballot == head.position.ballot and ballot.node == self.context.node
             if head.totals != self.head.totals and not written_here:
@@ -638,6 +651,7 @@ class VolumeReplica:
             *(version.number for version in self._retained_versions()),
             *(version.number for _, version in self.branches),
             *(snapshot.number for snapshot in self.snapshots),
+            *(point.version.number for point in self.list_restore_points()),
             self.store.backfill.metadata.head.number,
         }
 
@@ -653,7 +667,7 @@ class VolumeReplica:
         `work` is passed the size in bytes that the file may grow to. If it fails with `disk_full`, the recent
         versions that are kept for lagging peers and the staged chunks of all volumes on this node are
         deleted, and it is run once more.
-        After that, the node's oldest snapshots are deleted until it fits.
+        After that, the node's snapshots and unprotected restore points are deleted until it fits.
         """
         capacity_bytes = self.capacity_bytes
         try:
@@ -668,8 +682,15 @@ class VolumeReplica:
             try:
                 return await self.run(partial(work, self.capacity_bytes))
             except CollaError as error:
-                if error.code != "disk_full" or not await self.prune_for_space():
+                if error.code != "disk_full":
                     raise
+                if await self.prune_for_space():
+                    continue
+                if not await self.note_refused_write():
+                    raise
+                text = f"{error.message} Protected restore points take part of it."
+                hint = f"{error.hint} Run `colla df`{ELSEWHERE}on that node to see them."
+                raise CollaError(error.code, text, hint) from None
 
     def _warn_if_nearly_full(self) -> None:
         if self.role == "writes" and (bytes_max := self.context.bytes_max(self.service)):

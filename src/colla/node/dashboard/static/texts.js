@@ -259,7 +259,8 @@ export const texts = {
     summary: (owner, time) => `Owned by ${owner}, kept until ${time}`,
     restore: 'Restore',
     purge: 'Delete permanently',
-    confirmPurge: service => `Delete ${service} with its volume and all snapshots? This cannot be undone.`,
+    confirmPurge: service => `Delete ${service} with its volume and all snapshots? `
+      + 'The nodes that stored it keep its data for at least 7 more days.',
   },
   members: {
     title: (members, nodes) => `${count(members, 'member')}, ${count(nodes, 'node')}`,

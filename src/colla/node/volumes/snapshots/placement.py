@@ -170,16 +170,21 @@ async def reconcile(
 
 
 async def _enforce_size_limit(local: RetainedSnapshots) -> None:
-    """Prune the oldest snapshot if the content that the head does not need exceeds the limit.
+    """Prune an old state if the content that the head does not need exceeds the limit.
 
-    One is pruned per round, and two always remain.
+    One is pruned per round. Two snapshots and the protected restore points always remain.
     """
     volume_replica = local.volume_replica
-    bytes_max = SIZE_LIMIT_FACTOR * volume_replica.context.bytes_max(volume_replica.service)
+    limits = [volume_replica.context.bytes_max(volume_replica.service)]
+    # The earlier limits count too, so that nobody can prune the restore points by lowering the limit.
+    for point in local.restore_points.points:
+        if volume := point.definition.specification.volume:
+            limits.append(volume.max_size_bytes)
+    bytes_max = SIZE_LIMIT_FACTOR * max(limits)
     if (
         0 < bytes_max < volume_replica.disk_bytes
-        and len(local.digests) > 2
+        and local.choose_old_state(spare_snapshots=len(local.digests) <= 2)
         and await volume_replica.run(volume_replica.store.measure_old_bytes) > bytes_max
-        and (version := local.find_prunable())
+        and (version := local.choose_old_state(spare_snapshots=len(local.digests) <= 2))
     ):
-        await local.prune(version, "its snapshots took more than twice the volume's size limit")
+        await local.prune_old_state(version, "its snapshots took more than twice the volume's size limit")

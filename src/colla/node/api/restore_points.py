@@ -1,0 +1,298 @@
+"""API routes for restore points: finding, restoring, exporting and deleting them (decision 0156).
+
+Invariant: the route that deletes a restore point acts only on this node, and the dashboard cannot call it.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from colla.api.protocol import EmptyResponse
+from colla.api.volumes import (
+    RestorePointExportRequest,
+    RestorePointInfo,
+    RestorePointRestoreRequest,
+    RestorePointsQuery,
+    RestorePointsResponse,
+    RestorePointUsageInfo,
+    VolumeExportResponse,
+    VolumeRestoreResponse,
+)
+from colla.core.objects.requests import PlaceObject
+from colla.core.services.catalog import with_program
+from colla.core.services.requests import SetActive, UpdateService
+from colla.model.errors import CollaError
+from colla.model.findings import Finding, warn_about_service
+from colla.model.ids import MemberId, NodeId, ServiceId, check_name
+from colla.model.service import Service
+from colla.model.service_settings import ServiceSettings
+from colla.node.api.backups import adapt_specification, create_restored_service
+from colla.node.api.objects import parse_absolute_path
+from colla.node.api.routes import ApiCall, ApiContext, RouteTable
+from colla.node.api.volumes import (
+    READ_ERRORS,
+    RESTORE_ERRORS,
+    choose_clone_name,
+    commit_at_end,
+    restore_from,
+    wait_for_primary,
+)
+from colla.node.backups.backup_tree import BackupManifest
+from colla.node.objects.service import PLACE_TIMEOUT_S
+from colla.node.volumes.restore_points import policy
+from colla.node.volumes.restore_points.service import (
+    RestorePointQuery,
+    RestorePointRequest,
+    RestorePointSummary,
+)
+from colla.node.volumes.retained_snapshots import PRUNE_BYTES_MIN
+from colla.node.volumes.store import ServiceDefinition
+from colla.platforms.clock import boot_s
+
+WARNING_S: Final = 3600.0
+"""How long the status reports that a write has failed because of protected restore points."""
+
+routes = RouteTable()
+
+
+def _find_own_service(call: ApiContext, service_id: ServiceId) -> Service | None:
+    """Return the service if it still has a volume, is not in the trash, and belongs to this node's member."""
+    service = call.core.catalog.service(service_id)
+    if service is None or service.specification.volume is None or service.trashed_ms:
+        return None
+    return service if service.owner == call.core.membership.owner_of(call.core.identity.node) else None
+
+
+@routes.get("restore-points", dashboard="write")
+async def _list_restore_points(call: ApiCall[RestorePointsQuery]) -> RestorePointsResponse:
+    """List the caller's restore points on all online nodes, and all restore points on this node."""
+    core = call.core
+    existing = core.catalog.by_name(call.body.service)
+    query = RestorePointQuery(call.body.service, existing.id if existing else ServiceId(b""))
+    found = await call.node.restore_points.search(query)
+    holders: dict[tuple[ServiceId, bytes], set[MemberId | None]] = {}
+    for node, summaries in found.items():
+        for summary in summaries:
+            holders.setdefault((summary.service, summary.digest), set()).add(core.membership.owner_of(node))
+    points = [
+        _describe_point(call, node, summary, len(holders[summary.service, summary.digest]))
+        for node, summaries in found.items()
+        for summary in summaries
+    ]
+    points.sort(key=lambda point: point.at_s, reverse=True)
+    silent_nodes = tuple(node.name for node in core.membership.nodes() if node.id not in found)
+    return RestorePointsResponse(tuple(points), silent_nodes)
+
+
+def _describe_point(
+    call: ApiContext, node: NodeId, summary: RestorePointSummary, holder_count: int
+) -> RestorePointInfo:
+    core = call.core
+    me = core.identity.node
+    is_own = core.membership.owner_of(node) == core.membership.owner_of(me)
+    return RestorePointInfo(
+        id=summary.id,
+        service=summary.name,
+        service_id=summary.service.hex(),
+        owner=core.member_name(summary.owner),
+        node=core.node_name(node),
+        reason=summary.reason,
+        at_s=summary.at_s,
+        written_at_s=summary.written_at_s,
+        protected_until_s=time.time() + summary.protected_for_s if summary.protected_for_s else 0.0,
+        version=summary.version,
+        size_bytes=summary.size_bytes,
+        digest=summary.digest.hex(),
+        is_confirmed=is_own or holder_count > 1,
+        is_own=is_own,
+        is_local=node == me,
+        can_restore=call.node.restore_points.is_owner(me, summary.service, summary.owner),
+        restores_in_place=_find_own_service(call, summary.service) is not None,
+    )
+
+
+def _resolve_point(
+    call: ApiCall[RestorePointRestoreRequest] | ApiCall[RestorePointExportRequest],
+) -> tuple[NodeId, RestorePointRequest]:
+    me = call.core.identity.node
+    # A node that was removed from the group is no longer among its nodes.
+    node = me if call.body.node == call.core.node_name(me) else call.resolve_node(call.body.node)
+    try:
+        service = ServiceId(bytes.fromhex(call.body.service_id))
+    except ValueError:
+        hint = "Run `colla snapshot ls --json` to see the IDs."
+        raise CollaError("bad_request", "The ID of the service is not hexadecimal.", hint) from None
+    return node, RestorePointRequest(service, call.path["id"])
+
+
+@routes.post(
+    "restore-points/{id}/restore",
+    *("not_owner", "name_taken", "bad_name", "too_large", "fetch_failed"),
+    *RESTORE_ERRORS,
+    dashboard="write",
+)
+async def _restore(call: ApiCall[RestorePointRestoreRequest]) -> VolumeRestoreResponse:
+    """Bring back a service's data, program and secrets, in place or as a new service."""
+    node, request = _resolve_point(call)
+    restore_points = call.node.restore_points
+    definition, secrets = await restore_points.load_definition(node, request)
+    specification = definition.specification
+    if not restore_points.is_owner(call.core.identity.node, request.service, definition.owner):
+        owner = call.core.member_name(definition.owner)
+        hint = f"To save its data, run `colla volume export {specification.name}@{request.id}`."
+        raise CollaError("not_owner", f"Only {owner} can restore this restore point.", hint)
+    with call.node.objects.pinned(specification.object):
+        await call.node.files.ensure_local(specification.object, node)
+        await call.node.core_client.submit(
+            PlaceObject(specification.object, specification.object_bytes), PLACE_TIMEOUT_S
+        )
+        service = _find_own_service(call, request.service)
+        if service is None or call.body.as_copy or call.body.name:
+            return await _restore_as_new_service(call, node, request, definition, secrets)
+        return await _restore_in_place(call, service, node, request, definition, secrets)
+
+
+async def _restore_in_place(
+    call: ApiCall[RestorePointRestoreRequest],
+    service: Service,
+    node: NodeId,
+    request: RestorePointRequest,
+    definition: ServiceDefinition,
+    secrets: dict[str, str],
+) -> VolumeRestoreResponse:
+    """Restore the program, secrets and data. Who may run and reach the service stays as it is now."""
+    name = call.core.display_name(service)
+    try:
+        await wait_for_primary(call, service)
+    except CollaError as error:
+        hint = f"To run that state as a second service, run `colla restore {name}@{request.id} --clone`."
+        raise CollaError(error.code, error.message, hint) from None
+    changed = [secret.name for secret in definition.secrets if secret not in service.secrets]
+    current = call.core.keyring.reveal_variables(service.id, service.specification)
+    specification = with_program(current, definition.specification)
+    if specification != current:
+        # The program goes first, because the current one may be what has destroyed the data.
+        settings = replace(ServiceSettings.from_service(service), specification=specification)
+        await call.submit(UpdateService(service.id, settings, release="skip"))
+        service = call.core.catalog.service(service.id) or service
+    values = {secret: secrets[secret] for secret in changed if secret in secrets}
+    outcome = await restore_from(call, service, call.node.restore_points.read(node, request), values)
+    findings = list(outcome.findings)
+    if missing := [secret for secret in changed if secret not in secrets]:
+        text = f"These secrets could not be decrypted, so they were not restored: {', '.join(missing)}."
+        hint = "Try the restore point of another node."
+        findings.append(warn_about_service(name, "secrets_missing", text, hint=hint))
+    earlier = [secret.name for secret in definition.secrets]
+    if added := [secret.name for secret in service.secrets if secret.name not in earlier]:
+        text = f"These secrets were added after the restore point, and are still set: {', '.join(added)}."
+        hint = f"Remove one that you do not know with `colla secret rm {name} NAME`."
+        findings.append(warn_about_service(name, "secrets_added", text, hint=hint))
+    return replace(outcome, findings=tuple(findings))
+
+
+async def _restore_as_new_service(
+    call: ApiCall[RestorePointRestoreRequest],
+    node: NodeId,
+    request: RestorePointRequest,
+    definition: ServiceDefinition,
+    secrets: dict[str, str],
+) -> VolumeRestoreResponse:
+    catalog = call.core.catalog
+    original = definition.specification
+    if original.encrypted_variables:
+        text = f"This node cannot decrypt the variables in {request.id}."
+        raise CollaError("not_allowed", text, "Choose the restore point of another node.")
+    name = call.body.name or original.name
+    if not call.body.name and catalog.by_name(name) is not None:
+        name = choose_clone_name(call.core, name)
+    check_name("service", name)
+    missing = tuple(secret.name for secret in definition.secrets if secret.name not in secrets)
+    manifest = BackupManifest(request.service.hex(), original, definition.origins, secrets, missing)
+    listing = await call.node.restore_points.search(RestorePointQuery(name, request.service))
+    size_bytes = next((point.size_bytes for point in listing.get(node, ()) if point.id == request.id), 0)
+    specification, findings = adapt_specification(call, manifest, name, size_bytes)
+    if _find_own_service(call, request.service) is not None:
+        # As in a clone, a job that deletes expired data would remove what the user is looking for.
+        specification = replace(specification, jobs={})
+    if taken := [domain for domain in specification.domains if catalog.by_domain(domain)]:
+        domains = tuple(domain for domain in specification.domains if domain not in taken)
+        specification = replace(specification, domains=domains)
+        text = f"Other services now hold these domains, so it is restored without them: {', '.join(taken)}."
+        findings.append(warn_about_service(name, "domain_taken", text))
+    tree = call.node.restore_points.read(node, request)
+    service = await create_restored_service(call, specification, manifest, tree)
+    await call.submit(SetActive(service, True))
+    return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), tuple(findings))
+
+
+@routes.post(
+    "restore-points/{id}/export", "target_exists", "directory_missing", "disk_full", "canceled", *READ_ERRORS
+)
+async def _export(call: ApiCall[RestorePointExportRequest]) -> VolumeExportResponse:
+    """Export a restore point to an unencrypted tar archive on this node. Only an owner gets the secrets."""
+    from colla.node.volumes.snapshots.tar import write_archive
+
+    target = parse_absolute_path(call.body.path)
+    node, request = _resolve_point(call)
+    definition, secrets = await call.node.restore_points.load_definition(node, request)
+    volume = definition.specification.volume
+    tree = commit_at_end(call, call.node.restore_points.read(node, request))
+    files, size_bytes = await write_archive(target, tree, secrets, volume.paths if volume else ())
+    missing = tuple(secret.name for secret in definition.secrets if secret.name not in secrets)
+    return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
+
+
+async def _measure_usage(call: ApiContext) -> list[RestorePointUsageInfo]:
+    found = []
+    for local in await call.node.restore_points.list_local():
+        volume_replica = local.volume_replica
+        if points := local.points:
+            found.append(
+                RestorePointUsageInfo(
+                    points[-1].definition.specification.name,
+                    volume_replica.service.hex(),
+                    await volume_replica.run(volume_replica.store.measure_old_bytes),
+                    policy.is_removed(points),
+                )
+            )
+    return found
+
+
+@routes.get("local-restore-points")
+async def _list_usage(call: ApiCall[None]) -> tuple[RestorePointUsageInfo, ...]:
+    """List the space that the restore points of each volume take on this node."""
+    return tuple(await _measure_usage(call))
+
+
+@routes.delete("local-restore-points/{id}", "not_found")
+async def _delete(call: ApiCall[None]) -> EmptyResponse:
+    """Delete one of this node's restore points, even a protected one."""
+    point_id = call.path["id"]
+    for local in await call.node.restore_points.list_local():
+        if any(point.id == point_id for point in local.points):
+            await call.node.volumes.delete_restore_points(local.volume_replica.service, [point_id])
+            return EmptyResponse()
+    hint = "Only the owner of the node that has a restore point can delete it, at that computer."
+    raise CollaError("not_found", f"This node has no restore point {point_id}.", hint)
+
+
+async def list_restore_point_warnings(call: ApiContext) -> list[Finding]:
+    """Return a warning if a write on this node has recently failed because of protected restore points."""
+    refused_s = call.node.volumes.refused_for_protection_s
+    if refused_s is None or boot_s() - refused_s > WARNING_S:
+        return []
+    largest = max(await _measure_usage(call), key=lambda usage: usage.size_bytes, default=None)
+    if largest is None or largest.size_bytes < PRUNE_BYTES_MIN:
+        return []
+    text = (
+        "A write to a volume has failed on this node, because its space is used up and protected restore "
+        f"points do not give way. Those of {largest.service} take the most."
+    )
+    hint = (
+        "Run `colla node contribute --disk +SIZE`. If the owner confirms that nothing needs to be undone, "
+        f"you can instead run `colla snapshot rm {largest.service} --restore-points`."
+    )
+    return [Finding("warning", "restore_points_full", text, hint)]

@@ -1,0 +1,203 @@
+"""The restore points in one volume replica. They are retained versions of its store, like snapshots.
+
+The list in memory changes at once and protects its versions from garbage collection. `save` then stores it.
+
+Invariants:
+- A protected restore point goes only when the volume's own clock says so, or when this computer's owner
+  deletes it.
+- A restore point has the definition that the service had when this node last saw that state as current.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Collection
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from colla.api.volumes import RESTORE_POINT_PREFIX, RestorePointReason
+from colla.model.volume import NO_POSITION
+from colla.node.volumes.restore_points import policy
+from colla.node.volumes.store import (
+    RestorePoint,
+    RestorePointList,
+    ServiceDefinition,
+    VolumeStore,
+    VolumeVersion,
+)
+from colla.node.volumes.volume_replica import VolumeReplica
+
+CLOCK_SAVE_INTERVAL_S: Final = 600.0
+"""How often the volume's clock is stored. A crash sets it back by at most this much."""
+
+
+def _is_same_service(first: ServiceDefinition, second: ServiceDefinition) -> bool:
+    return replace(first, keys={}) == replace(second, keys={})
+
+
+def _add_keys(definition: ServiceDefinition, source: ServiceDefinition) -> ServiceDefinition:
+    """Return `definition` with the keys of its secrets that only `source` has."""
+    known = source.keys | definition.keys
+    keys = {secret.id: known[secret.id] for secret in definition.encrypted_values if secret.id in known}
+    return replace(definition, keys=keys)
+
+
+class LocalRestorePoints:
+    """Takes, ages and deletes the restore points of one volume replica.
+
+    Methods that access the disk raise `CollaError`.
+    """
+
+    def __init__(self, volume_replica: VolumeReplica) -> None:
+        self.volume_replica = volume_replica
+        self._store: VolumeStore | None = None
+        self._list = RestorePointList()
+        self._clock_origin_s = 0.0
+        """The value of the boot clock at which the volume's clock would have been 0."""
+        self._described: ServiceDefinition | None = None
+
+    def _load(self) -> RestorePointList:
+        """Return the current list, and start the clock if the store has been opened since the last call."""
+        store = self.volume_replica.store if self.volume_replica.exists else None
+        if store is not self._store:
+            self._store = store
+            self._list = store.restore_points if store else RestorePointList()
+            self._clock_origin_s = self.volume_replica.context.boot_s() - (store.clock_s if store else 0.0)
+            self._described = None
+        return self._list
+
+    @property
+    def points(self) -> tuple[RestorePoint, ...]:
+        """The restore points, oldest first."""
+        return self._load().points
+
+    @property
+    def definition(self) -> ServiceDefinition | None:
+        """The service's definition when this node last had its data, or None if it never had any."""
+        return self._load().definition
+
+    @property
+    def clock_s(self) -> float:
+        """The seconds for which this node has run since the volume's first restore point."""
+        self._load()
+        return self.volume_replica.context.boot_s() - self._clock_origin_s
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the store has the current list."""
+        current = self._load()
+        return self._store is None or current is self._store.restore_points
+
+    def _set_points(self, points: Collection[RestorePoint]) -> None:
+        if tuple(points) != self.points:
+            self._list = replace(self._list, points=tuple(points))
+            self.volume_replica.notify_waiters()
+
+    # -- taking ---------------------------------------------------------------------------------------------
+
+    def take(self, reason: RestorePointReason) -> None:
+        """Take a restore point of the newest state, before something replaces or removes it."""
+        self._follow_definition()
+        self._append(reason)
+
+    def before_advance(self, successor: VolumeVersion) -> None:
+        """Take a restore point of the newest state if the committed version `successor` calls for one."""
+        self._follow_definition()
+        if successor.totals.size_bytes * policy.EMPTIED_FACTOR < self.volume_replica.head.totals.size_bytes:
+            self._append("emptied")
+
+    def update(self) -> None:
+        """Take the restore point that is due, if any, and let go of those that have expired."""
+        self._follow_definition()
+        if definition := self.definition:
+            reason = policy.find_due_reason(self.points, definition.owner, self.clock_s, time.time())
+            if reason is not None:
+                self._append(reason)
+        self._set_points(policy.drop_expired(self.points, self.clock_s))
+
+    def _follow_definition(self) -> None:
+        """If the service has changed, take a restore point with its old definition, and note the new one."""
+        volume_replica = self.volume_replica
+        known = self.definition
+        if volume_replica.head.position == NO_POSITION or not volume_replica.exists:
+            return
+        current = volume_replica.context.describe_service(volume_replica.service)
+        if current is None or current is self._described:
+            return
+        self._described = current
+        if known is not None and not _is_same_service(known, current):
+            self._append("update" if known.owner == current.owner else "transfer")
+        # The keys of a secret may reach this node after a restore point has been taken.
+        points = tuple(
+            replace(point, definition=_add_keys(point.definition, current)) for point in self.points
+        )
+        changed = RestorePointList(points, _add_keys(current, known or current))
+        if changed != self._list:
+            self._list = changed
+            volume_replica.notify_waiters()
+
+    def _append(self, reason: RestorePointReason) -> None:
+        head = self.volume_replica.head
+        points = self.points
+        definition = self.definition
+        if definition is None or not (points or head.totals.entries):
+            return
+        # Without a restore point for the removal, the earlier ones would never expire.
+        if head.position == NO_POSITION and (reason != "removal" or policy.is_removed(points)):
+            return
+        is_protected = reason in ("scheduled", "removal")
+        if reason == "transfer":
+            is_protected = policy.may_protect_more(points)
+        if not points:
+            self._clock_origin_s = self.volume_replica.context.boot_s()
+        is_repeated = any(
+            point.version.number == head.number and point.definition == definition for point in points[-1:]
+        )
+        if is_repeated and not is_protected:
+            return
+        point_id = RESTORE_POINT_PREFIX + secrets.token_hex(4)
+        point = RestorePoint(point_id, reason, is_protected, time.time(), self.clock_s, head, definition)
+        self._set_points(policy.drop_expired((*points, point), self.clock_s))
+
+    async def save(self, *, with_clock: bool = False) -> None:
+        """Durably store the list if it has changed, and the clock if that is due or `with_clock` is set."""
+        volume_replica = self.volume_replica
+        current = self._load()
+        store = self._store
+        if store is None:
+            return
+        is_clock_due = with_clock or self.clock_s - store.clock_s >= CLOCK_SAVE_INTERVAL_S
+        if not self.is_saved or (current.points and is_clock_due):
+            await volume_replica.run(partial(store.set_restore_points, current, self.clock_s))
+            await volume_replica.sync_store()
+
+    # -- deleting -------------------------------------------------------------------------------------------
+
+    def find_prunable(self) -> RestorePoint | None:
+        """Return the unprotected restore point to give up first, among those whose removal frees space."""
+        protected = [point.version for point in self.points if point.is_protected]
+        staying = {version.number for version in (*protected, self.volume_replica.head)}
+        candidates = [point for point in self.points if point.version.number not in staying]
+        return policy.choose_most_redundant(self.points, candidates) if candidates else None
+
+    async def prune(self) -> bool:
+        """Delete the restore point of `find_prunable`, and return whether there was one."""
+        if (point := self.find_prunable()) is not None:
+            await self.delete([point.id])
+        return point is not None
+
+    async def delete(self, ids: Collection[str]) -> None:
+        """Delete restore points, even protected ones, and free their space."""
+        points = self.points
+        remaining = [point for point in points if point.id not in ids]
+        if remaining and policy.is_removed(points) and not policy.is_removed(remaining):
+            # No later restore point will come, so the last one must make all of them expire.
+            remaining[-1] = replace(
+                remaining[-1], reason="removal", is_protected=True, clock_s=points[-1].clock_s
+            )
+        self._set_points(remaining)
+        await self.save()
+        await self.volume_replica.collect_garbage()

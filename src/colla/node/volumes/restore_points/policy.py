@@ -1,0 +1,95 @@
+"""Decides when a node takes a restore point of a volume, and when it lets one go. Nothing here does I/O.
+
+Each function takes the volume's restore points, oldest first. `clock_s` is the volume's own clock, which
+counts the seconds for which this node has run, including sleep. The wall clock can only cause an additional
+restore point.
+
+Invariant: for every moment since the first restore point, a protected one from that moment or before remains
+for `PROTECTION_S` of `clock_s`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final
+
+from colla.api.volumes import PROTECTION_DAYS, RestorePointReason
+from colla.model.ids import MemberId
+from colla.node.volumes.retention import DAY_S, HOUR_S
+from colla.node.volumes.store import RestorePoint
+
+PROTECTION_S: Final = PROTECTION_DAYS * DAY_S
+FIRST_WEEK_AGES_S: Final = (HOUR_S, DAY_S, 3 * DAY_S)
+"""The ages at which a new volume replica takes protected restore points. Its first one has almost no data."""
+PROTECTED_POINTS_MAX: Final = 12
+"""With this many protected restore points, transfers and the wall clock cause no further ones."""
+UNPROTECTED_POINTS_MAX: Final = 24
+EMPTIED_FACTOR: Final = 10
+"""A write that shrinks a volume by more than this factor causes a restore point."""
+
+
+def _list_milestones(points: Sequence[RestorePoint]) -> list[RestorePoint]:
+    """Return the restore points that replace all earlier ones once they are `PROTECTION_S` old."""
+    return [point for point in points if point.reason in ("scheduled", "removal")]
+
+
+def may_protect_more(points: Sequence[RestorePoint]) -> bool:
+    """Return whether an event that others can repeat at will may cause another protected restore point."""
+    return sum(point.is_protected for point in points) < PROTECTED_POINTS_MAX
+
+
+def is_removed(points: Sequence[RestorePoint]) -> bool:
+    """Return whether the volume was removed from this node, and has not been protected again since."""
+    return any(point.reason == "removal" for point in _list_milestones(points)[-1:])
+
+
+def find_due_reason(
+    points: Sequence[RestorePoint], owner: MemberId, clock_s: float, wall_s: float
+) -> RestorePointReason | None:
+    """Return `scheduled` or `daily` if such a restore point of a volume with data is due."""
+    milestones = _list_milestones(points)
+    if not milestones or is_removed(points):
+        return "scheduled"
+    latest = milestones[-1]
+    has_reached_age = any(latest.clock_s < age_s <= clock_s for age_s in FIRST_WEEK_AGES_S)
+    if has_reached_age or clock_s - latest.clock_s >= PROTECTION_S:
+        return "scheduled"
+    # The wall clock keeps the restore points recent on a computer that is mostly off.
+    is_outdated = latest.definition.owner != owner or wall_s - latest.at_s >= PROTECTION_S
+    if is_outdated and may_protect_more(points):
+        return "scheduled"
+    if max(clock_s - points[-1].clock_s, wall_s - points[-1].at_s) >= DAY_S:
+        return "daily"
+    return None
+
+
+def compute_expiry_s(points: Sequence[RestorePoint], index: int, clock_s: float) -> float:
+    """Return the earliest value of the volume's clock at which the restore point at `index` expires.
+
+    It expires `PROTECTION_S` after it was replaced, so that an attack just before that is still covered.
+    """
+    if points[index].reason == "removal":
+        return points[index].clock_s + PROTECTION_S
+    replaced_s = next((point.clock_s for point in _list_milestones(points[index + 1 :])), clock_s)
+    return replaced_s + PROTECTION_S
+
+
+def drop_expired(points: Sequence[RestorePoint], clock_s: float) -> tuple[RestorePoint, ...]:
+    """Return the restore points that have not expired, within the limit on unprotected ones."""
+    remaining = [
+        point for index, point in enumerate(points) if clock_s < compute_expiry_s(points, index, clock_s)
+    ]
+    unprotected = [point for point in remaining if not point.is_protected]
+    if len(unprotected) > UNPROTECTED_POINTS_MAX:
+        remaining.remove(choose_most_redundant(remaining, unprotected))
+    return tuple(remaining)
+
+
+def choose_most_redundant(points: Sequence[RestorePoint], candidates: Sequence[RestorePoint]) -> RestorePoint:
+    """Return the one of `candidates` that was taken soonest after its predecessor, and on a tie the newest.
+
+    A flood of restore points thus displaces its own, and not the one from before the flood.
+    """
+    gaps_s = {later.id: later.clock_s - earlier.clock_s for earlier, later in pairwise(points)}
+    return min(reversed(candidates), key=lambda point: gaps_s.get(point.id, PROTECTION_S))

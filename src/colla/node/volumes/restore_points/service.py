@@ -1,0 +1,375 @@
+"""Connects restore points to the rest of the node, and lets their owners list and read them on other nodes.
+
+Invariants:
+- No call from another node changes or deletes a restore point.
+- Another node gets a restore point only if its member owned the service at that time, or owns it now.
+- The files of a restore point's program stay on this node for as long as the restore point does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from random import SystemRandom
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from colla.api.volumes import RESTORE_POINT_PREFIX, RestorePointReason
+from colla.capture.protocol import FileChange
+from colla.core.contract.events import CoreEvent, RemovedVolumesMeasured, RemovedVolumeUsage
+from colla.core.node import Core
+from colla.core.services.secrets import list_needed_secrets, open_keys, seal_keys
+from colla.model import encrypted_variables
+from colla.model.encryption import DecryptionKey
+from colla.model.errors import CollaError
+from colla.model.ids import KEY, NAME_PATTERN, MemberId, NodeId, ObjectId, ServiceId, short_id
+from colla.model.secret_encryption import decrypt_value, unwrap_content_key
+from colla.model.service import Service
+from colla.model.volume import Count
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
+from colla.node.objects.service import ObjectService
+from colla.node.volumes import VolumeManager
+from colla.node.volumes.restore_points import policy
+from colla.node.volumes.restore_points.local import LocalRestorePoints
+from colla.node.volumes.snapshots.index import INDEX_BYTES_MAX
+from colla.node.volumes.snapshots.rpc import (
+    CHUNK_BYTES_MAX,
+    IDLE_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
+    RPCS_MAX,
+    decode_tree,
+    encode_tree,
+)
+from colla.node.volumes.store import DIGEST_BYTES, RestorePoint, ServiceDefinition
+
+log = logging.getLogger(__name__)
+
+MEASURE_INTERVAL_S: Final = 1.0
+FETCH_INTERVAL_S: Final = 5.0
+FETCH_RETRY_S: Final = 300.0
+"""How long to wait after the files of a program could not be fetched."""
+LIST_TIMEOUT_S: Final = 5.0
+LISTED_MAX: Final = 2048
+"""How many restore points one node lists in one response."""
+
+_PointId = Annotated[str, Meta(pattern=rf"\A{RESTORE_POINT_PREFIX}[0-9a-f]{{8}}\Z")]
+_ServiceId = Annotated[ServiceId, Meta(max_length=32)]
+_UnixTime = Annotated[float, Meta(ge=0, le=2**36)]
+
+
+class RestorePointQuery(msgspec.Struct, frozen=True):
+    """Asks for the restore points of the services that have had a name or have an ID, or with neither all."""
+
+    name: Annotated[str, Meta(max_length=255)] = ""
+    service: _ServiceId = ServiceId(b"")
+
+
+class RestorePointSummary(msgspec.Struct, frozen=True):
+    """What a node reports about one of its restore points. The fields are those of `RestorePointInfo`."""
+
+    id: _PointId
+    service: _ServiceId
+    name: Annotated[str, Meta(max_length=63, pattern=rf"\A{NAME_PATTERN.pattern}\Z")]
+    owner: Annotated[MemberId, KEY]
+    reason: RestorePointReason
+    at_s: _UnixTime
+    written_at_s: _UnixTime
+    protected_for_s: _UnixTime
+    version: Count
+    size_bytes: Count
+    digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)]
+
+
+class RestorePointListing(msgspec.Struct, frozen=True):
+    """The restore points on one node that the caller may read."""
+
+    points: Annotated[tuple[RestorePointSummary, ...], Meta(max_length=LISTED_MAX)]
+
+
+class RestorePointRequest(msgspec.Struct, frozen=True):
+    """Asks for the definition or the contents of one restore point."""
+
+    service: _ServiceId
+    id: _PointId
+
+
+LIST_RESTORE_POINTS: Final = RpcMethod(
+    "list-restore-points",
+    RestorePointQuery,
+    RestorePointListing,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=LISTED_MAX * 512,
+)
+DESCRIBE_RESTORE_POINT: Final = RpcMethod(
+    "describe-restore-point",
+    RestorePointRequest,
+    ServiceDefinition,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=2 * INDEX_BYTES_MAX,
+)
+READ_RESTORE_POINT: Final = RpcMethod(
+    "read-restore-point",
+    RestorePointRequest,
+    bytes,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=CHUNK_BYTES_MAX,
+    idle_timeout_s=IDLE_TIMEOUT_S,
+)
+
+
+class ServiceDefinitions:
+    """Builds the current definitions of services with volumes. Each write to a volume asks for one."""
+
+    def __init__(self, core: Callable[[], Core]) -> None:
+        self._core = core
+        self._cached: dict[ServiceId, tuple[Service, int, ServiceDefinition]] = {}
+
+    def describe(self, service_id: ServiceId) -> ServiceDefinition | None:
+        """Return a service's definition, as the same object until it changes, or None without a volume."""
+        core = self._core()
+        service = core.catalog.service(service_id)
+        if service is None or service.specification.volume is None:
+            self._cached.pop(service_id, None)
+            return None
+        missing_count = len(core.keyring.missing_secrets(service_id))
+        cached = self._cached.get(service_id)
+        if cached is not None and cached[0] is service and cached[1] == missing_count:
+            return cached[2]
+        keys = {
+            secret.id: sealed
+            for secret in list_needed_secrets(service)
+            if (sealed := core.keyring.export_keys(service, [secret.id], core.identity.node))
+        }
+        definition = ServiceDefinition(
+            service.specification, service.owner, service.origins, service.secrets, keys
+        )
+        self._cached[service_id] = (service, missing_count, definition)
+        return definition
+
+
+class RestorePointService:
+    """Serves this node's restore points, and reads those of other nodes. Methods raise `CollaError`."""
+
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        volumes: VolumeManager,
+        object_service: ObjectService,
+        rpc: PeerRpc,
+        post: Callable[[CoreEvent], None],
+    ) -> None:
+        self._core = core
+        self._volumes = volumes
+        self._object_service = object_service
+        self._rpc = rpc
+        self._post = post
+        self._opened = asyncio.Event()
+        rpc.register(LIST_RESTORE_POINTS, self._list, authorize=rpc.require_member)
+        rpc.register(DESCRIBE_RESTORE_POINT, self._describe, authorize=self._find)
+        rpc.register(READ_RESTORE_POINT, self._send_tree, authorize=self._find)
+
+    async def list_local(self) -> list[LocalRestorePoints]:
+        """Return the volume replicas on this node that have restore points, once all have been opened."""
+        await self._opened.wait()
+        return self._volumes.list_restore_points()
+
+    # -- disk space and programs ----------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Open all stored volumes, and keep the core informed of those that it no longer manages."""
+        await self._volumes.open_all()
+        self._opened.set()
+        while True:
+            core = self._core()
+            usages = tuple(
+                RemovedVolumeUsage(
+                    local.volume_replica.service,
+                    local.points[-1].definition.specification.owner,
+                    local.volume_replica.disk_bytes,
+                    sum(_list_programs(local).values()),
+                )
+                for local in self._volumes.list_restore_points()
+                if local.volume_replica.service not in core.volumes.controllers
+            )
+            if usages != core.volumes.removed_volumes:
+                self._post(RemovedVolumesMeasured(usages))
+            await asyncio.sleep(MEASURE_INTERVAL_S)
+
+    def needs_object(self, object_id: ObjectId) -> bool:
+        """Return whether an object has the program of a restore point. It may until all stores are open."""
+        if not self._opened.is_set():
+            return True
+        return any(object_id in _list_programs(local) for local in self._volumes.list_restore_points())
+
+    async def fetch_programs(self) -> None:
+        """Fetch the programs of the restore points that this node lacks, as space allows. Never returns."""
+        retry_at_s: dict[ObjectId, float] = {}
+        while True:
+            retry_at_s = {program: at_s for program, at_s in retry_at_s.items() if at_s > time.monotonic()}
+            for local in await self.list_local():
+                for program, size_bytes in _list_programs(local).items():
+                    free_bytes = local.volume_replica.capacity_bytes - local.volume_replica.disk_bytes
+                    if program in retry_at_s or size_bytes > free_bytes:
+                        continue
+                    try:
+                        await self._object_service.ensure_local(program, self._core().identity.node)
+                    except CollaError as error:
+                        retry_at_s[program] = time.monotonic() + FETCH_RETRY_S
+                        log.warning("a restore point lacks the program %s: %s", short_id(program), error)
+            await asyncio.sleep(FETCH_INTERVAL_S)
+
+    # -- server ---------------------------------------------------------------------------------------------
+
+    def is_owner(self, node: NodeId, service_id: ServiceId, owner_at_the_time: MemberId) -> bool:
+        """Return whether `node` belongs to a member who may restore a restore point and read its secrets."""
+        core = self._core()
+        member = core.membership.owner_of(node)
+        service = core.catalog.service(service_id)
+        return member == owner_at_the_time or (service is not None and member == service.owner)
+
+    def _may_read(self, caller: NodeId, service: ServiceId, point: RestorePoint) -> bool:
+        return caller == self._core().identity.node or self.is_owner(caller, service, point.definition.owner)
+
+    async def _list(self, caller: NodeId, query: RestorePointQuery) -> RestorePointListing:
+        found = []
+        for local in await self.list_local():
+            service = local.volume_replica.service
+            names = ["", *(point.definition.specification.name for point in local.points)]
+            if service == query.service or query.name in names:
+                found += [
+                    _summarize(local, index)
+                    for index, point in enumerate(local.points)
+                    if self._may_read(caller, service, point)
+                ]
+        # Anyone can transfer services to the caller, which must not displace those that the caller asks for.
+        found.sort(key=lambda summary: (summary.service != query.service, not summary.protected_for_s))
+        return RestorePointListing(tuple(found[:LISTED_MAX]))
+
+    async def _find(self, caller: NodeId, request: RestorePointRequest) -> RestorePoint:
+        for local in await self.list_local():
+            if local.volume_replica.service == request.service:
+                for point in local.points:
+                    if point.id == request.id and self._may_read(caller, request.service, point):
+                        return point
+        hint = "Run `colla snapshot ls` to list your restore points."
+        raise CollaError("not_found", f"The node has no restore point {request.id} of yours.", hint)
+
+    async def _describe(self, caller: NodeId, request: RestorePointRequest) -> ServiceDefinition:
+        """Return the definition, with the keys of its secrets sealed for the caller if that is an owner's."""
+        identity = self._core().identity
+        definition = (await self._find(caller, request)).definition
+        if not self.is_owner(caller, request.service, definition.owner):
+            return replace(definition, keys={})
+        keys = {
+            secret_id: seal_keys(identity.group, request.service, {secret_id: key}, caller, SystemRandom())
+            for secret_id, key in self._open_keys(request.service, definition).items()
+        }
+        return replace(definition, keys=keys)
+
+    def _open_keys(self, service: ServiceId, definition: ServiceDefinition) -> dict[bytes, bytes]:
+        identity = self._core().identity
+        own_key = DecryptionKey(identity.secret.seed)
+        keys: dict[bytes, bytes] = {}
+        for secret in definition.encrypted_values:
+            if sealed := definition.keys.get(secret.id):
+                keys |= open_keys(identity.group, service, sealed, identity.node, own_key)
+        return keys
+
+    def _send_tree(self, caller: NodeId, request: RestorePointRequest) -> AsyncGenerator[bytes, None]:
+        async def read_tree() -> AsyncIterator[FileChange]:
+            point = await self._find(caller, request)
+            with self._volumes.read_version(request.service, point.version) as view:
+                async for change in view.changes():
+                    yield change
+
+        return encode_tree(read_tree())
+
+    # -- client ---------------------------------------------------------------------------------------------
+
+    async def search(self, query: RestorePointQuery) -> dict[NodeId, tuple[RestorePointSummary, ...]]:
+        """Ask this node and all online nodes for restore points. A node that does not answer is left out.
+
+        The volume's configuration is not consulted, because an attacker may have written it.
+        """
+        core = self._core()
+        nodes = [core.identity.node, *core.context.online_peers()]
+        found: dict[NodeId, tuple[RestorePointSummary, ...]] = {}
+
+        async def ask(node: NodeId) -> None:
+            try:
+                found[node] = (await self._rpc.call(node, LIST_RESTORE_POINTS, query, LIST_TIMEOUT_S)).points
+            except CollaError as error:
+                log.info("cannot list the restore points on %s: %s", short_id(node), error)
+
+        await asyncio.gather(*map(ask, nodes))
+        return {node: found[node] for node in nodes if node in found}
+
+    async def load_definition(
+        self, node: NodeId, request: RestorePointRequest
+    ) -> tuple[ServiceDefinition, dict[str, str]]:
+        """Return a restore point's definition, and the values of those secrets that this node may read.
+
+        The variables in its specification are in plaintext, if this node can decrypt all of them.
+        """
+        identity = self._core().identity
+        definition = await self._rpc.call(node, DESCRIBE_RESTORE_POINT, request, RESPONSE_TIMEOUT_S)
+        if not self.is_owner(identity.node, request.service, definition.owner):
+            return definition, {}
+        own_key = DecryptionKey(identity.secret.seed)
+        keys = self._open_keys(request.service, definition)
+        values = {}
+        variables: dict[str, encrypted_variables.SaltedValue] = {}
+        for secret in definition.encrypted_values:
+            key = unwrap_content_key(identity.group, request.service, secret, identity.node, own_key)
+            value = decrypt_value(secret, key or keys.get(secret.id))
+            if value is not None and secret in definition.secrets:
+                values[secret.name] = value.text
+            elif value is not None:
+                variables |= encrypted_variables.parse_values(value)
+        revealed = encrypted_variables.reveal_variables(definition.specification, variables)
+        if not encrypted_variables.list_tags(revealed):
+            definition = replace(definition, specification=revealed)
+        return definition, values
+
+    async def read(self, node: NodeId, request: RestorePointRequest) -> AsyncIterator[FileChange]:
+        """Yield the full contents of a restore point on `node`, which may be this node."""
+        chunks = self._rpc.stream(node, READ_RESTORE_POINT, request, IDLE_TIMEOUT_S)
+        async with contextlib.aclosing(chunks):
+            async for change in decode_tree(chunks):
+                yield change
+
+
+def _list_programs(local: LocalRestorePoints) -> dict[ObjectId, int]:
+    """Return the objects that a volume's restore points need, and the next one will, with their sizes."""
+    definitions = [local.definition, *(point.definition for point in local.points)]
+    specifications = [definition.specification for definition in definitions if definition]
+    return {specification.object: specification.object_bytes for specification in specifications}
+
+
+def _summarize(local: LocalRestorePoints, index: int) -> RestorePointSummary:
+    point = local.points[index]
+    clock_s = local.clock_s
+    remaining_s = max(1.0, policy.compute_expiry_s(local.points, index, clock_s) - clock_s)
+    specification = point.definition.specification
+    return RestorePointSummary(
+        id=point.id,
+        service=local.volume_replica.service,
+        name=specification.name,
+        owner=point.definition.owner,
+        reason=point.reason,
+        at_s=point.at_s,
+        written_at_s=point.version.written_ms / 1000,
+        protected_for_s=remaining_s if point.is_protected else 0.0,
+        version=specification.version,
+        size_bytes=point.version.totals.size_bytes,
+        digest=point.version.totals.digest,
+    )

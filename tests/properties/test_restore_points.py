@@ -1,0 +1,279 @@
+"""Whatever other nodes send, a node can go back to before any moment of the last seven days.
+
+The victim is a real `VolumeManager` on real files. Two hostile nodes replicate to it, and the test requests
+every effect that messages and records can make its core request.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import pytest
+from msgspec.structs import replace
+from volume_replicas import SERVICE, Tree, VolumeHost, apply_changes, file, three_hosts
+from waiting import eventually
+
+from colla.capture.protocol import FileChange, PathDeletion
+from colla.core.contract.effects import DropVolumeReplica, FenceVolume
+from colla.core.contract.events import VolumeReplicaFailed
+from colla.model.ids import MemberId, ObjectId
+from colla.model.service import SettingOrigins, SignedSpecification, VolumeSpec
+from colla.model.volume import NO_POSITION, VolumePosition, VolumeStatus
+from colla.node.volumes.request_bodies import has_node_room
+from colla.node.volumes.restore_points import local, policy
+from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
+from colla.node.volumes.snapshots import placement
+from colla.node.volumes.store import RestorePoint, ServiceDefinition
+
+ANNA = MemberId(b"a" * 32)
+SPECIFICATION = SignedSpecification(
+    name="wiki",
+    environment="process",
+    volume=VolumeSpec(("/data",), max_size_bytes=400_000),
+    owner=ANNA,
+    version=1,
+    object=ObjectId(b"o" * 32),
+    object_bytes=1,
+)
+DEFINITION = ServiceDefinition(SPECIFICATION, ANNA, SettingOrigins(), (), {})
+FILE_BYTES = 150_000
+STEPS = 40
+
+
+class Moment(NamedTuple):
+    """What the victim stored after one step, and for how long it had been running."""
+
+    running_s: float
+    tree: Tree
+
+
+class Siege:
+    """One victim and two hostile nodes, with the history of what the victim has stored."""
+
+    def __init__(self, hosts: list[VolumeHost]) -> None:
+        self.victim, *self.attackers = hosts
+        self.victim.definition = DEFINITION
+        self.victim.contributed_bytes = 2_500_000
+        self.rng = Random(0)
+        self.running_s = 0.0
+        self.wall_offset_s = 0.0
+        self.history: list[Moment] = []
+
+    @property
+    def points(self) -> tuple[RestorePoint, ...]:
+        return self.victim.data.get_restore_points(SERVICE).points
+
+    async def read(self, point: RestorePoint) -> Tree:
+        with self.victim.data.read_version(SERVICE, point.version) as view:
+            return apply_changes({}, [change async for change in view.changes()])
+
+    async def send(self, *batch: FileChange, attacker: VolumeHost | None = None) -> None:
+        """Have a hostile node become primary and write. The victim may run out of space."""
+        attacker = attacker or self.attackers[0]
+        victim = self.victim
+        await attacker.become_primary()
+        forger = attacker.volume_replica
+        await forger.write(partial(forger.store.write, batch))
+        position = VolumePosition(forger.ballot, forger.head.position.number + 1)
+        forger.advance(await forger.run(partial(forger.store.commit, position)))
+        await attacker.feed(victim)
+        await eventually(
+            lambda: attacker.acked.get(victim.node) == position or victim.volume_replica.role == "fenced"
+        )
+        for host in (attacker, victim):
+            await host.do(FenceVolume, b"")
+
+    async def overwrite(self) -> None:
+        await self.send(PathDeletion(b"junk"), *file(b"notes", self.rng.randbytes(FILE_BYTES)))
+
+    async def usurp(self) -> None:
+        batch = file(b"notes", self.rng.randbytes(FILE_BYTES))
+        await self.send(*batch, attacker=self.attackers[1])
+
+    async def empty(self) -> None:
+        await self.send(PathDeletion(b"junk"), *file(b"notes", self.rng.randbytes(8)))
+
+    async def fill_disk(self) -> None:
+        await self.send(*file(b"junk", self.rng.randbytes(self.victim.contributed_bytes)))
+
+    async def dismiss(self) -> None:
+        await self.victim.do(DropVolumeReplica, False)
+
+    async def purge(self) -> None:
+        await self.victim.do(DropVolumeReplica, True)
+
+    async def lower_size_limit(self) -> None:
+        self.victim.bytes_max = 1
+        if self.victim.volume_replica.exists:
+            status = VolumeStatus(SERVICE, "consistent", self.attackers[0].node, NO_POSITION, ())
+            await placement.reconcile(self.victim.data.get_snapshots(SERVICE), (), status, (), self.running_s)
+
+    async def take_over_repeatedly(self) -> None:
+        for _ in range(policy.UNPROTECTED_POINTS_MAX + policy.PROTECTED_POINTS_MAX):
+            self.victim.definition = replace(DEFINITION, owner=MemberId(self.rng.randbytes(32)))
+            self.victim.data.get_restore_points(SERVICE).update()
+
+    async def jump_wall_clock(self) -> None:
+        self.wall_offset_s += self.rng.choice((-400, -8, 8, 15, 400)) * DAY_S
+
+    async def restart(self) -> None:
+        await self.victim.data.close()
+        self.victim.boot_offset_s = self.rng.uniform(-100, 100) * DAY_S
+        self.victim.start()
+        await self.victim.data.open_all()
+
+    async def wait(self, seconds: float | None = None) -> None:
+        """Let time pass, in steps of at most a day."""
+        remaining_s = seconds or self.rng.choice((HOUR_S, DAY_S, 3 * DAY_S, WEEK_S - 60))
+        while remaining_s > 0:
+            step_s = min(remaining_s, DAY_S)
+            remaining_s -= step_s
+            self.running_s += step_s
+            self.wall_offset_s += step_s
+            self.victim.boot_offset_s += step_s
+            await self.settle()
+
+    async def settle(self) -> None:
+        """Run the victim's maintenance, delete all that it does not retain, and note what it stores."""
+        victim = self.victim
+        await victim.data.update_restore_points(SERVICE)
+        if victim.volume_replica.exists:
+            victim.volume_replica._recent.clear()
+            victim.volume_replica.committed = victim.volume_replica.head
+            await victim.volume_replica.collect_garbage(including_staged=True)
+        if victim.volume_replica.head.position != NO_POSITION:
+            self.history.append(Moment(self.running_s, await victim.tree()))
+
+    async def check(self) -> None:
+        trees = [await self.read(point) for point in self.points]
+        for index, attack in enumerate(self.history):
+            # The margin covers the real time that the test takes.
+            if self.running_s - attack.running_s < WEEK_S - HOUR_S:
+                before = self.history[: index + 1]
+                recent = [
+                    moment.tree for moment in before if attack.running_s - moment.running_s <= 8 * DAY_S
+                ]
+                assert any(tree in recent for tree in trees), f"nothing is left from before moment {index}"
+        assert sum(not point.is_protected for point in self.points) <= policy.UNPROTECTED_POINTS_MAX
+
+    async def run(self, seed: int) -> None:
+        self.rng = Random(seed)
+        attacks = [self.usurp, self.empty, self.fill_disk, self.dismiss, self.purge, self.lower_size_limit]
+        faults = [self.take_over_repeatedly, self.jump_wall_clock, self.restart]
+        steps = [*attacks, *faults, *[self.overwrite, self.wait] * 3]
+        for step in (self.overwrite, *self.rng.choices(steps, k=STEPS)):
+            await step()
+            await self.settle()
+            await self.check()
+        await self.purge()
+        await self.wait(WEEK_S)
+        assert not self.victim.volume_replica.directory.exists(), "a purged volume stays for seven days only"
+
+
+@pytest.fixture
+async def siege(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Siege]:
+    async with three_hosts(tmp_path) as hosts:
+        made = Siege(hosts)
+        monkeypatch.setattr(local, "time", SimpleNamespace(time=lambda: time.time() + made.wall_offset_s))
+        yield made
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(4))
+async def test_every_moment_of_the_last_week_can_be_undone(siege: Siege, seed: int) -> None:
+    await siege.run(seed)
+
+
+def take_no_restore_points(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(local.LocalRestorePoints, "_append", lambda *_: None)
+
+
+def expire_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
+    def drop_expired(points: tuple[RestorePoint, ...], clock_s: float) -> tuple[RestorePoint, ...]:
+        remaining = honest(points, clock_s)
+        return tuple(point for point in remaining if local.time.time() - point.at_s < 2 * WEEK_S)
+
+    honest = policy.drop_expired
+    patch.setattr(policy, "drop_expired", drop_expired)
+
+
+def give_way_to_writes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(local.LocalRestorePoints, "find_prunable", lambda self: next(iter(self.points), None))
+
+
+def expire_when_replaced(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(policy, "compute_expiry_s", lambda points, index, _: points[index].clock_s + WEEK_S)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("mutate", "seed"),
+    [
+        (take_no_restore_points, 0),
+        (expire_by_the_wall_clock, 1),
+        (give_way_to_writes, 1),
+        (expire_when_replaced, 3),
+    ],
+)
+async def test_the_property_fails_without_the_protection(
+    siege: Siege, monkeypatch: pytest.MonkeyPatch, mutate: Callable[[pytest.MonkeyPatch], None], seed: int
+) -> None:
+    mutate(monkeypatch)
+    with pytest.raises(AssertionError, match="nothing is left"):
+        await siege.run(seed)
+
+
+async def test_two_protected_restore_points_remain_after_the_first_weeks(siege: Siege) -> None:
+    await siege.overwrite()
+    await siege.settle()
+    await siege.wait(HOUR_S)
+    await siege.wait(3 * DAY_S)
+    assert [int(point.clock_s // HOUR_S) for point in siege.points] == [0, 1, 25, 73]
+    await siege.wait(3 * WEEK_S + DAY_S)
+    assert [round((siege.running_s - point.clock_s) / DAY_S) for point in siege.points] == [8, 1]
+
+
+async def test_a_write_fails_before_a_protected_restore_point_goes(siege: Siege) -> None:
+    siege.victim.contributed_bytes = 1_000_000
+    await siege.send(*file(b"notes", Random(1).randbytes(600_000)))
+    await siege.settle()
+    await siege.empty()
+    await siege.send(*file(b"notes", Random(2).randbytes(600_000)))
+    (failure,) = siege.victim.events_of(VolumeReplicaFailed)
+    assert "Protected restore points take part of it" in failure.why
+    await siege.victim.data.delete_restore_points(SERVICE, [point.id for point in siege.points])
+    await siege.settle()
+    await siege.send(*file(b"more", b"fits"))
+    assert b"more" in await siege.victim.tree()
+
+
+async def test_an_unprotected_restore_point_gives_way_to_an_upload(siege: Siege) -> None:
+    await siege.empty()
+    await siege.settle()
+    await siege.send(*file(b"notes", Random(1).randbytes(1_500_000)))
+    await siege.empty()
+    await siege.settle()
+    upload = SimpleNamespace(volume_replica=siege.victim.volume_replica)
+    assert not await has_node_room(upload, 3_000_000)
+    assert [point.reason for point in siege.points] == ["scheduled", "emptied"]
+    assert await has_node_room(upload, 1_500_000)
+    assert [point.reason for point in siege.points] == ["scheduled"]
+
+
+async def test_floods_and_a_lower_limit_spare_the_state_from_before_them(siege: Siege) -> None:
+    await siege.empty()
+    await siege.wait(60)
+    await siege.overwrite()
+    precious = await siege.victim.tree()
+    await siege.usurp()
+    await siege.take_over_repeatedly()
+    for _ in range(3):
+        await siege.lower_size_limit()
+    await siege.settle()
+    assert precious in [await siege.read(point) for point in siege.points]

@@ -1,0 +1,49 @@
+"""Which restore point a time selects."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from colla.api.volumes import RestorePointInfo
+from colla.cli.restore_points import choose_point
+
+FRIENDS = RestorePointInfo(
+    id="point-00000001",
+    service="wiki",
+    service_id="11",
+    owner="anna",
+    node="shed",
+    reason="primary",
+    at_s=200.0,
+    written_at_s=100.0,
+    protected_until_s=0.0,
+    version=1,
+    size_bytes=8,
+    digest="aa",
+    is_confirmed=True,
+    is_own=False,
+    is_local=False,
+    can_restore=True,
+    restores_in_place=False,
+)
+
+
+def test_a_time_selects_by_the_last_write_and_not_by_when_the_point_was_taken() -> None:
+    emptied = replace(FRIENDS, digest="00", at_s=300.0, written_at_s=201.0)
+    assert choose_point([emptied, FRIENDS], 150.0) == FRIENDS
+    assert choose_point([emptied, FRIENDS], 250.0) == emptied
+    assert choose_point([emptied, FRIENDS], 50.0) is None
+
+
+def test_a_node_cannot_win_by_claiming_a_later_write() -> None:
+    own = replace(FRIENDS, node="attic", is_own=True)
+    invented = replace(FRIENDS, node="den", digest="ee", written_at_s=190.0, is_confirmed=False)
+    imitated = replace(FRIENDS, node="den", written_at_s=190.0)
+    assert choose_point([invented, FRIENDS], 1000.0) == FRIENDS
+    assert choose_point([invented, imitated, FRIENDS, own], 1000.0) == own
+
+
+def test_equal_data_comes_with_the_program_of_that_time() -> None:
+    updated = replace(FRIENDS, at_s=300.0, version=2)
+    assert choose_point([updated, FRIENDS], 199.0) == FRIENDS
+    assert choose_point([updated, FRIENDS], 201.0) == updated
