@@ -44,6 +44,9 @@ READERS_MAX: Final = 12
 TAG_BYTES: Final = 12
 OVERHEAD_BYTES: Final = 72
 """About how much encryption adds to a specification for each distinct value."""
+MASKED_CHARS_MIN: Final = 6
+"""Shorter values are not masked, because they occur in most texts by chance."""
+UNMASKED_VALUES: Final = ("0.0.0.0", "127.0.0.1", "localhost")
 PLACEHOLDER: Final = re.compile(r"\{\{encrypted:([A-Za-z0-9_-]{16})\}\}")
 
 
@@ -89,6 +92,23 @@ def list_values(specification: Specification) -> list[str]:
 def list_tags(specification: Specification) -> list[str]:
     """Return the tags of the placeholders in `specification`."""
     return [match[1] for match in map(PLACEHOLDER.fullmatch, list_values(specification)) if match]
+
+
+def mask_values(text: str, specification: Specification, secrets: Sequence[str]) -> str:
+    """Return `text` with `***` in place of each line of a secret or of a value in a revealed specification.
+
+    The names of the service, its containers and their programs stay, because the text must explain a failure.
+    """
+    names = [*UNMASKED_VALUES, specification.name]
+    for container in specification.containers:
+        names += [container.name, *container.command[:1], *(container.entrypoint or ())[:1]]
+    values = [value for value in list_values(specification) if value not in names]
+    lines = [line.strip() for value in (*values, *secrets) for line in value.splitlines()]
+    # A value can contain another one, as a URL does a password.
+    for line in sorted(lines, key=len, reverse=True):
+        if len(line) >= MASKED_CHARS_MIN:
+            text = text.replace(line, "***")
+    return text
 
 
 def as_secret(variables: EncryptedVariables) -> EncryptedSecret:

@@ -11,12 +11,13 @@ could then forge the identity headers.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from colla.model.errors import CollaError
-from colla.model.service import PORTS_MAX, ContainerPort, Specification
+from colla.model.service import PORTS_MAX, ContainerPort, Specification, SpecificationT
 
 SINGLE_CONTAINER_NAME: Final = "app"
 """The name that stands for the program or image of a service that is not a pod."""
@@ -34,9 +35,22 @@ def _parse_ports(texts: tuple[str, ...]) -> list[tuple[int, str]]:
     return list(dict.fromkeys(filter(None, map(parse_port, texts[: 2 * PORTS_MAX]))))
 
 
-def matches_port(port: ContainerPort, number: int, protocol: str) -> bool:
-    """Return whether `port` has this protocol, and this number inside its container or for its clients."""
-    return number in (port.number, port.published) and (port.protocol == "udp") == (protocol == "udp")
+def find_named_port(ports: Sequence[ContainerPort], number: int, protocol: str) -> ContainerPort | None:
+    """Return the one port that a number stands for: the number for clients, or else that in a container.
+
+    Several containers can use one number. A port that is bound to loopback is then the last choice.
+    """
+    matches = [
+        port
+        for port in ports
+        if number in (port.number, port.published) and (port.protocol == "udp") == (protocol == "udp")
+    ]
+    matches.sort(key=lambda port: ((port.published or port.number) != number, port.loopback))
+    return matches[0] if matches else None
+
+
+def _list_named_ports(ports: Sequence[ContainerPort], texts: tuple[str, ...]) -> list[ContainerPort]:
+    return [port for named in _parse_ports(texts) if (port := find_named_port(ports, *named))]
 
 
 def find_main_port(specification: Specification) -> ContainerPort | None:
@@ -55,8 +69,8 @@ def is_for_audience(specification: Specification, port: ContainerPort | None) ->
         return True
     if port == main and (not port.loopback or specification.audience or specification.public):
         return True
-    opened = _parse_ports((*specification.expose, *specification.public_ports))
-    return any(matches_port(port, *opened_port) for opened_port in opened)
+    opened = (*specification.expose, *specification.public_ports)
+    return port in _list_named_ports(list_extra_ports(specification), opened)
 
 
 def list_extra_ports(specification: Specification) -> tuple[ContainerPort, ...]:
@@ -66,32 +80,41 @@ def list_extra_ports(specification: Specification) -> tuple[ContainerPort, ...]:
     """
     if not specification.expose and not specification.public_ports:
         return specification.ports
-    public = _parse_ports(specification.public_ports)
     if not specification.containers:
-        declared = dict.fromkeys((*_parse_ports(specification.expose), *public))
+        declared = _parse_ports((*specification.expose, *specification.public_ports))
         return tuple(
             ContainerPort(SINGLE_CONTAINER_NAME, number, "udp" if protocol == "udp" else "tcp")
             for number, protocol in declared
         )
     main = find_main_port(specification)
+    public = _list_named_ports(specification.ports, specification.public_ports)
     return tuple(
-        replace(port, protocol="tcp")
-        if port.protocol == "http"
-        and port != main
-        and any(matches_port(port, *public_port) for public_port in public)
-        else port
+        replace(port, protocol="tcp") if port.protocol == "http" and port != main and port in public else port
         for port in specification.ports
     )
 
 
 def list_public_ports(specification: Specification) -> list[ContainerPort]:
     """Return those of `list_extra_ports` that the service's owner has opened to anonymous clients."""
-    public = _parse_ports(specification.public_ports)
-    return [
-        port
-        for port in list_extra_ports(specification)
-        if port.protocol != "http" and any(matches_port(port, *public_port) for public_port in public)
-    ]
+    ports = list_extra_ports(specification)
+    public = _list_named_ports(ports, specification.public_ports)
+    return [port for port in ports if port.protocol != "http" and port in public]
+
+
+def keep_opened_ports(restored: SpecificationT, current: Specification) -> SpecificationT:
+    """Return an earlier version with the ports opened that are open in `current`, as far as it has them."""
+    opened = replace(restored, expose=current.expose, public_ports=current.public_ports)
+    return replace(
+        restored,
+        expose=tuple(text for text in current.expose if not _find_fault(opened, text)),
+        public_ports=tuple(text for text in current.public_ports if not _find_fault(opened, text)),
+    )
+
+
+def make_ports_private(specification: SpecificationT) -> SpecificationT:
+    """Return `specification` with its public ports open only to the audience."""
+    expose = tuple(dict.fromkeys((*specification.expose, *specification.public_ports)))
+    return replace(specification, expose=expose, public_ports=())
 
 
 def check_ports(specification: Specification) -> None:
@@ -113,9 +136,9 @@ def _find_fault(specification: Specification, text: str) -> tuple[str, str] | No
         return f"A program runs without root, so it cannot listen on port {text}.", hint
     if not specification.containers:
         return None
-    if not any(matches_port(declared, *port) for declared in specification.ports):
+    if find_named_port(specification.ports, *port) is None:
         return f"The Compose file has no port {text}.", "Add it under `ports`."
-    is_public = any(matches_port(declared, *port) for declared in list_public_ports(specification))
+    is_public = find_named_port(list_extra_ports(specification), *port) in list_public_ports(specification)
     if text in specification.public_ports and not is_public:
         return f"Port {text} receives the app's HTTP requests.", "Publish it with --public and --domain."
     return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -21,7 +22,8 @@ from colla.gateway.interface import (
 )
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.service import AllowedNodes, ContainerPort, ContainerSpec, Service, SignedSpecification
-from colla.node.ingress.service_access import _select_port, build_identity_headers
+from colla.node.ingress import service_access
+from colla.node.ingress.service_access import NodeTunnels, _select_port, build_identity_headers
 
 ROLES = {b"anna": Role.MEMBER, b"ben": Role.MEMBER, b"ada": Role.ADMINISTRATOR, b"gil": Role.GUEST}
 """Each member owns one node, whose ID equals the member's."""
@@ -47,9 +49,7 @@ def service(name: str, owner: bytes, **more: Any) -> Service:
     return Service(name.encode(), signed, True, 1)
 
 
-def identity_headers(
-    peer: bytes, asks: CallerClaim, port: int | None = None, delegates: tuple[bytes, ...] = (), **shop: Any
-) -> list[str]:
+def make_core(delegates: tuple[bytes, ...] = (), **shop: Any) -> Any:
     services = {
         b"shop": replace(service("shop", b"anna", **shop), delegates=delegates),
         b"front": service("front", b"anna", uses=("shop",)),
@@ -58,7 +58,7 @@ def identity_headers(
         b"till": service("till", b"ben", uses=("shop",)),
         b"gift": replace(service("gift", b"ben", uses=("shop",)), adopted_by=b"anna"),
     }
-    core: Any = SimpleNamespace(
+    return SimpleNamespace(
         catalog=SimpleNamespace(service=services.get, by_name=lambda name: services.get(name.encode())),
         identity=SimpleNamespace(node=b"anna"),
         membership=SimpleNamespace(
@@ -71,8 +71,12 @@ def identity_headers(
         member_name=bytes.decode,
         display_name=lambda service: service.name,
     )
+
+
+def identity_headers(peer: bytes, asks: CallerClaim, port: int | None = None, **shop: Any) -> list[str]:
+    core = make_core(**shop)
     header = TunnelHeader(b"shop", b"r", asks, port)
-    selected = _select_port(services[b"shop"], header)
+    selected = _select_port(core.catalog.service(b"shop"), header)
     return build_identity_headers(core, peer, header, selected).split("\r\nX-Colla-")[2:]
 
 
@@ -189,3 +193,42 @@ def test_a_main_port_on_loopback_is_closed_until_the_owner_names_an_audience(por
     pod = POD | {"ports": POD["ports"][1:2], "raw_tcp": True}
     assert list_admitted(port=port, **pod) == "anna"
     assert list_admitted(port=port, audience=("members",), **pod) == "anna ben ada"
+
+
+def test_a_transfer_does_not_bring_a_calling_service_back_into_the_audience() -> None:
+    """Ben has given his service, with his program in it, to Anna, which needs no consent."""
+    gift = ServiceCaller(b"gift")
+    used_by = (b"gift".hex(),)
+    assert list_admitted(gift, used_by=used_by, audience=("mine",)) == ""
+    assert list_admitted(gift, used_by=used_by, audience=(BEN,)) == "anna ben"
+    assert list_admitted(gift, used_by=used_by) == "anna ben ada"
+
+
+@pytest.mark.parametrize(("setting", "admitted"), [("expose", "anna ben ada"), ("public_ports", EVERYONE)])
+def test_opening_a_port_opens_no_other_with_the_same_number(setting: str, admitted: str) -> None:
+    ports = (
+        ContainerPort("web", 80),
+        ContainerPort("console", 2222, "tcp", 2200, loopback=True),
+        ContainerPort("git", 22, "tcp", 2222),
+        ContainerPort("db", 5432, "tcp", 15432, loopback=True),
+        ContainerPort("reports", 5432, "tcp", 25432),
+    )
+    pod = POD | {"ports": ports, setting: ("2222", "5432")}
+    assert [list_admitted(port=port, **pod) for port in (1, 2, 3, 4)] == ["anna", admitted, "anna", admitted]
+
+
+async def test_a_refused_service_caller_gets_no_connection_to_the_program(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Any node can claim to call for a service. It would receive whatever the program sends first."""
+    monkeypatch.setattr(service_access, "connect_replica", connect := AsyncMock())
+    core = make_core()
+    volumes = Mock(gate_closed_reason=Mock(return_value=""))
+    tunnels = NodeTunnels(lambda: core, Mock(), Mock(), volumes, str, AsyncMock())
+    stream = await tunnels._accept_tunnel(b"gil", TunnelHeader(b"shop", b"r", ServiceCaller(b"made up")))
+    connect.assert_not_awaited()
+    await stream.write(b"POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: 9000000\r\n\r\n")
+    response = await stream.read(4096)
+    assert response.startswith(b"HTTP/1.1 403") and b"`uses`" in response
+    assert await stream.read(4096) == b""
+    await stream.abort()

@@ -13,6 +13,7 @@ from colla.node.ingress import service_access
 
 async def test_service_call_waits_for_output_gate_to_open(monkeypatch):
     monkeypatch.setattr(service_access, "connect_replica", connect := AsyncMock())
+    monkeypatch.setattr(service_access, "build_identity_headers", Mock(return_value=""))
     core = Mock()
     volumes = Mock(gate_closed_reason=Mock(side_effect=["an election is in progress", ""]))
     core.catalog.service.return_value = Service(b"s", Specification("notes", "process"), True, 1)

@@ -64,6 +64,7 @@ from colla.core.services.requests import (
     SetActive,
     SetAllowedNodes,
     SetAudience,
+    SetDelegates,
     SetJob,
     SetPreferredNode,
     SetReplicas,
@@ -930,6 +931,10 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             )
         case SetAudience(service=service):
             text = f"{who} changed who may use {_service_name(context, service)}"
+            return GroupEvent("updated", text, service, member=me)
+        case SetDelegates(service=service, delegates=delegates):
+            names = ", ".join(_member_name(context, delegate) for delegate in delegates) or "nobody"
+            text = f"{who} set the delegates of {_service_name(context, service)} to {names}"
             return GroupEvent("updated", text, service, member=me)
         case SubmitDeployment(service=service):
             return GroupEvent("updated", f"a deploy key updated {_service_name(context, service)}", service)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from colla.core.contract.roles import Permission
 from colla.core.contract.views import MembershipView
 from colla.model.ids import MemberId, NodeId
-from colla.model.service import ALL_MEMBERS, ContainerPort, Service
+from colla.model.service import ALL_MEMBERS, MINE, NAMED_MAX, ContainerPort, Service
 from colla.model.service_ports import is_for_audience
 
 
@@ -22,6 +22,23 @@ def is_in_audience(membership: MembershipView, service: Service, member: MemberI
     if member == service.owner or member.hex() in audience:
         return True
     return info.has_permission(Permission.OFFER) and (ALL_MEMBERS in audience or member in service.delegates)
+
+
+def intersect_audiences(
+    membership: MembershipView, first: tuple[str, ...], second: tuple[str, ...]
+) -> tuple[str, ...]:
+    """Return the audience of those whom both audiences admit. It is `first` if that admits nobody else."""
+    full_members = [info.id.hex() for info in membership.members() if info.has_permission(Permission.OFFER)]
+
+    def admits(audience: tuple[str, ...], entry: str) -> bool:
+        has_all = not audience or ALL_MEMBERS in audience
+        return entry in (MINE, *audience) or (has_all and entry in (ALL_MEMBERS, *full_members))
+
+    if all(admits(second, entry) for entry in first or (ALL_MEMBERS,)):
+        return first
+    entries = dict.fromkeys((*(first or (ALL_MEMBERS,)), *second))
+    common = sorted(entry for entry in entries if admits(first, entry) and admits(second, entry))
+    return tuple(entry for entry in common if entry != MINE)[:NAMED_MAX] or (MINE,)
 
 
 def may_use(

@@ -13,6 +13,9 @@ import msgspec
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.roles import Permission
 from colla.core.contract.views import MembershipView
+from colla.core.records.topic import undominated
+from colla.core.services.audience import intersect_audiences
+from colla.core.services.authority import authorized_records
 from colla.core.services.catalog import (
     ServiceCatalog,
     has_same_program,
@@ -486,6 +489,37 @@ class CatalogEditor:
             refuse_guests(self._membership, member)
         body = DelegatesBody(tuple(sorted(set(delegates))))
         return [(RecordKey(KIND_DELEGATES, service), encode_body(body))]
+
+    def keep_audience(self, service: ServiceId, delegates: Sequence[MemberId]) -> RecordItems:
+        """Return the record that keeps a change of the delegates to `delegates` from widening the audience.
+
+        A former delegate's records stop counting, which brings back an earlier specification.
+        """
+        entry = self.catalog.entry(service)
+        writer = self._membership.author_of(entry.record)
+        removed = [member for member in entry.service.delegates if member not in delegates]
+        if writer is None or writer.member not in removed or writer.member == entry.service.owner:
+            return []
+        replace = msgspec.structs.replace
+        stored = entry.records.authorized(KIND_SPEC)
+        undone = [record for member in removed for record in entry.records.written_by(member, stored)]
+        staying = authorized_records(self._membership, stored, entry.service.owner)
+        remaining = undominated([record for record in stored if record in staying or record not in undone])
+        if not remaining:
+            return []
+        body = decode_spec(remaining[0].body)
+        earlier = body.specification.audience
+        audience = intersect_audiences(self._membership, earlier, entry.service.specification.audience)
+        if audience == earlier:
+            return []
+        body = replace(
+            body,
+            claimed=body.claimed or remaining[0].stamp,
+            specification=replace(body.specification, audience=audience),
+            origins=replace(body.origins, flags=tuple(sorted({*body.origins.flags, AUDIENCE}))),
+            deployment=None,
+        )
+        return [(RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def remove(self, service: ServiceId, author: MemberId) -> RecordItems:
         """Return the records that permanently remove the service and its secrets.

@@ -190,7 +190,9 @@ class ReleasePhaseCoordinator:
         attempt = min(phase.attempt + (request.state == "pending"), COUNT_MAX)
         # A user cancels on any node, and the output is still on the one that ran the command.
         node = phase.node if request.state == "failed" and phase.node else context.me
-        reason = request.reason[:REASON_CHARS_MAX]
+        reason = self._secrets.mask_values(service.id, service.specification, request.reason)[
+            :REASON_CHARS_MAX
+        ]
         body = ReleaseReportBody(phase.id, request.state, attempt, node, reason, failure=request.failure)
         items = [(RecordKey(KIND_RELEASE, service.id), encode_body(body))]
         self._writes.submit_for_request(request_id, TOPIC_CATALOG, items, int, now)

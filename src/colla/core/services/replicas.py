@@ -957,7 +957,7 @@ class ReplicaLifecycle:
         local = self.table.by_id(replica)
         if local is not None and not local.is_stopping:
             local.stage = ReplicaStage.UNHEALTHY
-            local.detail = why
+            local.detail = self._secrets.mask_values(local.service, local.specification, why)
             self._mark_changed(local.service)
             self._fill_slots(now)
 
@@ -982,6 +982,8 @@ class ReplicaLifecycle:
         if local.stage is ReplicaStage.LEAVING:
             self._remove(local, now)
             return
+        # The reason quotes the program's output, and every member and guest can read it.
+        why = self._secrets.mask_values(local.service, local.specification, why)
         self._notify("replica_exited", f"a replica exited: {why}", local)
         self._fail(local, why, now, is_crash=is_crash, code=code)
 

@@ -266,7 +266,8 @@ class ServiceRequests:
         items = list(self._items(request, now))
         known = self._catalog.service(request.service)
         bodies = [decode_spec(body) for key, body in items if key.kind == KIND_SPEC]
-        if known and bodies and not isinstance(request, SetAudience):  # A failed release keeps the audience.
+        # A failed release keeps the audience.
+        if known and bodies and not isinstance(request, SetAudience | SetDelegates):
             self._refuse_during_release(known, bodies[0])
         self._write(request_id, request.service, items, now)
 
@@ -336,7 +337,8 @@ class ServiceRequests:
             case TransferService(owner=owner):
                 return self._editor.transfer(service, owner, me)
             case SetDelegates(delegates=delegates):
-                return self._editor.delegate(service, delegates, me)
+                items = self._editor.delegate(service, delegates, me)
+                return self._editor.keep_audience(service, delegates) + items
             case SetAllowedNodes(runs_on=runs_on):
                 return self._editor.set_allowed_nodes(service, runs_on, me)
             case SetPreferredNode(node=preferred):

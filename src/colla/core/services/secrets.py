@@ -104,6 +104,9 @@ class LocalSecrets(Protocol):
     def reveal_variables(self, service: ServiceId, specification: SignedSpecification) -> SignedSpecification:
         """Return a version of the service with the values of those variables that this node can decrypt."""
 
+    def mask_values(self, service: ServiceId, specification: SignedSpecification, text: str) -> str:
+        """Return a text that quotes a version's output, with `***` for its variables and secrets."""
+
     def expire_keys(self, running: Sequence[ServiceId], now: Instant) -> None:
         """Delete the decryption keys of secrets that other nodes sent, once they are no longer needed.
 
@@ -161,6 +164,11 @@ class SecretKeyring:
         if not specification.encrypted_variables:
             return specification
         return encrypted_variables.reveal_variables(specification, self._read_values(service, specification))
+
+    def mask_values(self, service: ServiceId, specification: SignedSpecification, text: str) -> str:
+        revealed = self.reveal_variables(service, specification)
+        secrets = [value.text for _, value in self.decrypt_all(service)]
+        return encrypted_variables.mask_values(text, revealed, secrets)
 
     def require_variables(
         self, service: ServiceId, specification: SignedSpecification

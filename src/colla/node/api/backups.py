@@ -31,6 +31,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.service import ALL_MEMBERS, MINE, AllowedNodes, SecretText, Service, SignedSpecification
+from colla.model.service_ports import make_ports_private
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import MEMBER_PREFIX
 from colla.node.api.deploy_settings import NODE_PREFIX
@@ -289,7 +290,15 @@ def adapt_specification(
             hint = f"Your own nodes may run it. Allow others with `colla service runs-on {name} MEMBER`."
             warnings.append(warn_about_service(name, "allowed_nodes_changed", text, hint=hint))
     known = {ALL_MEMBERS, MINE, *(member.id.hex() for member in core.membership.members())}
-    if not known.issuperset(specification.audience):
+    original = next((found for found in core.catalog.services() if found.id.hex() == manifest.service), None)
+    is_own = original is not None and original.owner == core.context.require_member()
+    if original and is_own and original.specification.audience != manifest.specification.audience:
+        # The earlier audience may include someone whom the owner has excluded, and the current one a thief.
+        specification = replace(specification, audience=(MINE,))
+        text = "The audience of the original has changed since then, so only you may use this copy."
+        hint = f"Let others in with `colla service set {name} --audience MEMBER`."
+        warnings.append(warn_about_service(name, "audience_changed", text, hint=hint))
+    elif not known.issuperset(specification.audience):
         # An empty audience would admit all members.
         audience = tuple(entry for entry in specification.audience if entry in known) or (MINE,)
         specification = replace(specification, audience=audience)
@@ -302,9 +311,10 @@ def adapt_specification(
         )
         text = "Not all services in its `used_by` are in this group. Deploy it again to name them."
         warnings.append(warn_about_service(name, "used_by_changed", text))
-    if manifest.service in services and (specification.public or specification.domains or specification.uses):
+    is_public = specification.public or specification.public_ports or specification.domains
+    if original and (is_public or specification.uses):
         # As with a clone, a copy must not resend old mail or take the original's domain.
-        specification = replace(specification, public=False, domains=(), uses=())
+        specification = replace(make_ports_private(specification), public=False, domains=(), uses=())
         text = "The original still exists, so this copy is private and has no outbound access."
         warnings.append(warn_about_service(name, "copy_is_private", text))
     if (volume := specification.volume) and volume.consistency_source == "default":

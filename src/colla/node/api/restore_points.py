@@ -28,6 +28,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import MemberId, NodeId, ServiceId, check_name
 from colla.model.service import Service
+from colla.model.service_ports import keep_opened_ports
 from colla.model.service_settings import ServiceSettings
 from colla.node.api.backups import adapt_specification, create_restored_service
 from colla.node.api.objects import parse_absolute_path
@@ -172,7 +173,7 @@ async def _restore_in_place(
         raise CollaError(error.code, error.message, hint) from None
     changed = [secret.name for secret in definition.secrets if secret not in service.secrets]
     current = call.core.keyring.reveal_variables(service.id, service.specification)
-    specification = with_program(current, definition.specification)
+    specification = keep_opened_ports(with_program(current, definition.specification), current)
     if specification != current:
         # The program goes first, because the current one may be what has destroyed the data.
         settings = replace(ServiceSettings.from_service(service), specification=specification)

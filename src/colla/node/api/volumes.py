@@ -51,6 +51,7 @@ from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
 from colla.model.secret_encryption import decrypt_value, unwrap_content_key
 from colla.model.service import SecretText, Service, VolumeSpec
+from colla.model.service_ports import keep_opened_ports, make_ports_private
 from colla.model.service_settings import ServiceSettings
 from colla.model.text import ELSEWHERE
 from colla.model.volume import (
@@ -666,8 +667,8 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
     before = core.catalog.previous_specification(service.id)
     volume = _require_volume(service)
     if found.snapshot and before and found.snapshot.metadata.version <= before.version:
-        specification = with_program(specification, before)
-    specification = core.keyring.require_variables(service.id, specification)
+        specification = keep_opened_ports(with_program(specification, before), specification)
+    specification = make_ports_private(core.keyring.require_variables(service.id, specification))
     clone_volume = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
     # Isolate the clone. Otherwise it could resend old mail or write to the services that the original uses.
     specification = replace(

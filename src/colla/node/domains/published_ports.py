@@ -24,7 +24,7 @@ from colla.model.domains import GroupDomain, PublicPort
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.service import ContainerPort, Service
-from colla.model.service_ports import UNPRIVILEGED_PORT_MIN, list_public_ports, matches_port
+from colla.model.service_ports import UNPRIVILEGED_PORT_MIN, find_named_port, list_public_ports
 from colla.node.domains.public_ports import HIGH_PORTS
 from colla.node.links.addresses import is_public_ip
 from colla.node.links.port_mapping import PortMapper, default_routes
@@ -45,9 +45,8 @@ def find_target(service: Service | None, port: PublicPort) -> ContainerPort | No
     if service is None:
         raise CollaError("not_public", "Its service no longer exists.")
     specification = service.specification
-    for candidate in list_public_ports(specification):
-        if matches_port(candidate, port.target, port.protocol):
-            return candidate
+    if target := find_named_port(list_public_ports(specification), port.target, port.protocol):
+        return target
     if (port.target, port.protocol) == (0, "tcp") and specification.raw_tcp and specification.public:
         return None
     wanted = f"{port.target or 'PORT'}{'/udp' if port.protocol == 'udp' else ''}"

@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import SystemRandom
-from typing import assert_never
+from typing import NoReturn, assert_never
 from urllib.parse import quote
 
 import msgspec
@@ -52,6 +52,7 @@ from colla.gateway.lan import LanGateway
 from colla.gateway.listener import ListenerConfig, PublicTraffic
 from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.gateway.local_auth import find_listener_uid
+from colla.gateway.local_responder import LocalResponder
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.gateway.request_counts import RequestCounter
 from colla.gateway.server import Gateway
@@ -70,7 +71,7 @@ from colla.model.contribution import AgentKind, Contribution, check_trusted_prox
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.processes import get_main_worker
-from colla.model.service import ContainerPort, Service
+from colla.model.service import ALL_MEMBERS, ContainerPort, Service
 from colla.model.service_ports import find_main_port, is_for_audience, list_extra_ports, list_public_ports
 from colla.node.ingress.lan_gateway import LanGatewayManager
 from colla.node.ingress.own_url import check_own_host, list_own_hosts, list_own_ports
@@ -349,6 +350,9 @@ class NodeTunnels:
             raise TunnelError("no_such_replica")
         port = _select_port(service, header)
         raw = service.specification.raw_tcp if port is None else port.protocol != "http"
+        connect = functools.partial(self._connect, header, port)
+        if not raw:
+            connect = functools.partial(self._connect_through_proxy, peer, header, port)
         try:
             level = authorize_tunnel(self._core(), peer, header, port)
         except RequestRejectedError as refusal:
@@ -356,10 +360,9 @@ class NodeTunnels:
             # the reason in the response to its first request.
             if raw or not isinstance(header.caller, ServiceCaller):
                 raise TunnelError("refused", str(refusal)) from None
-            level = AccessLevel.REFUSED
-        connect = functools.partial(self._connect, header, port)
-        if not raw:
-            connect = functools.partial(self._connect_through_proxy, peer, header, port)
+            return await self._pool.open(
+                peer, header, functools.partial(_open_refusal, refusal), serving=True
+            )
         tunnel = await self._pool.open(peer, header, connect, serving=True)
         check = functools.partial(self._check_access, peer, header, port)
         self._pool.supervise(tunnel, (peer, header, port), level, check)
@@ -447,6 +450,15 @@ class NodeTunnels:
             await _connect_port(self._endpoint_of, header, port),
             wait,
         )
+
+
+async def _open_refusal(refusal: RequestRejectedError) -> ByteStream:
+    """Return a stream that answers its first request with `refusal`, and is connected to no replica."""
+
+    def refuse(request: object) -> NoReturn:
+        raise refusal
+
+    return IdentityProxyStream(LocalResponder(refuse), refuse)
 
 
 def wrap_in_output_gate(
@@ -610,6 +622,11 @@ def _require_calling_service(
             f"{target.name} does not allow access from {caller.name}. Its owner can allow it in colla.toml: "
             f'used_by = ["{name}"]'
         )
+    if _has_excluded_creator(core, caller, target):
+        raise _refuse(
+            f"{caller.name} was created by {core.member_name(caller.specification.owner)}, who is not in the "
+            f"audience of {target.name}. Add that member, or deploy {caller.name} as a new service."
+        )
     is_named = not target.specification.runs_on.allows_any and target.allows_node(peer, member)
     if not (peer == core.identity.node or is_named or is_in_audience(core.membership, target, member)):
         raise _refuse(
@@ -617,6 +634,19 @@ def _require_calling_service(
             f"{target.name}. Its owner can restrict it with `colla service runs-on {caller.name} mine`."
         )
     return caller
+
+
+def _has_excluded_creator(core: Core, caller: Service, target: Service) -> bool:
+    """Return whether `caller` comes from a member whom the owner of `target` has left out of its audience.
+
+    That member can transfer it to someone in the audience, who need not consent, with their program in it.
+    """
+    creator = caller.specification.owner
+    audience = target.specification.audience
+    if not audience or ALL_MEMBERS in audience or creator in (caller.owner, target.specification.owner):
+        return False
+    is_member = core.membership.member(creator) is not None
+    return is_member and not is_in_audience(core.membership, target, creator)
 
 
 def _refuse(reason: str) -> RequestRejectedError:

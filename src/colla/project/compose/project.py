@@ -52,7 +52,7 @@ from colla.model.service import (
     check_request_timeout,
     secret_placeholder,
 )
-from colla.model.service_ports import is_for_audience
+from colla.model.service_ports import is_for_audience, list_extra_ports
 from colla.model.service_settings import ENV_PREFIX
 from colla.project import engine
 from colla.project.compose.bind_directories import has_entries
@@ -619,7 +619,7 @@ class _ProjectReader:
         for at, port in enumerate(specification.ports):
             place = f"{port.container}:{port.number}" if port.number else port.container
             asked = f"{port.published or port.number}{'/udp' if port.protocol == 'udp' else ''}"
-            is_open = is_for_audience(specification, port)
+            is_open = is_for_audience(specification, list_extra_ports(specification)[at])
             limit = "" if is_open else f", only by you and delegates unless you pass `--expose {asked}`"
             if not at and not is_open:
                 text = (

@@ -1,0 +1,47 @@
+"""A service that is restored beside its original admits nobody whom the owner has since excluded."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+from msgspec.structs import replace
+
+from colla.model.service import ContainerPort, ContainerSpec, Service, SettingOrigins, SignedSpecification
+from colla.model.service_ports import keep_opened_ports
+from colla.node.api.backups import adapt_specification
+from colla.node.backups.backup_tree import BackupManifest
+
+SAVED = SignedSpecification("diary", "process", owner=b"anna", version=1, object=b"", object_bytes=0)
+
+
+def restore(saved: SignedSpecification, **current: Any) -> tuple[SignedSpecification, list[str]]:
+    original = Service(b"id", replace(saved, **current), True, 1)
+    call = Mock()
+    call.core.catalog.services.return_value = [original]
+    call.core.catalog.service = {original.id: original}.get
+    call.core.membership.members.return_value = []
+    call.core.context.require_member.return_value = b"anna"
+    manifest = BackupManifest(original.id.hex(), saved, SettingOrigins(), {}, ())
+    specification, findings = adapt_specification(call, manifest, "copy", 0)
+    return specification, [finding.code for finding in findings]
+
+
+def test_a_copy_does_not_get_an_audience_that_the_owner_has_since_changed() -> None:
+    copy, codes = restore(SAVED, audience=("mine",))
+    assert (copy.audience, codes) == (("mine",), ["audience_changed"])
+    assert restore(SAVED) == (replace(SAVED, name="copy"), [])
+    assert restore(SAVED, audience=("mine",), owner=b"thief")[0].audience == ()
+
+
+def test_a_private_copy_has_no_public_port() -> None:
+    copy, codes = restore(replace(SAVED, public_ports=("2222",)))
+    assert (copy.public_ports, copy.expose, codes) == ((), ("2222",), ["copy_is_private"])
+
+
+def test_an_earlier_version_gets_the_opened_ports_of_the_current_one() -> None:
+    ports = (ContainerPort("app", 80), ContainerPort("app", 22, "tcp"), ContainerPort("app", 5432, "tcp"))
+    pod = replace(SAVED, environment="container", containers=(ContainerSpec("app"),), ports=ports)
+    earlier = replace(pod, public_ports=("5432",))
+    restored = keep_opened_ports(earlier, replace(SAVED, expose=("22", "6379")))
+    assert (restored.expose, restored.public_ports) == (("22",), ())
