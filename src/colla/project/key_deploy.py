@@ -37,7 +37,7 @@ from colla.model.ids import digest
 from colla.model.keys import SecretKey
 from colla.model.manifest import BuiltObject, ChunkData, is_excluded
 from colla.model.node_platform import IMAGE_ARCHITECTURES, NodePlatform
-from colla.model.service import ContainerSpec, SettingOrigins, SignedSpecification, Specification
+from colla.model.service import ALL_MEMBERS, ContainerSpec, SettingOrigins, SignedSpecification, Specification
 from colla.model.service_settings import FILES, format_setting
 from colla.project.compose import find_compose
 from colla.project.compose.context import ComposeInputs
@@ -342,3 +342,10 @@ def _warn_about_ignored_settings(plan: DeployPlan, service: _FixedService) -> It
         if path not in skipped and not path.startswith(CHOSEN_BY_NODE)
     ]:
         yield f"A deploy key cannot change these settings, so they keep their values: {', '.join(ignored)}."
+    # The stored audience has IDs and the project has names, so only this difference can be seen.
+    is_open = ALL_MEMBERS in (service.specification.audience or (ALL_MEMBERS,))
+    if is_open and wanted.audience and ALL_MEMBERS not in wanted.audience:
+        yield (
+            "A deploy key cannot change the audience, so all members may still use the service. Run `colla "
+            f"service set {wanted.name} --audience MEMBER` on the owner's node."
+        )

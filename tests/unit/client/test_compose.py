@@ -346,6 +346,15 @@ def test_mounted_directory_keeps_empty_directories_and_reports_omissions(read: R
     assert (tmp_path / "out" / programs(project)[0].mounts[0].source / "cache").is_dir()
 
 
+def test_a_mounted_project_directory_does_not_upload_the_compose_files(read: Read, tmp_path: Path) -> None:
+    """Guests can read the uploaded files, and would find the variables there."""
+    service = "services: {db: {image: db, environment: {PASSWORD: hunter2}}}"
+    text = one_service("volumes: ['.:/app:ro'], environment: {TOKEN: hunter2}") + "\ninclude: [more/db.yaml]"
+    project = read(text, {"more/db.yaml": service, "app.py": "print()"})
+    assert write_content(project, tmp_path / "out") == []
+    assert [path.name for path in (tmp_path / "out").rglob("*") if path.is_file()] == ["app.py"]
+
+
 def test_volume_option_must_match_a_mount(read: Read) -> None:
     text = one_service("volumes: ['./state/a:/a', 'db:/var/db']")
     for directory in ("state/a", "./state", ".", "state/a/b", "db", "/var/db/", "/a/b"):

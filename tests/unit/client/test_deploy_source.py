@@ -349,6 +349,16 @@ async def test_deploy_key_refuses_a_pod_that_has_moved_its_port(tmp_path: Path, 
         await deploy_with_key(tmp_path, state)
 
 
+@pytest.mark.usefixtures("contexts")
+async def test_deploy_key_says_that_it_cannot_restrict_the_audience(tmp_path: Path) -> None:
+    state = build_state("container", containers=(ContainerSpec("web"),), ports=(ContainerPort("web", 8080),))
+    text = "services: {web: {image: a, expose: [8080]}}\nx-colla: {audience: [mine]}"
+    (tmp_path / "compose.yaml").write_text(text)
+    destination = KeyDestination(AsyncMock(), state)
+    await deploy_project(destination.plan_project(tmp_path, DeployOptions()), destination)
+    assert any("all members may still use" in warning for warning in destination.warnings)
+
+
 async def test_deploy_key_encrypts_its_variables_and_notices_an_unchanged_deploy(tmp_path: Path) -> None:
     reader = SecretKey(b"r" * 32)
     state = replace(build_state("process", ("env.KEPT",), env={"KEPT": "flag"}), readers=(reader.public,))

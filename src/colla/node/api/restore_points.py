@@ -171,6 +171,7 @@ async def _restore_in_place(
     except CollaError as error:
         hint = f"To run that state as a second service, run `colla restore {name}@{request.id} --clone`."
         raise CollaError(error.code, error.message, hint) from None
+    service = call.core.catalog.service(service.id) or service  # It may have been restricted meanwhile.
     changed = [secret.name for secret in definition.secrets if secret not in service.secrets]
     current = call.core.keyring.reveal_variables(service.id, service.specification)
     specification = keep_opened_ports(with_program(current, definition.specification), current)

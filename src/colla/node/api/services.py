@@ -638,6 +638,15 @@ async def _add_single_sign_on_secrets(
     return values
 
 
+def _check_access_unchanged(call: ApiContext, existing: Service) -> None:
+    """Raise `CollaError` (`busy`) if a deploy that has read `existing` would undo a later restriction."""
+    before = existing.specification
+    latest = (call.core.catalog.service(existing.id) or existing).specification
+    if (latest.audience, latest.runs_on) != (before.audience, before.runs_on):
+        text = f"The audience or the allowed nodes of {existing.name} were changed during the deploy."
+        raise CollaError("busy", text, "Deploy again.")
+
+
 async def _update_service(
     call: ApiContext,
     body: DeployRequest,
@@ -672,6 +681,7 @@ async def _update_service(
         findings += (await snapshot_before_change(call, existing, "update"))[1]
     findings += await warn_about_allowed_nodes(call, existing, settings.specification.runs_on)
     if has_changes or values or removed or release != "keep":
+        _check_access_unchanged(call, existing)
         # The secrets are part of the same write, or the new version could start with the old ones and fail.
         texts = _to_secret_texts(values)
         written = await call.submit(

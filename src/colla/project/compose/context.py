@@ -91,6 +91,8 @@ class ComposeContext:
         """The paths outside the project that were not read, because the user has not granted them."""
         self.secret_files: set[Path] = set()
         """The files whose contents became secrets."""
+        self.compose_files: set[Path] = set()
+        """The Compose files that were read, with links resolved."""
         self._notes: dict[str, dict[str, None]] = {}
 
     @contextmanager

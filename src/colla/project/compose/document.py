@@ -276,6 +276,7 @@ class ComposeLoader:
                 "not_installed", "Compose files need PyYAML.", install_hint("container")
             ) from None
         if path not in self._parsed:
+            self._compose_context.compose_files.add(path.resolve())
             try:
                 # The C loader is avoided because deep nesting crashes the process there.
                 node = yaml.compose(self._compose_context.read_text(path), yaml.SafeLoader)

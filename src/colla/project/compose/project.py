@@ -134,6 +134,7 @@ class ComposeProject(msgspec.Struct, frozen=True):
             their path in the stored object.
         secret_files: The local files that become secrets, and are therefore excluded from the uploaded files
             and directories.
+        compose_files: The Compose files, which hold variables and so are left out of uploaded directories.
         secrets: The secrets to set with this deployment: those for which the group does not have this value
             yet.
         containers_by_rank: The names of the containers, starting with the ones that are most likely
@@ -148,6 +149,7 @@ class ComposeProject(msgspec.Struct, frozen=True):
     images: dict[str, ImageSource]
     files: dict[str, Path | bytes]
     secret_files: frozenset[Path]
+    compose_files: frozenset[Path]
     secrets: dict[str, str]
     generated: tuple[str, ...]
     variables: tuple[AppVariable, ...]
@@ -452,6 +454,7 @@ class _ProjectReader:
                 if value and self.inputs.stored_secrets.get(name) != value
             },
             secret_files=frozenset(compose_context.secret_files),
+            compose_files=frozenset(compose_context.compose_files),
             generated=tuple(self.variables.generated),
             variables=tuple(self.variables.prompts.values()),
             volumes=tuple(self.mounts.volumes.values()),
@@ -784,11 +787,14 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
     """
     left_out: list[Path] = []
     data = {data.path for data in project.plan.data if data.path and data.path.is_dir()}
+    compose_suffixes = {path.suffix for path in project.compose_files}  # Resolving every path is slow.
 
     def is_private(place: str, root: Path, relative: str) -> bool:
         path = root / relative
         if path in data:  # A mount of the whole project would otherwise upload its data directories.
             (directory / place / relative).mkdir()
+            return True
+        if path.suffix in compose_suffixes and path.resolve() in project.compose_files:
             return True
         is_secret = PRIVATE_FILE.fullmatch(path.name) or path in project.secret_files
         if (
