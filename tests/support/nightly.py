@@ -75,7 +75,11 @@ PARTS = {
     ),
     "sources": ("tests/cluster/test_deploy_sources.py", "tests/cluster/test_starter_apps.py"),
     "app-upgrades": ("tests/cluster/test_app_upgrade.py",),
-    "dashboard": ("tests/cluster/test_dashboard_actions.py", "tests/cluster/test_dashboard_one_node.py"),
+    "dashboard": (
+        "tests/cluster/test_dashboard_actions.py",
+        "tests/cluster/test_dashboard_one_node.py",
+        "tests/cluster/test_dashboard_restore_points.py",
+    ),
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
     "sites": ("tests/cluster/test_sites.py", "tests/scenarios/test_sites.py"),
     "kubernetes": ("tests/cluster/test_kubernetes.py",),

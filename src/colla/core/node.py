@@ -364,10 +364,10 @@ class Core:
         """Build the subsystems that send alerts, and return them in dispatch order."""
         self.subscriptions = SubscriptionRegistry(self.context, self.writes)
         self.problems = ProblemRegistry(self.context, self.writes)
-        ownership = OwnershipWatch(self.context, self.catalog)
-        conditions = ConditionEvaluator(self.context, self.user, self.problems, self.domains, ownership)
+        self.ownership = OwnershipWatch(self.context, self.catalog)
+        conditions = ConditionEvaluator(self.context, self.user, self.problems, self.domains, self.ownership)
         self.alerts = AlertNotifier(self.context, self.subscriptions, conditions, self.writes)
-        return ownership, self.subscriptions, self.problems, conditions, self.alerts
+        return self.ownership, self.subscriptions, self.problems, conditions, self.alerts
 
     def _build_service_subsystems(self, holdings: LocalObjects, shares: DiskShares) -> tuple[object, ...]:
         """Build the subsystems that manage services, and return them in dispatch order."""

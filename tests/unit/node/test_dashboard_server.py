@@ -39,6 +39,7 @@ READ_ROUTES = {
     "GET services/{name}/volume",
     "GET services/{name}/jobs",
 }
+LOCAL_ROUTES = {"DELETE local-restore-points/{id}"}
 WRITE_ROUTES = {
     # Services
     "GET stats",
@@ -99,6 +100,7 @@ WRITE_ROUTES = {
     "POST services/{name}/volume/failover",
     "DELETE services/{name}/snapshots/{id}",
     "GET restore-points",
+    "GET local-restore-points",
     "POST restore-points/{id}/restore",
     # Members, invites and access tokens
     "POST members/{name}/role",
@@ -220,13 +222,14 @@ async def test_api_accepts_only_same_origin_requests_to_allowed_routes(ask: Ask)
 
 def test_only_the_listed_routes_are_exposed() -> None:
     exposed = {f"{route.method} {route.path}": route.dashboard for route in ROUTES if route.dashboard}
-    assert exposed == dict.fromkeys(READ_ROUTES, "read") | dict.fromkeys(WRITE_ROUTES, "write")
+    listed = {"read": READ_ROUTES, "write": WRITE_ROUTES, "local": LOCAL_ROUTES}
+    assert exposed == {name: access for access, names in listed.items() for name in names}
 
 
 def test_exposed_routes_take_no_commands_or_paths() -> None:
     there = {f"{route.method} {route.path}": route for route in ROUTES}
     # The command of a job runs in the sandbox of its service.
-    for name in (READ_ROUTES | WRITE_ROUTES) - {"POST services/{name}/jobs/{job}"}:
+    for name in (READ_ROUTES | WRITE_ROUTES | LOCAL_ROUTES) - {"POST services/{name}/jobs/{job}"}:
         fields = getattr(there[name].request_type, "__struct_fields__", ())
         assert not {"command", "path", "target"}.intersection(fields), name
 
@@ -276,6 +279,29 @@ async def test_a_read_only_session_reaches_only_the_read_only_routes(tmp_path: P
     for route in ROUTES:
         if route.dashboard == "read":
             assert route.method == "GET" and not route.is_streaming
+
+
+@pytest.mark.parametrize("read_only", [True, False])
+async def test_no_remote_browser_frees_or_exports_a_restore_point(tmp_path: Path, read_only: bool) -> None:
+    calls = []
+
+    async def answer(call: ApiCall[Any]) -> EmptyResponse:
+        calls.append(call.path["id"])
+        return EmptyResponse()
+
+    node: Any = SimpleNamespace(directory=tmp_path)
+    server = DashboardServer([dataclasses.replace(route, handler=answer) for route in ROUTES], node)
+    deletion = "/api/local-restore-points/point-1"
+    for method, target in (
+        ("DELETE", deletion),
+        ("DELETE", "/api/local%2Drestore-points/point-1"),
+        ("GET", "/api/restore-point-archive?service_id=00&id=point-1"),
+    ):
+        request = make_mocked_request(method, target, DASHBOARD_HEADERS)
+        assert (await server.handle_remote_request(request, target, "anna", read_only)).status == 403, target
+    assert calls == []
+    await server.handle_request(make_mocked_request("DELETE", deletion, DASHBOARD_HEADERS), deletion)
+    assert calls == ["point-1"]
 
 
 async def test_a_read_only_rollback_preview_quotes_no_commands(tmp_path: Path) -> None:

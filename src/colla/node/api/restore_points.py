@@ -1,6 +1,6 @@
 """API routes for restore points: finding, restoring, exporting and deleting them (decision 0156).
 
-Invariant: the route that deletes a restore point acts only on this node, and the dashboard cannot call it.
+Invariant: the route that deletes a restore point acts only on this node, and no remote browser can call it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ from colla.api.volumes import (
     VolumeExportResponse,
     VolumeRestoreResponse,
 )
+from colla.core.contract.time import Instant
+from colla.core.node import Core
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.catalog import with_program
 from colla.core.services.requests import SetActive, UpdateService
 from colla.model.errors import CollaError
-from colla.model.findings import Finding, warn_about_service
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ServiceId, check_name
 from colla.model.service import Service
 from colla.model.service_ports import keep_opened_ports
@@ -121,12 +123,16 @@ def _resolve_point(
     me = call.core.identity.node
     # A node that was removed from the group is no longer among its nodes.
     node = me if call.body.node == call.core.node_name(me) else call.resolve_node(call.body.node)
+    return node, RestorePointRequest(parse_service_id(call.body.service_id), call.path["id"])
+
+
+def parse_service_id(text: str) -> ServiceId:
+    """Return the ID that `text` gives in hexadecimal, or raise `bad_request`."""
     try:
-        service = ServiceId(bytes.fromhex(call.body.service_id))
+        return ServiceId(bytes.fromhex(text))
     except ValueError:
         hint = "Run `colla snapshot ls --json` to see the IDs."
         raise CollaError("bad_request", "The ID of the service is not hexadecimal.", hint) from None
-    return node, RestorePointRequest(service, call.path["id"])
 
 
 @routes.post(
@@ -263,13 +269,13 @@ async def _measure_usage(call: ApiContext) -> list[RestorePointUsageInfo]:
     return found
 
 
-@routes.get("local-restore-points")
+@routes.get("local-restore-points", dashboard="write")
 async def _list_usage(call: ApiCall[None]) -> tuple[RestorePointUsageInfo, ...]:
     """List the space that the restore points of each volume take on this node."""
     return tuple(await _measure_usage(call))
 
 
-@routes.delete("local-restore-points/{id}", "not_found")
+@routes.delete("local-restore-points/{id}", "not_found", dashboard="local")
 async def _delete(call: ApiCall[None]) -> EmptyResponse:
     """Delete one of this node's restore points, even a protected one."""
     point_id = call.path["id"]
@@ -279,6 +285,24 @@ async def _delete(call: ApiCall[None]) -> EmptyResponse:
             return EmptyResponse()
     hint = "Only the owner of the node that has a restore point can delete it, at that computer."
     raise CollaError("not_found", f"This node has no restore point {point_id}.", hint)
+
+
+def list_purge_warnings(core: Core, now: Instant) -> list[Finding]:
+    """Return a warning for each service of this node's member that someone else has recently purged."""
+    member = core.membership.owner_of(core.identity.node)
+    # A restored service has a new ID, and its owner is its creator.
+    recreated = [service.name for service in core.catalog.services() if service.specification.owner == member]
+    return [
+        warn_about_service(
+            loss.name,
+            "service_purged",
+            f"{loss.purged_by} purged your service {loss.name}.",
+            Fix("show_restore_points"),
+            hint="If it had a volume, the nodes that stored it keep its restore points for seven days.",
+        )
+        for _, loss in core.ownership.list_purges(now)
+        if member in loss.owners and loss.name not in recreated
+    ]
 
 
 async def list_restore_point_warnings(call: ApiContext) -> list[Finding]:
@@ -297,4 +321,6 @@ async def list_restore_point_warnings(call: ApiContext) -> list[Finding]:
         "Run `colla node contribute --disk +SIZE`. If the owner confirms that nothing needs to be undone, "
         f"you can instead run `colla snapshot rm {largest.service} --restore-points`."
     )
-    return [Finding("warning", "restore_points_full", text, hint)]
+    return [
+        Finding("warning", "restore_points_full", text, hint, (Fix("show_restore_points", largest.service),))
+    ]

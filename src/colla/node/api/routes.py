@@ -86,15 +86,16 @@ B = TypeVar("B")
 A = TypeVar("A")
 H = TypeVar("H", bound=Callable[..., Any])
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-DashboardAccess = Literal["read", "write"] | None
+DashboardAccess = Literal["read", "write", "local"] | None
 """The permission that a dashboard session needs to call a route. With None, no session may call it.
 
 - `read` admits every session, including a read-only one. Such a route changes nothing and does not stream.
   The node that answers may belong to another member than the viewer, so the route returns only what every
   member may know: no secret, log line, message or file. `dashboard/read_only.py` removes the rest.
 - `write` admits only a session that may make changes. It is also for GET routes that return private data.
+- `local` admits only a browser on the node's own computer, and so no phone, even with an operator token.
 
-No route of either kind accepts a command that runs outside a service's sandbox, or changes the upgrade
+No route of any kind accepts a command that runs outside a service's sandbox, or changes the upgrade
 policy. The only path on this computer that one accepts is that of a backup repository.
 """
 

@@ -1,4 +1,4 @@
-"""Downloads of the group's files through the dashboard. A directory is sent as a tar archive.
+"""Downloads of the group's files and of restore points through the dashboard. A directory is a tar archive.
 
 Invariants: a download is never shown as a page of the dashboard's origin. A symbolic link in a directory is
 archived as a link, and is never followed.
@@ -11,7 +11,8 @@ import contextlib
 import shutil
 import tarfile
 import tempfile
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,10 +20,13 @@ from aiohttp import web
 
 from colla.core.objects.names import NO_OBJECT
 from colla.model.errors import CollaError
+from colla.node.api.restore_points import parse_service_id
 from colla.node.api.routes import NodeComponents
 from colla.node.dashboard.uploads import UPLOADS_DIRECTORY
 from colla.node.objects.service import GetOptions
 from colla.node.storage.durable_files import translate_disk_errors
+from colla.node.volumes.restore_points.service import RestorePointRequest
+from colla.node.volumes.snapshots.tar import write_archive
 
 PIECE_BYTES: Final = 1 << 20
 DOWNLOAD_HEADERS: Final = {
@@ -42,8 +46,24 @@ async def send_file(node: NodeComponents, request: web.BaseRequest) -> web.Strea
     """
     name = request.query.get("name", "")
     binding = node.files.get_version(name, NO_OBJECT).binding
+    if binding and binding.directory:
+        return await _send_pieces(request, _read_archive(node, partial(_archive_directory, node, name)))
+    return await _send_pieces(request, _read_file(node, name))
+
+
+async def send_restore_point(node: NodeComponents, request: web.BaseRequest) -> web.StreamResponse:
+    """Send the restore point `id` of the service `service_id` on this node, as `colla volume export` would.
+
+    Raises:
+        CollaError: `bad_request`, `not_found` or `disk_full`.
+    """
+    service = parse_service_id(request.query.get("service_id", ""))
+    point = RestorePointRequest(service, request.query.get("id", ""))
+    return await _send_pieces(request, _read_archive(node, partial(_archive_restore_point, node, point)))
+
+
+async def _send_pieces(request: web.BaseRequest, pieces: AsyncGenerator[bytes, None]) -> web.StreamResponse:
     response = web.StreamResponse(headers=DOWNLOAD_HEADERS)
-    pieces = _read_archive(node, name) if binding and binding.directory else _read_file(node, name)
     async with contextlib.aclosing(pieces):
         first = await anext(pieces, b"")
         await response.prepare(request)
@@ -63,16 +83,17 @@ async def _read_file(node: NodeComponents, name: str) -> AsyncGenerator[bytes, N
         yield piece
 
 
-async def _read_archive(node: NodeComponents, name: str) -> AsyncGenerator[bytes, None]:
+async def _read_archive(
+    node: NodeComponents, write: Callable[[Path], Awaitable[Path]]
+) -> AsyncGenerator[bytes, None]:
+    """Yield the archive that `write` creates in the temporary directory that it is given."""
     # The first upload after a start deletes what a crash has left in this directory.
     parent = node.directory / UPLOADS_DIRECTORY
     with translate_disk_errors(parent):
         await asyncio.to_thread(parent.mkdir, exist_ok=True)
         directory = Path(await asyncio.to_thread(tempfile.mkdtemp, dir=parent))
     try:
-        await node.files.get(GetOptions(name, directory / "files"))
-        with translate_disk_errors(directory):
-            archive = await asyncio.to_thread(_write_archive, directory, name.rpartition("/")[2])
+        archive = await write(directory)
         with archive.open("rb") as file:
             while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
                 yield piece
@@ -80,7 +101,22 @@ async def _read_archive(node: NodeComponents, name: str) -> AsyncGenerator[bytes
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
 
-def _write_archive(directory: Path, root_name: str) -> Path:
+async def _archive_restore_point(node: NodeComponents, point: RestorePointRequest, directory: Path) -> Path:
+    me = node.core.identity.node
+    definition, secrets = await node.restore_points.load_definition(me, point)
+    volume = definition.specification.volume
+    archive = directory / "volume.tar"
+    await write_archive(archive, node.restore_points.read(me, point), secrets, volume.paths if volume else ())
+    return archive
+
+
+async def _archive_directory(node: NodeComponents, name: str, directory: Path) -> Path:
+    await node.files.get(GetOptions(name, directory / "files"))
+    with translate_disk_errors(directory):
+        return await asyncio.to_thread(_write_tar, directory, name.rpartition("/")[2])
+
+
+def _write_tar(directory: Path, root_name: str) -> Path:
     with tarfile.open(directory / "files.tar", "w") as archive:
         archive.add(directory / "files", root_name)
     return directory / "files.tar"

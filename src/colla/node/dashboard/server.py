@@ -7,7 +7,8 @@ from another service's page.
 Invariants:
 
 - The routes declared with a `dashboard` argument and the paths below are the only API routes. A read-only
-  session gets only those with `dashboard="read"`, as `read_only.py` restricts them.
+  session gets only those with `dashboard="read"`, as `read_only.py` restricts them. Only a browser on
+  this computer gets those with `dashboard="local"`, and the archives of restore points.
 - An API request needs a custom header, which another origin cannot send without a CORS preflight, and
   preflights fail. It is also rejected if `Sec-Fetch-Site` shows that another site was involved, even by a
   link. A WebSocket cannot have that header, so its `Origin` must be exactly the dashboard's.
@@ -45,6 +46,8 @@ APP_CATALOG_PATH: Final = "app-catalog"
 """The path prefix for listing and installing catalog apps (see `app_installer.py`)."""
 FILES_PATH: Final = "files"
 """`GET /api/files?name=NAME` downloads a file of the group, and `POST /api/files/ID` stores an upload."""
+RESTORE_POINT_ARCHIVE_PATH: Final = "restore-point-archive"
+"""`GET /api/restore-point-archive?service_id=ID&id=ID` downloads one of this node's restore points."""
 TERMINAL_PATH: Final = "terminal"
 SESSION_PATH: Final = "session"
 CSRF_HEADER: Final = "X-Colla-Dashboard"
@@ -87,6 +90,16 @@ def _check_sender(request: web.BaseRequest, session: DashboardSession, *, is_web
             "not_allowed",
             "Only the dashboard itself may call this API.",
             "Open it with `colla dashboard`. Other programs can use the local API.",
+        )
+
+
+def _require_local_browser(session: DashboardSession) -> None:
+    """Raise `not_allowed` if the session is that of a device with an access token."""
+    if session.member:
+        raise CollaError(
+            "not_allowed",
+            "Only a browser on the node's own computer may do this.",
+            "Run `colla dashboard` on that computer.",
         )
 
 
@@ -167,6 +180,11 @@ class DashboardServer:
             from colla.node.dashboard.downloads import send_file
 
             return await send_file(self._node, request)
+        if parts == [RESTORE_POINT_ARCHIVE_PATH] and request.method == "GET":
+            from colla.node.dashboard.downloads import send_restore_point
+
+            _require_local_browser(session)
+            return await send_restore_point(self._node, request)
         if parts[0] == FILES_PATH and len(parts) == 2 and request.method == "POST":
             return await self._run_shielded(self._store_upload(request, parts[1]))
         if parts[0] == UPLOADS_PATH and len(parts) > 2 and request.method == "PUT":
@@ -178,6 +196,8 @@ class DashboardServer:
         if parts[0] == APP_CATALOG_PATH:
             return await self._run_shielded(self._serve_app_catalog(request, parts[1:]))
         route, variables = self._match_route(request.method, parts)
+        if route.dashboard == "local":
+            _require_local_browser(session)
         work = serve_route(self._node, route, request, variables)
         return await (work if request.method == "GET" else self._run_shielded(work))
 

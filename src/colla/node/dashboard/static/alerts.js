@@ -1,7 +1,9 @@
 // The member's subscriptions to alerts: their state, what they were sent, and a form to add one.
 
 import { encode, request } from './api.js'
-import { ActionButton, Card, Field, Form, Item, Loaded, serviceHref, usePoll } from './components.js'
+import {
+  ActionButton, Card, Field, Form, Item, Loaded, RestorePointsLink, serviceHref, usePoll,
+} from './components.js'
 import { formatTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 import { FindingNotice } from './warnings.js'
@@ -77,6 +79,7 @@ function Subscription({ subscription, status, refresh }) {
         ${alerts.map(one => html`<${Item} key=${one.title} title=${one.title} detail=${labels.sent(one)}>
           ${one.is_firing && one.service
             && html`<a href=${serviceHref(one.service)}>${labels.open(one.service)}</a>`}
+          ${one.is_firing && one.cause === 'purged' && html`<${RestorePointsLink} />`}
         <//>`)}
       </ul>`}`}
     <h3>${labels.senderList}</h3>

@@ -33,6 +33,8 @@ const VIEWS = {
   files: { component: props => html`<${Panel} file="./files.js" props=${props} />`, queries: () => ({}) },
   messages: { component: props => html`<${Panel} file="./messages.js" props=${props} />`,
     queries: () => ({}) },
+  'restore-points': { component: props => html`<${Panel} file="./restore-points.js" props=${props} />`,
+    queries: () => ({}) },
   deploy: { component: DeployView, queries: () => ({}) },
   app: { component: AppView, queries: () => ({ progress: 'app-catalog/progress' }) },
 }

@@ -4,7 +4,8 @@
 import { encode, request, servicePath } from './api.js'
 import { Backups, describeRepository } from './backups.js'
 import {
-  Card, ConfirmButton, ErrorNotice, Field, Form, Item, listOrEmpty, Loading, serviceHref, useAction, usePoll,
+  Card, ConfirmButton, ErrorNotice, Field, Form, Item, listOrEmpty, Loading, RestorePointsLink, serviceHref,
+  useAction, usePoll,
 } from './components.js'
 import { capitalize, formatDay, formatSize, formatTime, list } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
@@ -148,6 +149,7 @@ function EarlierStates({ service, status, volume, schedule, refresh }) {
         <button type="button" onClick=${() => setShowsAll(true)}>${labels.showAll(all.length)}</button>`}
       ${service.can_modify && html`<button type="button" aria-disabled=${busy}
         onClick=${() => run('snapshots', undefined, labels.created)}>${labels.create}</button>`}
+      <${RestorePointsLink} name=${service.name} />
     </p>
     <small>${labels.retention}</small>
     ${branches.length > 0 && html`<h3>${labels.branches}</h3><small>${labels.branchesHint}</small>

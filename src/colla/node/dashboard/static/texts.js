@@ -71,8 +71,9 @@ const ofAll = (names, all, singular, plural) =>
 export const texts = {
   views: {
     overview: 'Home', deploy: 'Add an app', members: 'Members', settings: 'Settings', files: 'Shared files',
-    messages: 'Messages',
+    messages: 'Messages', 'restore-points': 'Restore points',
   },
+  findRestorePoints: 'Show restore points',
   readOnly: 'read-only',
   gatewayLost: {
     message: 'The group’s gateway is not responding.',

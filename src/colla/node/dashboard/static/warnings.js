@@ -5,7 +5,7 @@
 
 import { encode, request, servicePath, session, updateContribution } from './api.js'
 import { ActionButton, Copyable, Field, Form, isUp, serviceHref, Warning } from './components.js'
-import { count } from './texts.js'
+import { count, texts } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 
 const labels = {
@@ -88,7 +88,7 @@ const CLOCK_COMMANDS = {
 /** The codes of findings that stay when nothing is left to do, because they report a past event. */
 const PAST_EVENTS = [
   'database_corrupt', 'founding_file_repaired', 'listener_failed', 'lan_gateway_failed', 'gateway_moved',
-  'own_node_added', 'node_recovered',
+  'own_node_added', 'node_recovered', 'service_purged',
 ]
 /** The fixes for the reasons why a node refuses a service, as in `node/monitoring/causes.py`. */
 const REFUSAL_FIXES = {
@@ -148,6 +148,7 @@ const BUTTONS = {
   export_recovery: ({ node, isOwn, delegate }) => !isOwn ? delegate(RECOVERY_COMMAND) : html`
     <${ActionButton} label=${labels.saveRecovery} action=${() => RECOVERY_COMMAND} done=${command => html`
       <span>${labels.recoveryHint(node.name)}</span><${Copyable} text=${command} />`} />`,
+  show_restore_points: ({ fix }) => link(`#/restore-points/${encode(fix.service)}`, texts.findRestorePoints),
   show_nodes: showNodes,
   confirm_node: ({ fix: { value: id }, ask }) => ask(labels.confirmNode, labels.confirmNodeQuestion(id),
     () => request('POST', `nodes/${encode(id)}/confirmation`)),
