@@ -24,7 +24,7 @@ from colla.core.services.mastership import SERVING, Mastership, MastershipPhase,
 from colla.core.services.outage_state import AvailabilityState, OpenOutage
 from colla.core.services.placement import PlacementVerdict
 from colla.core.services.state import OutageDiagnosis, VolumeStatusView, find_change
-from colla.core.services.state_causes import HandingOver, ReplicaFailed, StateCause
+from colla.core.services.state_causes import NodeWithdrawing, ReplicaFailed, StateCause
 from colla.model.availability import CAUSE_CHARS_MAX, AvailabilitySpan
 from colla.model.ids import NodeId
 from colla.model.location import Replica
@@ -201,7 +201,7 @@ class OutageObserver:
         cause = diagnosis.find_cause(shortage)
         since_ms = _find_phase_start_ms(state, cause, now)
         if cause.phase == "down":
-            if not outage.first_cause and isinstance(change, HandingOver):
+            if not outage.first_cause and isinstance(change, NodeWithdrawing):
                 outage.first_cause = change.summary  # What follows is due to the absence of that node.
             outage.first_cause = outage.first_cause or cause.summary
             if cause.summary not in ("", outage.first_cause):

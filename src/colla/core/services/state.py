@@ -105,7 +105,7 @@ def _find_move(context: Context, mastership: Mastership, source: NodeId) -> Plan
     if mastership.vacated_node == source:
         return causes.Moving("")
     if event := _describe_withdrawal(context, source):
-        return causes.HandingOver(event)
+        return causes.NodeWithdrawing(event)
     return None
 
 
@@ -128,9 +128,9 @@ def find_change(
             change = change or _find_move(context, mastership, replica.node)
     if change is None:
         observed.change_since_s = inf
-        return causes.Serving()
+        return causes.Available()
     observed.change_since_s = min(observed.change_since_s, now.boot_s)
-    return change if now.boot_s - observed.change_since_s < change.limit_s else causes.Serving()
+    return change if now.boot_s - observed.change_since_s < change.limit_s else causes.Available()
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +146,7 @@ class OutageDiagnosis:
     now: Instant
 
     def find_cause(self, shortage: str) -> StateCause:
-        """Return why the service does not serve now, or `Serving` if it still may.
+        """Return why the service does not serve now, or `Available` if it still may.
 
         Args:
             shortage: Why no node takes a replica, if the service has none.
@@ -160,7 +160,7 @@ class OutageDiagnosis:
             return origin
         obstacle = self._find_lasting_obstacle(shortage)
         if not isinstance(origin, PlannedChange):
-            return obstacle or origin or causes.Serving()
+            return obstacle or origin or causes.Available()
         if obstacle is not None and not obstacle.is_progressing:
             outage.origin = causes.Recovering()
             return obstacle
@@ -216,7 +216,7 @@ class OutageDiagnosis:
 
     def _explain_inherited_outage(self, master: NodeId) -> StateCause:
         if event := _describe_withdrawal(self.context, master):
-            return causes.HandingOver(event)
+            return causes.NodeWithdrawing(event)
         event = "was replaced as its master" if self.context.presence.is_present(master) else "went offline"
         return causes.ReplicaLost(f"no replica was running after {self.context.node_name(master)} {event}")
 
@@ -235,9 +235,9 @@ class OutageDiagnosis:
         replica = reported.replica if reported is not None and reported.replica.id == lost.id else None
         if not context.presence.is_present(lost.node):
             event = _describe_withdrawal(context, lost.node)
-            return causes.HandingOver(event) if event else causes.ReplicaLost(f"{name} went offline")
+            return causes.NodeWithdrawing(event) if event else causes.ReplicaLost(f"{name} went offline")
         if not context.is_allowed_node(lost.service, lost.node):
-            return causes.HandingOver(f"{name} is no longer allowed to run it")
+            return causes.NodeWithdrawing(f"{name} is no longer allowed to run it")
         if replica is not None and replica.phase in SERVING:
             return None
         if replica is not None and replica.phase is ReplicaPhase.UNHEALTHY:
@@ -360,7 +360,7 @@ def derive_state(
         report.own = None
         return reported
     if cause is None and has_replica:
-        cause = causes.Serving()
+        cause = causes.Available()
     if cause is None:
         cause = _explain_absence(context, service, reported, last_hosts, now)
     since_ms = now.wall_ms
@@ -389,5 +389,5 @@ def _explain_absence(
         return causes.Starting()
     events = [_describe_withdrawal(context, node) for node in last_hosts]
     if reported is not None and events and all(events):
-        return causes.HandingOver(events[0])
+        return causes.NodeWithdrawing(events[0])
     return causes.NoReplicaKnown()

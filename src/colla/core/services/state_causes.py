@@ -66,7 +66,7 @@ class StateCause(msgspec.Struct, frozen=True):
         )
 
 
-class Serving(StateCause, frozen=True):
+class Available(StateCause, frozen=True):
     """A replica takes requests, and nothing is being changed."""
 
     reason = "serving"
@@ -148,7 +148,7 @@ class Moving(PlannedChange, frozen=True):
         return f"{self.target or 'another node'} is taking over"
 
 
-class HandingOver(PlannedChange, frozen=True):
+class NodeWithdrawing(PlannedChange, frozen=True):
     """A node gives the service up in good order. `event` is a clause such as `attic shut down`."""
 
     reason = "handing_over"
