@@ -203,3 +203,44 @@ async def test_a_guest_reads_neither_the_database_nor_the_passwords_of_a_compose
         assert await ask_once(gil, "board", "6379") == b"", "only the main port is for the audience"
         await cluster.colla(anna, "deploy", directory, "--expose", "6379", "--timeout=200")
         assert await eventually(lambda: ask_once(gil, "board", "6379"), "the port is open") == secret_row
+
+
+CALLER = """
+import http.server, os, urllib.error, urllib.request
+class Page(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        try:
+            body = urllib.request.urlopen(os.environ["COLLA_USES_DIARY"]).read()
+        except urllib.error.HTTPError as error:
+            body = b"%d %b" % (error.code, error.read())
+        self.send_response(200); self.end_headers(); self.wfile.write(body)
+http.server.HTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Page).serve_forever()
+"""
+
+
+async def test_neither_a_service_nor_a_crash_shows_a_variable_outside_the_audience(
+    owner: RealNode, tmp_path: Path
+) -> None:
+    diary = oci.write_directory(tmp_path / "diary", {"app.py": PROGRAM.encode()})
+    spy = oci.write_directory(
+        tmp_path / "spy", {"app.py": CALLER.encode(), "colla.toml": b'uses = ["diary"]'}
+    )
+    command = ("--command", "python3 app.py")
+    private = (*command, "--audience", "mine", "--runs-on", "mine", "--env", f"WORD={PASSWORD}")
+    async with join_as_guest(owner, tmp_path, role="member") as gil:
+        await owner.run_colla("deploy", diary, *private)
+        await gil.run_colla("deploy", spy, *command, "--grant", "uses:diary", prefix=())
+        assert "403" in await eventually(
+            lambda: fetch_front_page(gil, "spy"), "the spy runs beside the diary"
+        )
+
+        crash = b"import os; raise SystemExit('cannot log in with ' + os.environ['WORD'])"
+        broken = oci.write_directory(tmp_path / "broken", {"app.py": crash})
+        assert PASSWORD in (await owner.run_colla("deploy", broken, *private, code=None, merge=True)).output
+
+        async def read_failure() -> str:
+            output = (await gil.run_colla("why", "broken", code=None, prefix=(), merge=True)).output
+            return output if "cannot log in" in " ".join(output.split()) else ""
+
+        assert PASSWORD not in await eventually(read_failure, "gil sees why it failed")
+        await assert_password_is_hidden(gil, owner, "broken")

@@ -11,9 +11,9 @@ from colla.core.contract.roles import Role
 from colla.core.members.requests import SetMemberRole
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.messages import KeyDeliveryOrder
-from colla.core.services.requests import ModifyService, SetActive, SetAllowedNodes, SetSecrets
+from colla.core.services.requests import ModifyService, SetActive, SetAllowedNodes, SetSecrets, UpdateService
 from colla.model.record import TOPIC_CATALOG
-from colla.model.service import AllowedNodes, SecretText
+from colla.model.service import AllowedNodes, SecretText, VolumeSpec
 from sim.group import OBJECT_BYTES
 
 
@@ -106,3 +106,49 @@ def test_the_key_of_variables_opens_no_secret_and_no_other_service():
     stolen = thief.core.catalog.service(service).specification
     copy = create(group, thief, "copy", env=stolen.env, encrypted_variables=stolen.encrypted_variables)
     assert read(owner, service) and read(owner, copy) == {}
+
+
+def list_running_variables(group, service):
+    hosts = group.get_serving_hosts(service)
+    return [replica.specification.env for host in hosts for replica in host.environment.get_replicas(service)]
+
+
+def test_a_volume_fails_over_and_rolls_back_after_the_only_node_that_wrote_the_variables_is_lost():
+    group = start_sim_group(1, settle_s=3.0)
+    (owner,) = group.hosts
+    service = group.deploy("shop", 1, at=owner, volume=VolumeSpec(("/data",), "consistent"))
+    change(group, owner, service, MODE="first")
+    group.run(30.0)
+    change(group, owner, service, MODE="second")
+    group.grow(3)
+    group.run(180.0)
+    owner.power_off()
+    group.run_until(lambda: list_running_variables(group, service) == [{"MODE": "second"}], 120.0)
+
+    # A new node of the owner, as after a recovery, gets the keys of both versions from the others.
+    owner.start()
+    group.run(10.0)
+    token = group.invite(owner, own_node=True)
+    desk = group.prepare_join(token, member=group.get_owner(owner))
+    desk.start()
+    group.run_until(lambda: group.has_joined(desk), 30.0)
+    owner.power_off()
+    group.run(20.0)
+    assert read(desk, service) == {"MODE": "second"}
+    group.call(desk, UpdateService(service, desk.core.catalog.rollback_settings(service), release="skip"))
+    group.run_until(lambda: list_running_variables(group, service) == [{"MODE": "first"}], 120.0)
+
+
+def test_a_new_node_gets_the_key_from_one_that_fetched_it_long_ago():
+    group = start_sim_group(1, settle_s=3.0)
+    (owner,) = group.hosts
+    service = create(group, owner, env={"MODE": "live"})
+    middle = group.join()
+    group.run(5.0)
+    owner.power_off()
+    middle.power_off()
+    middle.start()
+    group.run(middle.core.context.config.secrets.kept_s + 120.0)
+    late = group.join(inviter=middle)
+    group.run(5.0)
+    assert read(late, service) == {"MODE": "live"}
