@@ -412,7 +412,7 @@ async def test_listener_full_of_stalled_uploads_serves_another_address(open_acce
     head = b"POST / HTTP/1.1\r\nHost: blog\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n"
     ends = []
     for number in range(8):
-        source = (f"127.0.0.{2 + number // 2}", 0)
+        source = (f"127.0.{1 + number // 2}.2", 0)
         ends.append(await asyncio.open_connection("127.0.0.1", contributed.port, local_addr=source))
         ends[-1][1].write(head)
         assert b" 100 " in await ends[-1][0].readuntil(b"\r\n\r\n")

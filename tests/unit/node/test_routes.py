@@ -31,6 +31,8 @@ WRITES_NO_RECORD = (
     "/volume/export",
     "/volume/files",
     "/volume/initial-import",
+    "restore-points/{id}/export",
+    "local-restore-points/",
     "subscribers/",
     "transfers/",
     "hosted-repositories/",

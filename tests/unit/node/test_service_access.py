@@ -10,6 +10,7 @@ from colla.core.services.discovery import LocateService
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.service import Service, SignedSpecification, Specification
+from colla.model.service_state import ServiceState
 from colla.node.ingress.service_access import NodeResolver
 
 SERVICE = ServiceId(b"s" * 16)
@@ -36,7 +37,11 @@ def resolver(asking: FakeRequester) -> NodeResolver:
     core = SimpleNamespace(
         catalog=SimpleNamespace(by_name=lambda name: service if name == "blog" else None),
         membership=SimpleNamespace(group_name="club"),
-        user=SimpleNamespace(watch=lambda service, now: None, locations=lambda service: ()),
+        user=SimpleNamespace(
+            watch=lambda service, now: None,
+            locations=lambda service: (),
+            get_state=lambda service, now, ask: ServiceState(),
+        ),
         display_name=lambda service: service.name,
     )
     return NodeResolver(lambda: core, None, asking)  # type: ignore[arg-type]

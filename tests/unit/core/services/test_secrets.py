@@ -54,6 +54,10 @@ class FakeMembership:
     def owner_of(self, node: NodeId) -> MemberId | None:
         return self.owners.get(node)
 
+    def role_of(self, node: NodeId) -> Role | None:
+        who = self.owners.get(node)
+        return Role(self.roles[who]) if who is not None else None
+
     def author_of(self, record: Any) -> RecordAuthor | None:
         who = self.owners.get(record.log.node)
         return RecordAuthor(who, Role(self.roles[who])) if who is not None else None

@@ -116,7 +116,9 @@ export function Overview({ status, activity, trash, refresh }) {
 
 /** One app. The whole tile opens it, or its page if there is nothing to open. */
 function AppTile({ service, report, state, safety, verdict, select }) {
-  const { name } = service, url = service.state.is_serving && serviceUrl(service), tone = SAFETIES[safety] || ''
+  const { name } = service
+  const url = service.state.is_serving && serviceUrl(service)
+  const tone = SAFETIES[safety] || ''
   const [needed] = tone === 'warn' && report ? [...report.critical_nodes, ...report.uncertain_nodes] : []
   const safetyLine = html`${tone && html`<${Glyph} name=${tone} />`}${verdict}`
   return html`<li class=${`app ${state}`}>
