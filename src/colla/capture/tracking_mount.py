@@ -25,7 +25,6 @@ import resource
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
 from typing import Final, NoReturn, TypedDict
 
 from . import landlock
@@ -83,19 +82,7 @@ class MountConfig(TypedDict):
     spare_bytes: int
 
 
-ServeFiles = Callable[[MountConfig, FileTree, int, socket.socket, Callable[[], None]], None]
-"""A server's loop. It takes the directory, the device, the control socket, and what to call for messages."""
-
-
-def _serve_tracking(
-    config: MountConfig, tree: FileTree, device: int, control: socket.socket, on_message: Callable[[], None]
-) -> None:
-    scope = VolumeScope(config["folders"], config["ignore"])
-    files = TrackingFileSystem(tree, VolumeQuota(tree, scope, config["spare_bytes"]))
-    TrackingServer(files, device, control).run(on_message)
-
-
-def main(serve_files: ServeFiles = _serve_tracking) -> None:
+def main() -> None:
     """Mount as the JSON in the first argument says, and execute the remaining arguments, if there are any."""
     config: MountConfig = json.loads(sys.argv[1])
     try:
@@ -105,7 +92,7 @@ def main(serve_files: ServeFiles = _serve_tracking) -> None:
     except OSError as error:
         sys.exit(f"the volume could not be mounted: {error}")
     if not os.fork():
-        _serve(config, device, unmounter, serve_files)
+        _serve(config, device, unmounter)
     os.close(config["control"])
     if command := sys.argv[2:]:
         os.execv(command[0], command)
@@ -159,7 +146,7 @@ def _mount_with_helper(config: MountConfig) -> tuple[int, int]:
     return descriptors[0], unmounter
 
 
-def _serve(config: MountConfig, device: int, unmounter: int | None, serve_files: ServeFiles) -> NoReturn:
+def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
     for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {2, device, config["control"], unmounter}:
         with contextlib.suppress(OSError):  # One of them was that of the listing.
             os.close(descriptor)
@@ -170,7 +157,10 @@ def _serve(config: MountConfig, device: int, unmounter: int | None, serve_files:
             os.close(pending.pop())
 
     control = socket.socket(fileno=config["control"])
-    serve_files(config, _confine(config), device, control, unmount_on_host)
+    scope = VolumeScope(config["folders"], config["ignore"])
+    tree = _confine(config)
+    files = TrackingFileSystem(tree, VolumeQuota(tree, scope, config["spare_bytes"]))
+    TrackingServer(files, device, control).run(unmount_on_host)
     sys.exit(0)
 
 
