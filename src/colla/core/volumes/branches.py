@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from colla.core.volumes.messages import BALLOT_RANGES_MAX, BallotRange, Lineage, VoterStatus
 from colla.model.ids import NodeId
+from colla.model.volume import COUNT_MAX
 
 
 class BranchReason(msgspec.Struct, frozen=True):
@@ -142,7 +143,7 @@ def describe_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool = False)
     lost = diverging_ranges(lineage, winner)
     if not lost:
         return None
-    answers = sum(ballot_range.answers for ballot_range in lost)
+    answers = min(sum(ballot_range.answers for ballot_range in lost), COUNT_MAX)
     consistent = all(ballot_range.consistent for ballot_range in lost)
     if not winner or lineage[-1].ballot.epoch != winner[-1].ballot.epoch:
         return BranchReason("a failover to another node was forced", answers, True)

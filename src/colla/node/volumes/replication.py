@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -42,6 +43,11 @@ RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
 """The commit position is sent with the next segment, or on its own after this delay."""
+SEGMENT_HONEST_MAX = 2**40
+"""A peer's segment number may exceed this by the Unix time in microseconds.
+
+As for terms (decision 0158), the limit rises, so that the next primary can always count on.
+"""
 
 
 def _make_meter(volume_replica: VolumeReplica, node: NodeId) -> ProgressMeter:
@@ -424,6 +430,8 @@ async def _apply_part(
             store.write(changes, capacity_bytes, list(fetched.values()))
             if end is None:
                 return head
+            if end.number > SEGMENT_HONEST_MAX + max(0, time.time_ns() // 1000):
+                raise MalformedMessageError("the segment's number is excessive")
             if end.digest != store.open_version.totals.digest:
                 raise MalformedMessageError("the segment does not produce the digest that it announces")
             if (

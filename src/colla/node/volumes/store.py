@@ -18,6 +18,7 @@ All methods block and must be called from one thread, except `sync`.
 
 Invariants:
 - Every committed version is a valid tree: parents are directories, and pages lie within their files.
+- No metadata are stored that could not be decoded again, because that would lose all versions.
 - All-zero pages have no row of their own.
 - In any version, a block has either one chunk row, under the number of its first page, or page rows.
 - Every read verifies a page against its hash, and every listing verifies the rows against the version's
@@ -356,6 +357,13 @@ class VolumeStore:
 
     def _save_record(self, record: int, content: RecordT) -> None:
         value = msgspec.msgpack.encode(content)
+        # Peers supply some of the values, and msgspec checks their limits only when it decodes them.
+        try:
+            msgspec.msgpack.decode(value, type=type(content))
+        except msgspec.ValidationError as error:
+            text = f"The volume replica refused a value with which it could not be opened again ({error})."
+            hint = "Run `colla snapshot ls` to find a state to restore."
+            raise CollaError("bad_volume_data", text, hint) from error
         self._db.execute(
             "REPLACE INTO metadata VALUES (?, ?, ?)", (record, value, hashlib.sha256(value).digest())
         )
