@@ -55,15 +55,37 @@ def describe_point(point: RestorePointInfo) -> str:
     return f"restore point {point.id} on {point.node} ({details})"
 
 
+def find_point(points: Sequence[RestorePointInfo], point_id: str) -> RestorePointInfo | None:
+    """Return the restore point with this ID, or None.
+
+    Raises:
+        CollaError: `bad_request` if several other nodes report the ID, because one of them has copied it.
+    """
+    found = [point for point in points if point.id == point_id]
+    found = [point for point in found if point.is_local] or found
+    if len(nodes := sorted({point.node for point in found})) > 1:
+        text = f"The nodes {format_list(nodes)} all claim to have {point_id}, so one of them is lying."
+        raise CollaError("bad_request", text, "Remove the node that you distrust with `colla node rm NODE`.")
+    return found[0] if found else None
+
+
 def choose_point(points: Sequence[RestorePointInfo], moment_s: float) -> RestorePointInfo | None:
     """Return the restore point with the newest data up to the Unix time `moment_s`, or None.
 
     A node can invent a restore point, so confirmed ones come first, and the user's own nodes are preferred.
+
+    Raises:
+        CollaError: `bad_request` if several services match, because anyone can give one to the user.
     """
     earlier = [point for point in points if point.written_at_s <= moment_s]
     if not earlier:
         return None
     newest = max(earlier, key=lambda point: (point.can_restore, point.is_confirmed, point.written_at_s))
+    rank = (newest.can_restore, newest.is_confirmed)
+    if len({point.service_id for point in earlier if (point.can_restore, point.is_confirmed) == rank}) > 1:
+        hint = f"Choose one from a time that you trust. `colla snapshot ls {newest.service}` lists them."
+        text = f"Several services that were called {newest.service} have restore points."
+        raise CollaError("bad_request", text, hint)
     state = (newest.service_id, newest.digest, newest.can_restore)
     equal = [point for point in earlier if (point.service_id, point.digest, point.can_restore) == state]
     # A restore point has the program from before the change that caused it, so the next one is the right one.

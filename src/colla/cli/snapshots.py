@@ -20,6 +20,7 @@ from colla.cli.restore_points import (
     choose_point,
     delete_local_points,
     describe_point,
+    find_point,
     is_point_id,
     print_restore_points,
 )
@@ -148,7 +149,7 @@ async def find_restore_point(
                 raise
     listing = await client.list_restore_points(name)
     if is_point_id(at):
-        point = next((point for point in listing.points if point.id == at), None)
+        point = find_point(listing.points, at)
     elif not listing.points:
         return None
     else:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from colla.api.volumes import RestorePointInfo
-from colla.cli.restore_points import choose_point
+from colla.cli.restore_points import choose_point, find_point
+from colla.model.errors import CollaError
 
 FRIENDS = RestorePointInfo(
     id="point-00000001",
@@ -47,3 +49,19 @@ def test_equal_data_comes_with_the_program_of_that_time() -> None:
     updated = replace(FRIENDS, at_s=300.0, version=2)
     assert choose_point([updated, FRIENDS], 199.0) == FRIENDS
     assert choose_point([updated, FRIENDS], 201.0) == updated
+
+
+def test_another_service_with_the_same_name_is_not_selected_silently() -> None:
+    planted = replace(FRIENDS, service_id="22", digest="ee", at_s=400.0, written_at_s=300.0)
+    with pytest.raises(CollaError, match="Several services"):
+        choose_point([planted, FRIENDS], 1000.0)
+    assert choose_point([planted, FRIENDS], 250.0) == FRIENDS
+    assert choose_point([replace(planted, is_confirmed=False), FRIENDS], 1000.0) == FRIENDS
+
+
+def test_a_node_cannot_win_by_copying_the_id_of_a_restore_point() -> None:
+    copied = replace(FRIENDS, node="den", at_s=900.0)
+    with pytest.raises(CollaError, match="den, shed"):
+        find_point([copied, FRIENDS], FRIENDS.id)
+    local = replace(FRIENDS, is_local=True)
+    assert find_point([copied, local], FRIENDS.id) == local
