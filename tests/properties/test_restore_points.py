@@ -12,24 +12,28 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 from msgspec.structs import replace
+from rpc_network import RpcNetwork
 from volume_replicas import SERVICE, Tree, VolumeHost, apply_changes, file, three_hosts
 from waiting import eventually
 
 from colla.capture.protocol import FileChange, PathDeletion
-from colla.core.contract.effects import DropVolumeReplica, FenceVolume
-from colla.core.contract.events import VolumeReplicaFailed
-from colla.model.ids import MemberId, ObjectId
+from colla.core.contract.effects import DropVolumeReplica, FenceVolume, SaveBranch
+from colla.core.contract.events import VolumeOperationFailed, VolumeOperationSucceeded, VolumeReplicaFailed
+from colla.core.volumes.branches import describe_loss
+from colla.core.volumes.messages import BallotRange
+from colla.model.ids import MemberId, ObjectId, ServiceId
 from colla.model.service import SettingOrigins, SignedSpecification, VolumeSpec
-from colla.model.volume import NO_POSITION, VolumePosition, VolumeStatus
+from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition, VolumeStatus
 from colla.node.volumes.request_bodies import has_node_room
-from colla.node.volumes.restore_points import local, policy
+from colla.node.volumes.restore_points import local, policy, service
 from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots import placement
-from colla.node.volumes.store import RestorePoint, ServiceDefinition
+from colla.node.volumes.store import RestorePoint, RestorePointList, ServiceDefinition, VolumeStore
+from colla.node.volumes.volume_replica import STORE_FILE
 
 ANNA = MemberId(b"a" * 32)
 SPECIFICATION = SignedSpecification(
@@ -277,3 +281,123 @@ async def test_floods_and_a_lower_limit_spare_the_state_from_before_them(siege: 
         await siege.lower_size_limit()
     await siege.settle()
     assert precious in [await siege.read(point) for point in siege.points]
+
+
+async def create_precious_state(siege: Siege) -> Tree:
+    await siege.overwrite()
+    await siege.settle()
+    return await siege.victim.tree()
+
+
+async def test_a_forged_count_of_answers_leaves_the_store_readable(siege: Siege) -> None:
+    precious = await create_precious_state(siege)
+    # Two lease renewals are enough: one with this history, and one with a history that lacks it.
+    lineage = tuple(
+        BallotRange(VolumeBallot(0, term), number, COUNT_MAX, COUNT_MAX)
+        for term, number in enumerate((COUNT_MAX, 0, COUNT_MAX))
+    )
+    loss = describe_loss(lineage, (BallotRange(VolumeBallot(0, 9), 1),))
+    outcome = await siege.victim.do(SaveBranch, loss.why, loss.answers, 0)
+    await siege.restart()
+    assert [await siege.read(point) for point in siege.points] == [precious]
+    assert isinstance(outcome, VolumeOperationSucceeded)
+
+
+async def test_a_store_refuses_what_it_could_not_read_again(siege: Siege) -> None:
+    precious = await create_precious_state(siege)
+    outcome = await siege.victim.do(SaveBranch, "forged", COUNT_MAX + 1, 0)
+    await siege.restart()
+    assert [await siege.read(point) for point in siege.points] == [precious]
+    assert isinstance(outcome, VolumeOperationFailed)
+
+
+async def test_the_highest_segment_number_does_not_stop_the_next_primary(siege: Siege) -> None:
+    precious = await create_precious_state(siege)
+    victim = siege.victim
+    attacker = siege.attackers[0]
+    await attacker.become_primary()
+    forger = attacker.volume_replica
+    position = VolumePosition(forger.ballot, COUNT_MAX)
+    forger.advance(await forger.run(partial(forger.store.commit, position)))
+    await attacker.feed(victim)
+    await eventually(lambda: attacker.acked.get(victim.node) or victim.volume_replica.needs_comparison)
+    await attacker.do(FenceVolume, b"")
+    victim.quorum_size = 1
+    await victim.become_primary()
+    await (await victim.launch()).commit(*file(b"notes", b"honest"))
+    await siege.restart()
+    assert precious in [await siege.read(point) for point in siege.points]
+
+
+async def test_a_node_that_stores_a_volume_again_gives_a_former_owner_no_later_state(siege: Siege) -> None:
+    precious = await create_precious_state(siege)
+    await siege.dismiss()
+    siege.victim.definition = replace(DEFINITION, owner=MemberId(b"i" * 32))
+    await siege.overwrite()
+    await siege.settle()
+    readable = [await siege.read(point) for point in siege.points if point.definition.owner == ANNA]
+    assert readable == [precious, precious]
+
+
+@pytest.mark.extended
+async def test_a_volume_that_keeps_coming_back_has_a_bounded_number_of_restore_points(siege: Siege) -> None:
+    await siege.empty()
+    await siege.settle()
+    for _ in range(policy.PROTECTED_POINTS_MAX):
+        await siege.purge()
+        await siege.wait(HOUR_S)
+        await siege.empty()
+        await siege.settle()
+    assert sum(point.is_protected for point in siege.points) <= policy.PROTECTED_POINTS_MAX + 2
+    await siege.purge()
+    await siege.wait(WEEK_S - 2 * HOUR_S)
+    await siege.check()
+    await siege.wait(DAY_S)
+    assert not siege.points
+
+
+@pytest.fixture
+async def restore_points(siege: Siege) -> service.RestorePointService:
+    """The victim's service for restore points, on one of Anna's nodes."""
+    core: Any = SimpleNamespace(
+        identity=SimpleNamespace(node=siege.victim.node),
+        membership=SimpleNamespace(owner_of=lambda node: ANNA),
+        context=SimpleNamespace(online_peers=list),
+    )
+    made = service.RestorePointService(lambda: core, siege.victim.data, None, RpcNetwork().add(core), print)
+    made._opened.set()
+    return made
+
+
+async def test_many_deploys_do_not_keep_many_large_programs(
+    siege: Siege, restore_points: service.RestorePointService
+) -> None:
+    await create_precious_state(siege)
+    programs = [ObjectId(bytes([number]) * 32) for number in range(20)]
+    for program in programs:
+        specification = replace(SPECIFICATION, object=program, object_bytes=500 << 20)
+        siege.victim.definition = replace(DEFINITION, specification=specification)
+        await siege.settle()
+        await siege.wait(HOUR_S / 2 if program == programs[7] else 1)
+    assert list(filter(restore_points.needs_object, programs)) == [programs[7], programs[-1]]
+    assert restore_points.needs_object(SPECIFICATION.object)
+
+
+async def test_services_with_the_same_name_do_not_hide_an_older_one(
+    siege: Siege, restore_points: service.RestorePointService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create_precious_state(siege)
+    await siege.wait(60)
+    await siege.overwrite()
+    await siege.usurp()
+    wanted = {point.id for point in siege.points}
+    # Anyone can create a service with that name and transfer it to Anna.
+    decoy = siege.victim.data.get_volume_replica(ServiceId(b"d" * 16))
+    store = VolumeStore(decoy.directory / STORE_FILE)
+    points = tuple(replace(siege.points[0], id=f"point-{number:08x}") for number in range(len(wanted)))
+    store.set_restore_points(RestorePointList(points, DEFINITION), 0.0)
+    store.close()
+    await decoy.open(create=False)
+    monkeypatch.setattr(service, "LISTED_MAX", len(wanted))
+    (listed,) = (await restore_points.search(service.RestorePointQuery("wiki"))).values()
+    assert wanted <= {summary.id for summary in listed}

@@ -399,10 +399,14 @@ class PartialObjectLeft(CoreEvent, frozen=True):
 
 
 class ObjectStored(CoreEvent, frozen=True):
-    """A user of this node added an object (an immutable file or directory), and it is durable on disk."""
+    """This node has added an object (an immutable file or directory), and it is durable on disk.
+
+    `is_own` says that a user of this node wants it. Otherwise the node keeps it for other members.
+    """
 
     object: ObjectId
     size_bytes: int
+    is_own: bool = True
 
 
 class ObjectCorrupted(CoreEvent, frozen=True):

@@ -188,13 +188,13 @@ class LocalObjects:
         self.add(object_id, size_bytes)
 
     @handles(ObjectStored)
-    def on_stored(self, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """Record an object that a local user put or downloaded.
+    def on_stored(self, object_id: ObjectId, size_bytes: int, is_own: bool, now: Instant) -> None:
+        """Record an object that this node put or downloaded.
 
-        If it is new here, it does not count against the disk space offered to the group until the group
-        relies on this copy.
+        If it is new here and a local user's, it does not count against the disk space offered to the group
+        until the group relies on this copy.
         """
-        self.add(object_id, size_bytes, own=True)
+        self.add(object_id, size_bytes, own=is_own)
 
     @handles(ObjectForgotten)
     def on_forgotten(self, request: int, object_id: ObjectId, now: Instant) -> None:

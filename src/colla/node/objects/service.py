@@ -567,6 +567,8 @@ class ObjectService:
         object_id: ObjectId,
         author: NodeId,
         progressed: Callable[[TransferProgress], None] = lambda progress: None,
+        *,
+        is_own: bool = True,
     ) -> None:
         """Download an object's missing chunks from other nodes, unless this node already has all of them.
 
@@ -574,6 +576,7 @@ class ObjectService:
             author: The node that first stored the object. It is asked after the nodes that should hold a
                 copy, and before the other online nodes.
             progressed: Called with the progress of the download.
+            is_own: Whether a local user wants it. Otherwise it counts against the contributed disk space.
 
         Raises:
             CollaError: `fetch_failed`, `object_lost` or `disk_full`.
@@ -595,7 +598,7 @@ class ObjectService:
             if nothing_received and not found.holders.get(object_id):
                 raise core.repository.loss_error(object_id) from error
             raise
-        self._post(ObjectStored(object_id, fetched.size))
+        self._post(ObjectStored(object_id, fetched.size, is_own))
 
     def get_version(self, name: str, object_id: ObjectId = NO_OBJECT) -> ObjectNameVersion:
         """Look up which stored content the object name `name` refers to, without downloading anything.

@@ -100,29 +100,36 @@ class LocalRestorePoints:
 
     def take(self, reason: RestorePointReason) -> None:
         """Take a restore point of the newest state, before something replaces or removes it."""
-        self._follow_definition()
+        self._follow_volume()
         self._append(reason)
 
     def before_advance(self, successor: VolumeVersion) -> None:
         """Take a restore point of the newest state if the committed version `successor` calls for one."""
+        # This also applies without data, or returning data would get the definition from before the removal.
         self._follow_definition()
         if successor.totals.size_bytes * policy.EMPTIED_FACTOR < self.volume_replica.head.totals.size_bytes:
             self._append("emptied")
 
     def update(self) -> None:
         """Take the restore point that is due, if any, and let go of those that have expired."""
-        self._follow_definition()
+        self._follow_volume()
         if definition := self.definition:
             reason = policy.find_due_reason(self.points, definition.owner, self.clock_s, time.time())
             if reason is not None:
                 self._append(reason)
         self._set_points(policy.drop_expired(self.points, self.clock_s))
 
+    def _follow_volume(self) -> None:
+        """If the volume replica has data, note their return after a removal and changes of the service."""
+        if self.volume_replica.head.position != NO_POSITION:
+            self._set_points(policy.cancel_removal(self.points))
+            self._follow_definition()
+
     def _follow_definition(self) -> None:
         """If the service has changed, take a restore point with its old definition, and note the new one."""
         volume_replica = self.volume_replica
         known = self.definition
-        if volume_replica.head.position == NO_POSITION or not volume_replica.exists:
+        if not volume_replica.exists:
             return
         current = volume_replica.context.describe_service(volume_replica.service)
         if current is None or current is self._described:

@@ -10,28 +10,33 @@ for `PROTECTION_S` of `clock_s`.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
+from msgspec.structs import replace
+
 from colla.api.volumes import PROTECTION_DAYS, RestorePointReason
-from colla.model.ids import MemberId
+from colla.model.ids import MemberId, ObjectId
 from colla.node.volumes.retention import DAY_S, HOUR_S
-from colla.node.volumes.store import RestorePoint
+from colla.node.volumes.store import RestorePoint, ServiceDefinition
 
 PROTECTION_S: Final = PROTECTION_DAYS * DAY_S
 FIRST_WEEK_AGES_S: Final = (HOUR_S, DAY_S, 3 * DAY_S)
 """The ages at which a new volume replica takes protected restore points. Its first one has almost no data."""
 PROTECTED_POINTS_MAX: Final = 12
-"""With this many protected restore points, transfers and the wall clock cause no further ones."""
+"""With this many protected restore points, transfers, the wall clock and a volume's return add no more."""
 UNPROTECTED_POINTS_MAX: Final = 24
 EMPTIED_FACTOR: Final = 10
 """A write that shrinks a volume by more than this factor causes a restore point."""
+FURTHER_PROGRAMS_BYTES_MAX: Final = 128 << 20
+"""The size of the programs that only a volume's unprotected restore points need. One is kept in any case."""
 
 
 def _list_milestones(points: Sequence[RestorePoint]) -> list[RestorePoint]:
     """Return the restore points that replace all earlier ones once they are `PROTECTION_S` old."""
-    return [point for point in points if point.reason in ("scheduled", "removal")]
+    return [point for point in points if point.is_protected and point.reason in ("scheduled", "removal")]
 
 
 def may_protect_more(points: Sequence[RestorePoint]) -> bool:
@@ -42,6 +47,18 @@ def may_protect_more(points: Sequence[RestorePoint]) -> bool:
 def is_removed(points: Sequence[RestorePoint]) -> bool:
     """Return whether the volume was removed from this node, and has not been protected again since."""
     return any(point.reason == "removal" for point in _list_milestones(points)[-1:])
+
+
+def cancel_removal(points: Sequence[RestorePoint]) -> tuple[RestorePoint, ...]:
+    """Return the restore points of a volume that has data, with no more protected ones than it may have.
+
+    Others can repeat a removal and a return at will. At the limit, the last removal therefore loses its
+    protection, and the scheduled restore point before it stays for longer instead.
+    """
+    if not is_removed(points) or may_protect_more(points):
+        return tuple(points)
+    removal = _list_milestones(points)[-1]
+    return tuple(replace(point, is_protected=False) if point is removal else point for point in points)
 
 
 def find_due_reason(
@@ -91,5 +108,36 @@ def choose_most_redundant(points: Sequence[RestorePoint], candidates: Sequence[R
 
     A flood of restore points thus displaces its own, and not the one from before the flood.
     """
+    gaps_s = _measure_gaps_s(points)
+    return min(reversed(candidates), key=lambda point: gaps_s[point.id])
+
+
+def _measure_gaps_s(points: Sequence[RestorePoint]) -> dict[str, float]:
+    """Return the seconds from each restore point's predecessor to it, by its ID."""
     gaps_s = {later.id: later.clock_s - earlier.clock_s for earlier, later in pairwise(points)}
-    return min(reversed(candidates), key=lambda point: gaps_s.get(point.id, PROTECTION_S))
+    return {point.id: gaps_s.get(point.id, PROTECTION_S) for point in points}
+
+
+def choose_programs(points: Sequence[RestorePoint], current: ServiceDefinition | None) -> dict[ObjectId, int]:
+    """Return the objects to keep for the restore points and for the next one, with their sizes in bytes.
+
+    A program cannot give way to a write. Of those that no protected restore point needs, only the ones that
+    were deployed for the longest time are therefore kept, within `FURTHER_PROGRAMS_BYTES_MAX`.
+    """
+    required = [current, *(point.definition for point in points if point.is_protected)]
+    specifications = [definition.specification for definition in required if definition]
+    programs = {specification.object: specification.object_bytes for specification in specifications}
+    gaps_s = _measure_gaps_s(points)
+    deployed_s = defaultdict[ObjectId, float](float)
+    sizes = {}
+    for point in points:
+        specification = point.definition.specification
+        if specification.object not in programs:
+            deployed_s[specification.object] += gaps_s[point.id]
+            sizes[specification.object] = specification.object_bytes
+    further_bytes = 0
+    for program in sorted(deployed_s, key=deployed_s.__getitem__, reverse=True):
+        if not further_bytes or further_bytes + sizes[program] <= FURTHER_PROGRAMS_BYTES_MAX:
+            programs[program] = sizes[program]
+            further_bytes += sizes[program]
+    return programs

@@ -3,7 +3,7 @@
 Invariants:
 - No call from another node changes or deletes a restore point.
 - Another node gets a restore point only if its member owned the service at that time, or owns it now.
-- The files of a restore point's program stay on this node for as long as the restore point does.
+- The files of a protected restore point's program stay on this node for as long as the restore point does.
 """
 
 from __future__ import annotations
@@ -221,7 +221,9 @@ class RestorePointService:
                     if program in retry_at_s or size_bytes > free_bytes:
                         continue
                     try:
-                        await self._object_service.ensure_local(program, self._core().identity.node)
+                        await self._object_service.ensure_local(
+                            program, self._core().identity.node, is_own=False
+                        )
                     except CollaError as error:
                         retry_at_s[program] = time.monotonic() + FETCH_RETRY_S
                         log.warning("a restore point lacks the program %s: %s", short_id(program), error)
@@ -241,7 +243,8 @@ class RestorePointService:
 
     async def _list(self, caller: NodeId, query: RestorePointQuery) -> RestorePointListing:
         found = []
-        for local in await self.list_local():
+        # Anyone can transfer new services to the caller, which must not displace older ones.
+        for local in sorted(await self.list_local(), key=lambda local: local.clock_s, reverse=True):
             service = local.volume_replica.service
             names = ["", *(point.definition.specification.name for point in local.points)]
             if service == query.service or query.name in names:
@@ -250,8 +253,7 @@ class RestorePointService:
                     for index, point in enumerate(local.points)
                     if self._may_read(caller, service, point)
                 ]
-        # Anyone can transfer services to the caller, which must not displace those that the caller asks for.
-        found.sort(key=lambda summary: (summary.service != query.service, not summary.protected_for_s))
+        found.sort(key=lambda summary: summary.service != query.service)
         return RestorePointListing(tuple(found[:LISTED_MAX]))
 
     async def _find(self, caller: NodeId, request: RestorePointRequest) -> RestorePoint:
@@ -349,10 +351,7 @@ class RestorePointService:
 
 
 def _list_programs(local: LocalRestorePoints) -> dict[ObjectId, int]:
-    """Return the objects that a volume's restore points need, and the next one will, with their sizes."""
-    definitions = [local.definition, *(point.definition for point in local.points)]
-    specifications = [definition.specification for definition in definitions if definition]
-    return {specification.object: specification.object_bytes for specification in specifications}
+    return policy.choose_programs(local.points, local.definition)
 
 
 def _summarize(local: LocalRestorePoints, index: int) -> RestorePointSummary:
