@@ -152,3 +152,40 @@ async def test_the_owner_undoes_the_work_of_a_modified_node(club: Club) -> None:
     point = await club.wait_for_point("attic", node="barn", reason="primary", version=2)
     await club.colla("attic", f"restore wiki@{point} --clone")
     await club.wait_for_page("attic", ORIGINAL, "wiki-old")
+
+
+@pytest.mark.nightly
+async def test_a_service_comes_back_after_its_owner_was_removed_too(club: Club, tmp_path: Path) -> None:
+    await club.join("shed", "ben")
+    await club.create_wiki()
+
+    # An update first excludes the notes from replication, which a restore in place must undo.
+    async def get_volume_settings() -> object:
+        return (await club.nodes["attic"].ask(lambda client: client.get_service("wiki"))).specification.volume
+
+    before = await get_volume_settings()
+    (tmp_path / "wiki/colla.toml").write_text('command = "python3 app.py"\n[volume]\nexclude = ["notes"]\n')
+    await club.colla("attic", f"deploy {tmp_path / 'wiki'} --volume /data --env MODE=first")
+    assert await get_volume_settings() != before
+    point = await club.wait_for_point("attic", node="attic", reason="update", version=2)
+    await club.colla("attic", f"restore wiki@{point} --yes")
+    await club.wait_for_page("attic", ORIGINAL)
+    restored = await get_volume_settings()
+
+    await club.colla("laptop", "rm wiki --purge --yes")
+    await club.wait_until_purged()
+    point = await club.wait_for_point("attic", node="attic", reason="removal")
+    await club.colla("laptop", "member rm anna --yes")
+
+    async def knows_of_removal(name: str) -> bool:
+        members = await club.nodes[name].ask(lambda client: client.list_members())
+        return all(member.name != "anna" for member in members)
+
+    for name in ("shed", "attic"):
+        await eventually(lambda name=name: knows_of_removal(name), f"{name} knows of the removal")
+    await club.colla("attic", f"volume export wiki@{point} {tmp_path / 'wiki.tar'}")
+    await club.colla("laptop", "snapshot ls wiki", code=4)
+    await club.colla("shed", "restore wiki --yes")
+    await club.wait_for_page("shed", ORIGINAL)
+    assert b"sesame" in read_archive(tmp_path / "wiki.tar")["colla-secrets.json"]
+    assert restored == before

@@ -6,6 +6,7 @@ every effect that messages and records can make its core request.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -23,6 +24,7 @@ from waiting import eventually
 from colla.capture.protocol import FileChange, PathDeletion
 from colla.core.contract.effects import DropVolumeReplica, FenceVolume, SaveBranch
 from colla.core.contract.events import VolumeOperationFailed, VolumeOperationSucceeded, VolumeReplicaFailed
+from colla.core.objects.copies import LocalObjects
 from colla.core.volumes.branches import describe_loss
 from colla.core.volumes.messages import BallotRange
 from colla.model.ids import MemberId, ObjectId, ServiceId
@@ -367,6 +369,49 @@ async def restore_points(siege: Siege) -> service.RestorePointService:
     made = service.RestorePointService(lambda: core, siege.victim.data, None, RpcNetwork().add(core), print)
     made._opened.set()
     return made
+
+
+@pytest.mark.parametrize(
+    ("is_member", "is_purged", "is_owners_node", "expected"),
+    [
+        (True, True, False, False),
+        (False, False, False, False),
+        (False, True, False, True),
+        (True, False, True, True),
+    ],
+)
+async def test_only_the_node_itself_may_restore_for_an_owner_who_was_removed(
+    siege: Siege, is_member: bool, is_purged: bool, is_owners_node: bool, expected: bool
+) -> None:
+    me = siege.victim.node
+    other = siege.attackers[0].node
+    membership = SimpleNamespace(
+        owner_of=lambda node: None,
+        member=lambda member: member if is_member else None,
+        nodes_of=lambda member: (me, other) if is_owners_node else (),
+    )
+    catalog = SimpleNamespace(service=lambda _: None if is_purged else SimpleNamespace(owner=ANNA))
+    core: Any = SimpleNamespace(identity=SimpleNamespace(node=me), membership=membership, catalog=catalog)
+    made = service.RestorePointService(lambda: core, siege.victim.data, None, RpcNetwork().add(core), print)
+    assert made.may_restore(me, SERVICE, ANNA) == expected
+    assert not made.may_restore(other, SERVICE, ANNA)
+
+
+async def test_a_fetched_program_counts_against_the_contribution(
+    siege: Siege, restore_points: service.RestorePointService
+) -> None:
+    holdings = LocalObjects(())
+    fetched = asyncio.Event()
+
+    async def ensure_local(program: ObjectId, author: bytes, *, is_own: bool = True) -> None:
+        holdings.on_stored(program, 1000, is_own, None)
+        fetched.set()
+
+    restore_points._object_service = SimpleNamespace(ensure_local=ensure_local)
+    await create_precious_state(siege)
+    siege.victim.background_tasks.spawn(restore_points.fetch_programs())
+    await eventually(fetched.is_set)
+    assert holdings.count_bytes_besides_volumes() == 1000
 
 
 async def test_many_deploys_do_not_keep_many_large_programs(

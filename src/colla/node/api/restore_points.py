@@ -29,7 +29,7 @@ from colla.core.services.requests import SetActive, UpdateService
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ServiceId, check_name
-from colla.model.service import Service
+from colla.model.service import Service, SignedSpecification
 from colla.model.service_ports import keep_opened_ports
 from colla.model.service_settings import ServiceSettings
 from colla.node.api.backups import adapt_specification, create_restored_service
@@ -137,7 +137,7 @@ def parse_service_id(text: str) -> ServiceId:
 
 @routes.post(
     "restore-points/{id}/restore",
-    *("not_owner", "name_taken", "bad_name", "too_large", "fetch_failed"),
+    *("not_owner", "name_taken", "bad_name", "too_large", "fetch_failed", "object_lost"),
     *RESTORE_ERRORS,
     dashboard="write",
 )
@@ -147,12 +147,21 @@ async def _restore(call: ApiCall[RestorePointRestoreRequest]) -> VolumeRestoreRe
     restore_points = call.node.restore_points
     definition, secrets = await restore_points.load_definition(node, request)
     specification = definition.specification
-    if not restore_points.is_owner(call.core.identity.node, request.service, definition.owner):
+    if not restore_points.may_restore(call.core.identity.node, request.service, definition.owner):
         owner = call.core.member_name(definition.owner)
         hint = f"To save its data, run `colla volume export {specification.name}@{request.id}`."
         raise CollaError("not_owner", f"Only {owner} can restore this restore point.", hint)
     with call.node.objects.pinned(specification.object):
-        await call.node.files.ensure_local(specification.object, node)
+        try:
+            await call.node.files.ensure_local(specification.object, node)
+        except CollaError as error:
+            if error.code != "object_lost":
+                raise
+            hint = (
+                "Choose a protected restore point. To add the data of this one, save them with "
+                f"`colla volume export {specification.name}@{request.id}`, and restore that archive."
+            )
+            raise CollaError(error.code, f"No online node has the program of {request.id}.", hint) from None
         await call.node.core_client.submit(
             PlaceObject(specification.object, specification.object_bytes), PLACE_TIMEOUT_S
         )
@@ -160,6 +169,24 @@ async def _restore(call: ApiCall[RestorePointRestoreRequest]) -> VolumeRestoreRe
         if service is None or call.body.as_copy or call.body.name:
             return await _restore_as_new_service(call, node, request, definition, secrets)
         return await _restore_in_place(call, service, node, request, definition, secrets)
+
+
+def _with_replicated_paths(
+    specification: SignedSpecification, definition: ServiceDefinition
+) -> SignedSpecification:
+    """Return `specification` with a volume that replicates and holds all that it did in `definition`."""
+    volume = specification.volume
+    earlier = definition.specification.volume
+    if volume is None or earlier is None:
+        return specification
+    volume = replace(
+        volume,
+        paths=earlier.paths,
+        exclude=earlier.exclude,
+        background=earlier.background,
+        max_size_bytes=max(volume.max_size_bytes, earlier.max_size_bytes),
+    )
+    return replace(specification, volume=volume)
 
 
 async def _restore_in_place(
@@ -181,6 +208,7 @@ async def _restore_in_place(
     changed = [secret.name for secret in definition.secrets if secret not in service.secrets]
     current = call.core.keyring.reveal_variables(service.id, service.specification)
     specification = keep_opened_ports(with_program(current, definition.specification), current)
+    specification = _with_replicated_paths(specification, definition)
     if specification != current:
         # The program goes first, because the current one may be what has destroyed the data.
         settings = replace(ServiceSettings.from_service(service), specification=specification)

@@ -232,11 +232,26 @@ class RestorePointService:
     # -- server ---------------------------------------------------------------------------------------------
 
     def is_owner(self, node: NodeId, service_id: ServiceId, owner_at_the_time: MemberId) -> bool:
-        """Return whether `node` belongs to a member who may restore a restore point and read its secrets."""
+        """Return whether `node` belongs to a member who owned the service at that time, or owns it now."""
         core = self._core()
         member = core.membership.owner_of(node)
         service = core.catalog.service(service_id)
         return member == owner_at_the_time or (service is not None and member == service.owner)
+
+    def may_restore(self, node: NodeId, service_id: ServiceId, owner_at_the_time: MemberId) -> bool:
+        """Like `is_owner`, but also true for this node if a removal from the group leaves nobody else.
+
+        That is so if it was the owner's node, or if both the owner and the service are gone. A removed member
+        returns under a new ID, so an administrator could otherwise make a purge final.
+        """
+        core = self._core()
+        if self.is_owner(node, service_id, owner_at_the_time):
+            return True
+        if node != core.identity.node:
+            return False
+        is_owner_gone = core.membership.member(owner_at_the_time) is None
+        is_orphaned = is_owner_gone and core.catalog.service(service_id) is None
+        return is_orphaned or node in core.membership.nodes_of(owner_at_the_time)
 
     def _may_read(self, caller: NodeId, service: ServiceId, point: RestorePoint) -> bool:
         return caller == self._core().identity.node or self.is_owner(caller, service, point.definition.owner)
@@ -266,10 +281,10 @@ class RestorePointService:
         raise CollaError("not_found", f"The node has no restore point {request.id} of yours.", hint)
 
     async def _describe(self, caller: NodeId, request: RestorePointRequest) -> ServiceDefinition:
-        """Return the definition, with the keys of its secrets sealed for the caller if that is an owner's."""
+        """Return the definition, with the keys of its secrets sealed for the caller if it may restore."""
         identity = self._core().identity
         definition = (await self._find(caller, request)).definition
-        if not self.is_owner(caller, request.service, definition.owner):
+        if not self.may_restore(caller, request.service, definition.owner):
             return replace(definition, keys={})
         keys = {
             secret_id: seal_keys(identity.group, request.service, {secret_id: key}, caller, SystemRandom())
@@ -324,7 +339,7 @@ class RestorePointService:
         """
         identity = self._core().identity
         definition = await self._rpc.call(node, DESCRIBE_RESTORE_POINT, request, RESPONSE_TIMEOUT_S)
-        if not self.is_owner(identity.node, request.service, definition.owner):
+        if not self.may_restore(identity.node, request.service, definition.owner):
             return definition, {}
         own_key = DecryptionKey(identity.secret.seed)
         keys = self._open_keys(request.service, definition)
