@@ -48,6 +48,13 @@ async def test_options_survive_a_redeploy_and_return_with_a_rollback(node: RealN
     assert response.kept == ("domain", "public")
     assert (after.specification.domains, after.desired_replicas) == (("books.example.org",), 1)
 
+    (site / "index.html").write_text("two")
+    await node.run_colla("deploy", site, "--unset", "public")
+    output = (await node.run_colla("rollback", "books", merge=True)).output
+    assert "are not restored: public" in " ".join(output.split())
+    restored = await get_service(node, "books")
+    assert (restored.object, restored.specification.public) == (first.object, False)
+
 
 async def test_program_keeps_its_options_and_hides_its_secrets(node: RealNode, tmp_path: Path) -> None:
     (app := tmp_path / "app").mkdir()

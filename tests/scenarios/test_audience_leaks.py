@@ -8,10 +8,12 @@ from sim_groups import start_sim_group
 
 from colla.core.contract.events import ReplicaExited, ReplicaUnhealthy
 from colla.core.messaging.group_events import ListEvents
+from colla.core.services.discovery import ExplainService
 from colla.core.services.release_phase import ReportReleasePhase
 from colla.core.services.requests import ModifyService, SetAudience, SetDelegates, SetSecrets, UpdateService
 from colla.model.service import SecretText
 from colla.model.service_settings import ServiceSettings
+from sim.environment import WELL_BEHAVED
 
 OUTPUT = "cannot log in to shop with hunter2 and open-sesame"
 MASKED = "cannot log in to shop with *** and ***"
@@ -40,6 +42,17 @@ def test_the_output_that_a_failure_quotes_shows_no_variable_and_no_secret():
     group.run(5.0)
     events = repr(group.call(owner, ListEvents()))
     assert MASKED in events and "hunter2" not in events
+
+
+def test_a_launch_error_shows_no_variable_and_no_secret():
+    group = start_sim_group(1, settle_s=3.0)
+    (owner,) = group.hosts
+    shop = deploy_with_passwords(group, owner)
+    owner.environment.behavior = replace(WELL_BEHAVED, launch_error=OUTPUT)
+    group.call(owner, ModifyService(shop, owner.core.catalog.service(shop).specification))
+    group.run(5.0)
+    shown = repr(group.call(owner, ExplainService(shop)))
+    assert MASKED in shown and "hunter2" not in shown
 
 
 def test_the_reason_of_a_failed_release_shows_no_variable_and_no_secret():
@@ -81,6 +94,20 @@ def test_removing_a_delegate_admits_nobody(by_owner, by_delegate, expected):
     group.call(owner, SetDelegates(shop, ()))
     group.run(2.0)
     assert admin.core.catalog.service(shop).specification.audience == parse(expected)
+
+
+def test_removing_a_delegate_does_not_make_a_service_public_again():
+    group = start_sim_group(3, settle_s=3.0)
+    _, owner, delegate = group.hosts
+    shop = group.deploy("shop", 1, at=owner)
+    private = owner.core.catalog.service(shop).specification
+    group.call(owner, ModifyService(shop, replace(private, public=True)))
+    group.call(owner, SetDelegates(shop, (group.get_owner(delegate).id,)))
+    group.run(2.0)
+    group.call(delegate, ModifyService(shop, private))
+    group.run(2.0)
+    group.call(owner, SetDelegates(shop, ()))
+    assert not owner.core.catalog.service(shop).specification.public
 
 
 def test_an_administrator_who_becomes_a_delegate_is_named_in_an_event():

@@ -10,8 +10,16 @@ from colla.core.contract.events import MessageReceived
 from colla.core.contract.roles import Role
 from colla.core.members.requests import SetMemberRole
 from colla.core.objects.requests import PlaceObject
+from colla.core.services.discovery import ExplainService
 from colla.core.services.messages import KeyDeliveryOrder
-from colla.core.services.requests import ModifyService, SetActive, SetAllowedNodes, SetSecrets, UpdateService
+from colla.core.services.requests import (
+    ModifyService,
+    SetActive,
+    SetAllowedNodes,
+    SetSecrets,
+    TransferService,
+    UpdateService,
+)
 from colla.model.record import TOPIC_CATALOG
 from colla.model.service import AllowedNodes, SecretText, VolumeSpec
 from sim.group import OBJECT_BYTES
@@ -152,3 +160,18 @@ def test_a_new_node_gets_the_key_from_one_that_fetched_it_long_ago():
     late = group.join(inviter=middle)
     group.run(5.0)
     assert read(late, service) == {"MODE": "live"}
+
+
+def test_variables_whose_key_is_lost_are_named_and_can_be_set_again():
+    group = start_sim_group(2, settle_s=3.0)
+    admin, owner = group.hosts
+    own_nodes = AllowedNodes(members=(group.get_owner(owner).id.hex(),))
+    service = create(group, owner, env={"MODE": "live"}, runs_on=own_nodes)
+    owner.power_off()
+    group.call(admin, TransferService(service, group.get_owner(admin).id))
+    group.call(admin, SetActive(service, True))
+    group.run(60.0)
+    shown = repr(group.call(admin, ExplainService(service)))
+    assert "decrypt its variables" in shown and "COLLA_VARIABLES" not in shown
+    change(group, admin, service, MODE="again")
+    group.run_until(lambda: list_running_variables(group, service) == [{"MODE": "again"}], 120.0)

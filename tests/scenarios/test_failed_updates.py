@@ -15,7 +15,7 @@ from colla.core.services.requests import (
     UpdateService,
 )
 from colla.model.release_phase import UPDATE_WATCH_S
-from colla.model.service import VolumeSpec
+from colla.model.service import SettingOrigins, VolumeSpec
 from colla.model.service_settings import ServiceSettings
 from sim.environment import CRASHES, EXITS_AT_ONCE, SLOW_TO_START, WELL_BEHAVED
 from sim.group import DEFAULT_CONTRIBUTION
@@ -203,3 +203,20 @@ def test_failure_does_not_undo_a_later_change_of_access():
     shop.group.call(shop.group[0], SetActive(shop.id, True))
     shop.group.run(20.0)
     assert not shop.get_service().specification.public
+
+
+def test_failure_keeps_the_restrictions_of_its_deploy_and_their_flags():
+    shop = UpdatedService(1)
+    owner = shop.group[0]
+    shop.update("one", environment="process", public=True, expose=("5432",))
+    shop.wait_for("one")
+    private = {"public": False, "expose": (), "audience": ("mine",)}
+    wanted = replace(shop.get_service().specification, command=("false",), **private)
+    settings = ServiceSettings(wanted, 1, SettingOrigins(flags=("audience", "command", "public")))
+    shop.group.call(owner, UpdateService(shop.id, settings, release="watch"))
+    shop.group.run_until(lambda: shop.get_service().release.reverted, 60.0, "the update is undone")
+    service = shop.get_service()
+    assert {name: getattr(service.specification, name) for name in private} == private
+    # Without its flag, the next deploy would reset the audience to all members.
+    assert service.origins.flags == ("audience", "public")
+    assert owner.core.catalog.rollback_settings(shop.id).specification.command == ()

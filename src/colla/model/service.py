@@ -178,6 +178,12 @@ class AllowedNodes(msgspec.Struct, frozen=True):
         """Whether any member's node may run the service."""
         return not (self.members or self.nodes)
 
+    def is_within(self, other: AllowedNodes, owner: MemberId) -> bool:
+        """Return whether `other` has all entries of this list, for a service of `owner`."""
+        if other.allows_any or self.allows_any:
+            return other.allows_any
+        return set(self.members) <= {*other.members, owner.hex()} and set(self.nodes) <= set(other.nodes)
+
 
 PROGRAMS_MAX = 32
 PORTS_MAX = 32

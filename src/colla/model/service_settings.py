@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from colla.model.errors import CollaError
+from colla.model.ids import MemberId
 from colla.model.service import (
     EGRESS_USE,
     AllowedNodes,
@@ -44,6 +45,8 @@ API: Final = "api"
 SECRET_PREFIX: Final = "secret."
 JOB_PREFIX: Final = "jobs."
 AUDIENCE: Final = "audience"
+ACCESS_SETTINGS: Final = ("public", "public_ports", "expose", "allowed_origins", "used_by")
+"""The settings, besides the audience and the allowed nodes, that an earlier version never widens."""
 VOLUME_PATHS: Final = "volume.paths"
 VOLUME_SIZE: Final = "volume.max_size_bytes"
 OWN_RECORD_SETTINGS: Final = ("replicas", "runs_on")
@@ -252,13 +255,16 @@ def merge_setting(
 
 
 def revert_update(
-    current: ServiceSettings, before: ServiceSettings, outcome: UpdateOutcome
+    current: ServiceSettings, before: ServiceSettings, outcome: UpdateOutcome, owner: MemberId
 ) -> ServiceSettings:
     """Return the settings that undo the update from `before`, which resulted in `outcome`.
 
     The name and the volume's directories and imports stay. So does a later change by another command to the
     replicas, the allowed nodes or the volume, as `kubectl rollout undo` keeps the replicas, and the jobs of
-    `colla job`. The audience always stays, so that a rollback admits nobody.
+    `colla job`. A rollback admits nobody (`keep_restrictions`), and allows no further nodes.
+
+    Args:
+        owner: The service's owner, whose nodes are always allowed.
     """
     now = current.specification
     origins = before.origins
@@ -268,7 +274,7 @@ def revert_update(
     if current.replicas != outcome.replicas:
         replicas = current.replicas
         origins = replace(origins, replicas=current.origins.replicas)
-    if now.runs_on != outcome.runs_on:
+    if now.runs_on != outcome.runs_on or not runs_on.is_within(now.runs_on, owner):
         runs_on = now.runs_on
         origins = replace(origins, runs_on=current.origins.runs_on)
     reverted = {}
@@ -281,7 +287,7 @@ def revert_update(
         volume = replace(volume, **reverted)
 
     def is_reverted(path: str) -> bool:
-        if path.startswith(JOB_PREFIX) or path == AUDIENCE:
+        if path.startswith(JOB_PREFIX):
             return False
         return not path.startswith("volume.") or path.removeprefix("volume.") in reverted
 
@@ -291,12 +297,51 @@ def revert_update(
     earlier_flags = before.origins.flags
     jobs = {name: job for name, job in earlier_jobs.items() if JOB_PREFIX + name not in earlier_flags}
     jobs |= {name: job for name, job in now.jobs.items() if JOB_PREFIX + name in flags}
-    restored = replace(before.specification, jobs=jobs, audience=now.audience)
+    restored = replace(keep_restrictions(before.specification, now), jobs=jobs)
+    origins = replace(origins, flags=tuple(sorted(flags)))
     return ServiceSettings(
         replace(restored, name=now.name, version=now.version, runs_on=runs_on, volume=volume),
         1 if volume else replicas,
-        replace(origins, flags=tuple(sorted(flags))),
+        keep_restriction_origins(origins, current.origins, before.specification, restored),
     )
+
+
+def keep_restrictions(earlier: SpecificationT, current: Specification) -> SpecificationT:
+    """Return an earlier version with the audience of `current`, and otherwise no more open than that."""
+    public_ports = tuple(port for port in earlier.public_ports if port in current.public_ports)
+    opened = (*earlier.expose, *(port for port in earlier.public_ports if port not in public_ports))
+    return replace(
+        earlier,
+        audience=current.audience,
+        public=earlier.public and current.public,
+        public_ports=public_ports,
+        expose=tuple(port for port in opened if port in (*current.expose, *current.public_ports)),
+        allowed_origins=tuple(name for name in earlier.allowed_origins if name in current.allowed_origins),
+        used_by=intersect_callers(earlier.used_by, current.used_by),
+    )
+
+
+def intersect_callers(
+    earlier: tuple[str, ...] | None, current: tuple[str, ...] | None
+) -> tuple[str, ...] | None:
+    """Return a `used_by` list that admits no more than `current`. None stands for the owner's services."""
+    if earlier is None or current is None:
+        return () if earlier == () else current
+    return tuple(caller for caller in earlier if caller in current)
+
+
+def keep_restriction_origins(
+    earlier: SettingOrigins, current: SettingOrigins, before: Specification, restricted: Specification
+) -> SettingOrigins:
+    """Return `earlier` with the current flags of the audience and of what `keep_restrictions` has changed.
+
+    The next deploy would otherwise reset those settings. `restricted` is that function's result for `before`.
+    """
+    changed = [name for name in ACCESS_SETTINGS if getattr(before, name) != getattr(restricted, name)]
+    kept = (AUDIENCE, *changed)
+    flags = [flag for flag in earlier.flags if flag not in kept]
+    flags += [flag for flag in current.flags if flag in kept]
+    return earlier if sorted(flags) == sorted(earlier.flags) else replace(earlier, flags=tuple(sorted(flags)))
 
 
 def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[SettingChange]:

@@ -258,11 +258,9 @@ def stage_plan(
     data = [local_data.path for local_data in plan.data if local_data.path]
     if path.is_dir() and environment != CONTAINER:
         review = review_project(plan.path, path, plan.specification, data, uses_procfile=plan.uses_procfile)
-    if (
-        path.is_dir()
-        and environment != PROCESS
-        and not (plan.from_dockerfile or plan.options.pulled_image or review.denied)
-    ):
+    is_image = plan.from_dockerfile or bool(plan.options.pulled_image)
+    has_variables = path == plan.path and (path / SETTINGS_NAME).is_file() and "env" in _read_toml(path)
+    if path.is_dir() and environment != PROCESS and not (is_image or review.denied or has_variables):
         platforms = _read_platforms(plan, path).entries
         yield StagedDirectory(path, review.notes, review.warnings, platforms=platforms)
         return
@@ -274,17 +272,19 @@ def stage_plan(
         warnings = list(review.warnings)
         directory.mkdir()
         warnings += list_unmet_requests(plan.path, plan.specification, plan.build)
-        if plan.from_dockerfile or plan.options.pulled_image:
+        if is_image:
             warnings += _fetch_images(plan, directory, report, group)
-        elif environment == CONTAINER:
+        elif environment == CONTAINER and not path.is_dir():
             unpack_image(path, directory)
-        elif environment == WASM:
+        elif environment == WASM and not path.is_dir():
             shutil.copyfile(path, directory / path.name)
-        elif environment == STATIC:
+        elif environment != PROCESS:
             copy_project_files(path, directory, is_program=False)
             blank_denied_files(directory, review.denied)
         else:
             copy_project_files(path, directory, data=data)
+        if has_variables and not is_image:
+            _remove_variables(path, directory)
         if packages is not None:
             packages = msgspec.structs.replace(packages, may_build=may_build, grants=plan.options.grants)
             notes.append(bundle_wheels_for_group(path, packages, directory, report, group))
@@ -298,6 +298,15 @@ def stage_plan(
         warnings += _warn_about_native_file(found, group)
         image = read_pinned_reference(directory) if environment == CONTAINER else ""
         yield StagedDirectory(directory, tuple(notes), tuple(warnings), volumes, found.entries, image)
+
+
+def _remove_variables(project: Path, directory: Path) -> None:
+    """Remove `[env]` from the copy of colla.toml in `directory`, which every member and guest can read."""
+    copy = directory / resolve_inside(project, SETTINGS_NAME).relative_to(project.resolve())
+    settings = {key: value for key, value in _read_toml(project).items() if key != "env"}
+    if copy.exists():
+        copy.unlink()  # It may be a hard link to the user's file.
+        copy.write_bytes(msgspec.toml.encode(settings))
 
 
 def _warn_about_native_file(found: FilePlatforms, group: Sequence[NodePlatform]) -> Iterator[str]:

@@ -386,6 +386,9 @@ DATABASE_PATH: Final = re.compile(
 DENIED: Final = "[Errno 13] Permission denied"
 """How Python ends the message if the denied operation had no path, as is the case for `connect`."""
 ANSI_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
+NO_OUTPUT: Final = FailureDiagnosis(
+    "The program produced no output.", "Run its command yourself, or make it log why it exits.", ()
+)
 
 
 def _select_main_lines(lines: Sequence[str], specification: Specification) -> list[str]:
@@ -445,9 +448,7 @@ def diagnose_failure(
     if not lines and code in ("node_failed", "environment_failed"):
         return FailureDiagnosis("Its node could not start it.", "Run `colla doctor` on that node.", ())
     if not lines:
-        return FailureDiagnosis(
-            "The program produced no output.", "Run its command yourself, or make it log why it exits.", ()
-        )
+        return NO_OUTPUT
     last = end - 1 if error is None else error
     shown = _select_excerpt(lines[: last + 4])
     if NULL_VALUE_ERROR.search(lines[last]):

@@ -378,3 +378,14 @@ def test_private_file_in_a_volume_is_reported_if_it_is_uploaded(
         (tmp_path / name).write_text("x = 1")
     plan = add_program_data(plan_deploy(tmp_path, DeployOptions(name="x")), None)
     assert any("site/.env will be uploaded" in text for text in plan.warnings) == is_uploaded
+
+
+@pytest.mark.parametrize("program", ["index.html", "app.py"])
+def test_the_uploaded_settings_file_has_no_variables(tmp_path: Path, program: str) -> None:
+    settings = 'replicas = 1\n[env]\nPASSWORD = "hunter2"\n'
+    plan = plan_deploy(write_files(tmp_path / "shop", program, colla__toml=settings))
+    with stage_plan(plan) as staged:
+        assert (staged.directory / "colla.toml").read_text() == "replicas = 1\n"
+        assert (staged.directory / program).exists()
+    assert plan.specification.env["PASSWORD"] == "hunter2"
+    assert (plan.path / "colla.toml").read_text() == settings

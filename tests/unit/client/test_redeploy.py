@@ -36,7 +36,10 @@ from colla.project.redeploy import plan_redeploy, recall_compose_inputs
 
 ADA = MemberId(b"a" * 32)
 ONLY_ADA = AllowedNodes((ADA.hex(),))
-GRANTS = ("public", "internet", "domain:a.example.org")
+GRANTS = (
+    *("public", "internet", "domain:a.example.org", "public-port:2222"),
+    *("used-by:a", "used-by:b", "origin:https://a.example.org"),
+)
 FLAGS: dict[str, dict[str, Any]] = {
     "runs-on": {"runs_on": ("mine",)},
     "command": {"command": "python3 app.py $PORT"},
@@ -191,7 +194,48 @@ def test_flag_stays_until_unset_and_returns_with_a_rollback(
     assert shop.values == plain
     shop.roll_back()
     shop.deploy()
-    assert shop.values == flagged
+    assert shop.values == (plain if flag == "public" else flagged)
+
+
+@pytest.mark.parametrize(
+    ("wide", "narrow"),
+    [
+        ("public = true", ""),
+        ("expose = [5432, 6379]", "expose = [6379]"),
+        ("public_ports = [2222]", "expose = [2222]"),
+        ("", 'runs_on = ["mine"]'),
+        ("", "used_by = []"),
+        ('used_by = ["a", "b"]', 'used_by = ["a"]'),
+        ('allowed_origins = ["https://a.example.org"]', ""),
+    ],
+)
+def test_rollback_keeps_a_restriction_and_undoes_an_opening(
+    shop: DeployedProject, wide: str, narrow: str
+) -> None:
+    shop.deploy(f"{narrow}\nenv.MODE = 1")
+    expected = shop.values
+    shop.deploy(f"{wide}\nenv.MODE = 1")
+    shop.deploy(f"{narrow}\nenv.MODE = 2")
+    shop.roll_back()
+    assert shop.values == expected
+    shop.deploy(f"{wide}\nenv.MODE = 2")
+    shop.roll_back()
+    assert shop.values == expected
+
+
+def test_rollback_does_not_bring_back_a_caller(shop: DeployedProject) -> None:
+    shop.deploy('used_by = ["a"]')
+    shop.deploy("env.MODE = 2")
+    shop.roll_back()
+    assert shop.service.specification.used_by is None
+
+
+def test_flag_that_restricts_outlasts_a_rollback_and_the_next_deploy(shop: DeployedProject) -> None:
+    shop.deploy("public = true")
+    shop.deploy("public = true\nenv.MODE = 2", public=False, runs_on=("mine",))
+    shop.roll_back()
+    shop.deploy("public = true")
+    assert (shop.service.specification.public, shop.service.specification.runs_on) == (False, ONLY_ADA)
 
 
 @pytest.mark.parametrize("has_origins", [True, False])

@@ -114,5 +114,5 @@ def test_a_rollback_restores_the_jobs_of_files_and_leaves_those_of_commands() ->
 
     before = make({"file": old, "removed": old}, "removed")
     current = make({"file": new, "added": new}, "added")
-    found = revert_update(current, before, UpdateOutcome(1, AllowedNodes(), None))
+    found = revert_update(current, before, UpdateOutcome(1, AllowedNodes(), None), b"ada")
     assert found.specification.jobs == {"file": old, "added": new} and found.origins.flags == ("jobs.added",)

@@ -7,7 +7,14 @@ from unittest.mock import Mock
 
 from msgspec.structs import replace
 
-from colla.model.service import ContainerPort, ContainerSpec, Service, SettingOrigins, SignedSpecification
+from colla.model.service import (
+    AllowedNodes,
+    ContainerPort,
+    ContainerSpec,
+    Service,
+    SettingOrigins,
+    SignedSpecification,
+)
 from colla.model.service_ports import keep_opened_ports
 from colla.node.api.backups import adapt_specification
 from colla.node.backups.backup_tree import BackupManifest
@@ -20,7 +27,8 @@ def restore(saved: SignedSpecification, **current: Any) -> tuple[SignedSpecifica
     call = Mock()
     call.core.catalog.services.return_value = [original]
     call.core.catalog.service = {original.id: original}.get
-    call.core.membership.members.return_value = []
+    call.core.membership.members.return_value = [Mock(id=b"anna")]
+    call.core.membership.nodes.return_value = []
     call.core.context.require_member.return_value = b"anna"
     manifest = BackupManifest(original.id.hex(), saved, SettingOrigins(), {}, ())
     specification, findings = adapt_specification(call, manifest, "copy", 0)
@@ -32,6 +40,13 @@ def test_a_copy_does_not_get_an_audience_that_the_owner_has_since_changed() -> N
     assert (copy.audience, codes) == (("mine",), ["audience_changed"])
     assert restore(SAVED) == (replace(SAVED, name="copy"), [])
     assert restore(SAVED, audience=("mine",), owner=b"thief")[0].audience == ()
+
+
+def test_a_copy_gets_no_nodes_and_no_callers_that_the_owner_has_since_excluded() -> None:
+    own_nodes = AllowedNodes((b"anna".hex(),))
+    copy, codes = restore(SAVED, runs_on=own_nodes, used_by=())
+    assert (copy.runs_on, copy.used_by, codes) == (own_nodes, (), ["allowed_nodes_changed"])
+    assert restore(SAVED, runs_on=own_nodes, owner=b"thief")[0].runs_on.allows_any
 
 
 def test_a_private_copy_has_no_public_port() -> None:

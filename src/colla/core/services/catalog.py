@@ -59,6 +59,7 @@ from colla.model.service import (
 )
 from colla.model.service_settings import (
     ServiceSettings,
+    keep_restrictions,
     revert_update,
 )
 from colla.model.text import ELSEWHERE
@@ -182,9 +183,10 @@ class ServiceCatalog:
         if body.outcome is None:
             # The access settings may have changed since this record was written.
             restored = with_program(current.specification, body.specification)
+            restored = keep_restrictions(restored, current.specification)
             return msgspec.structs.replace(current, specification=restored)
         before = ServiceSettings(body.specification, body.replicas, body.origins)
-        return revert_update(current, before, body.outcome)
+        return revert_update(current, before, body.outcome, self._entries[service].service.owner)
 
     def find_previous(self, service: ServiceId, with_volume: bool = False) -> SpecificationBody | None:
         """Return the saved body that holds `previous_specification`."""
@@ -415,8 +417,12 @@ def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
 
 
 def has_same_program(specification: SignedSpecification, other: SignedSpecification) -> bool:
-    """Return whether two specifications run the same program, apart from jobs, which need no update."""
-    return not is_update(specification, msgspec.structs.replace(other, jobs=specification.jobs))
+    """Return whether two specifications run the same program, apart from jobs and opened ports.
+
+    Jobs need no update, and a port that a failed update has closed stays closed.
+    """
+    staying = {name: getattr(specification, name) for name in ("jobs", "expose", "public_ports")}
+    return not is_update(specification, msgspec.structs.replace(other, **staying))
 
 
 def refuse_guests(membership: MembershipView, author: MemberId) -> None:

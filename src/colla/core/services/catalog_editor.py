@@ -69,12 +69,14 @@ from colla.model.service import (
     SignedSpecification,
 )
 from colla.model.service_settings import (
+    ACCESS_SETTINGS,
     AUDIENCE,
     FLAG,
     JOB_PREFIX,
     VOLUME_SIZE,
     ServiceSettings,
     UpdateOutcome,
+    keep_restrictions,
     with_setting,
 )
 from colla.model.text import ELSEWHERE
@@ -491,7 +493,7 @@ class CatalogEditor:
         return [(RecordKey(KIND_DELEGATES, service), encode_body(body))]
 
     def keep_audience(self, service: ServiceId, delegates: Sequence[MemberId]) -> RecordItems:
-        """Return the record that keeps a change of the delegates to `delegates` from widening the audience.
+        """Return the record that keeps a change of the delegates to `delegates` from admitting anyone.
 
         A former delegate's records stop counting, which brings back an earlier specification.
         """
@@ -508,15 +510,23 @@ class CatalogEditor:
         if not remaining:
             return []
         body = decode_spec(remaining[0].body)
-        earlier = body.specification.audience
-        audience = intersect_audiences(self._membership, earlier, entry.service.specification.audience)
-        if audience == earlier:
+        earlier = body.specification
+        current = entry.service.specification
+        audience = intersect_audiences(self._membership, earlier.audience, current.audience)
+        restricted = replace(keep_restrictions(earlier, current), audience=audience)
+        if restricted == earlier:
             return []
+        paths = (AUDIENCE, *ACCESS_SETTINGS)
+        changed = [path for path in paths if getattr(restricted, path) != getattr(earlier, path)]
+        flags = {
+            *body.origins.flags,
+            *(path for path in changed if path in (AUDIENCE, *entry.service.origins.flags)),
+        }
         body = replace(
             body,
             claimed=body.claimed or remaining[0].stamp,
-            specification=replace(body.specification, audience=audience),
-            origins=replace(body.origins, flags=tuple(sorted({*body.origins.flags, AUDIENCE}))),
+            specification=restricted,
+            origins=replace(body.origins, flags=tuple(sorted(flags))),
             deployment=None,
         )
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]

@@ -63,6 +63,7 @@ from colla.model.service import (
     SignedSpecification,
     VolumeOrigin,
 )
+from colla.model.service_settings import keep_restriction_origins, keep_restrictions
 
 
 class KeyedSpecification(msgspec.Struct, frozen=True):
@@ -278,9 +279,10 @@ def _merge_release(
     # As in a rollback, a volume and its directories are never taken away.
     earlier = previous.specification.volume
     volume = replace(earlier, paths=latest.volume.paths) if earlier and latest.volume else latest.volume
-    restored = replace(previous.specification, name=latest.name, volume=volume, audience=latest.audience)
+    restored = replace(keep_restrictions(previous.specification, latest), name=latest.name, volume=volume)
+    origins = keep_restriction_origins(previous.origins, body.origins, previous.specification, restored)
     phase = replace(phase, reverted=True, applied_id=previous.release_id if previous.is_guarded else 0)
-    return replace(previous, claimed=body.claimed, specification=restored), phase
+    return replace(previous, claimed=body.claimed, specification=restored, origins=origins), phase
 
 
 def _is_by_allowed_node(

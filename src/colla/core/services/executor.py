@@ -84,6 +84,7 @@ from colla.core.services.replicas import (
     SurveyDue,
 )
 from colla.core.services.secrets import LocalSecrets, list_needed_secrets
+from colla.model import encrypted_variables
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.failures import FailureCode
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
@@ -752,15 +753,16 @@ class SecretKeyFetcher:
 
     def _failure_reason(self, missing: tuple[EncryptedSecret, ...]) -> str:
         """Return a message that names the missing secrets and the nodes that could provide their keys."""
-        named = ", ".join(secret.name for secret in missing)
+        names = [secret.name for secret in missing if secret.name != encrypted_variables.SECRET_NAME]
+        kinds = ["its variables"] if len(names) < len(missing) else []
+        if names:
+            kinds.append(f"its secrets {', '.join(names)}")
+        named = " and ".join(kinds)
         holders = list(dict.fromkeys(key.node for secret in missing for key in secret.keys))
         here = [node for node in holders if self._context.presence.is_present(node)]
         if here:
-            return f"its secrets {named} were not received from {self._names(here)}"
-        return (
-            f"no online node can decrypt its secrets {named}: start one of {self._names(holders)}, or "
-            "set them again"
-        )
+            return f"{named} were not received from {self._names(here)}"
+        return f"no online node can decrypt {named}: start one of {self._names(holders)}, or set them again"
 
     def _names(self, nodes: list[NodeId]) -> str:
         names = [self._context.node_name(node) for node in nodes[:3]]

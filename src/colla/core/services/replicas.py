@@ -934,7 +934,8 @@ class ReplicaLifecycle:
             if local.stage is ReplicaStage.LEAVING and (failed or local.stop_due):
                 self._stop_now(local)
         elif isinstance(outcome, LaunchFailed):
-            why = f"it could not be started: {outcome.why}"
+            reason = self._secrets.mask_values(local.service, local.specification, outcome.why)
+            why = f"it could not be started: {reason}"
             self._fail(local, why, now, is_crash=outcome.is_crash, code=outcome.code)
         elif local.stage is ReplicaStage.LAUNCHING:
             local.stage = ReplicaStage.STARTING

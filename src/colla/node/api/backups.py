@@ -32,6 +32,7 @@ from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.service import ALL_MEMBERS, MINE, AllowedNodes, SecretText, Service, SignedSpecification
 from colla.model.service_ports import make_ports_private
+from colla.model.service_settings import intersect_callers
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import MEMBER_PREFIX
 from colla.node.api.deploy_settings import NODE_PREFIX
@@ -269,14 +270,35 @@ def _explain_unreadable(backup: BackupInfo) -> Iterator[None]:
         ) from error
 
 
+def _apply_later_restrictions(
+    saved: SignedSpecification, original: Service
+) -> tuple[SignedSpecification, list[Finding]]:
+    """Return `saved` without the nodes and callers that `original` excludes, because it has the same data."""
+    current = original.specification
+    saved = replace(saved, used_by=intersect_callers(saved.used_by, current.used_by))
+    if saved.runs_on.is_within(current.runs_on, original.owner):
+        return saved, []
+    runs_on = current.runs_on
+    if not runs_on.is_within(saved.runs_on, original.owner):
+        runs_on = AllowedNodes((original.owner.hex(),))
+    text = "The nodes that may no longer run the original may not run this copy either."
+    hint = f"Allow others with `colla service runs-on {saved.name} MEMBER`."
+    warning = warn_about_service(saved.name, "allowed_nodes_changed", text, hint=hint)
+    return replace(saved, runs_on=runs_on), [warning]
+
+
 def adapt_specification(
     call: ApiCall[Any], manifest: BackupManifest, name: str, size_bytes: int
 ) -> tuple[SignedSpecification, list[Finding]]:
     """Return the restored service's specification, and a warning for each setting that had to change."""
     core = call.core
     specification = replace(manifest.specification, name=name)
-    warnings = []
+    warnings: list[Finding] = []
     services = {service.id.hex() for service in core.catalog.services()}
+    original = next((found for found in core.catalog.services() if found.id.hex() == manifest.service), None)
+    is_own = original is not None and original.owner == core.context.require_member()
+    if original and is_own:
+        specification, warnings = _apply_later_restrictions(specification, original)
     if not (before := specification.runs_on).allows_any:
         members = {member.id.hex() for member in core.membership.members()} & set(before.members)
         nodes = {node.id.hex() for node in core.membership.nodes()} & set(before.nodes)
@@ -290,8 +312,6 @@ def adapt_specification(
             hint = f"Your own nodes may run it. Allow others with `colla service runs-on {name} MEMBER`."
             warnings.append(warn_about_service(name, "allowed_nodes_changed", text, hint=hint))
     known = {ALL_MEMBERS, MINE, *(member.id.hex() for member in core.membership.members())}
-    original = next((found for found in core.catalog.services() if found.id.hex() == manifest.service), None)
-    is_own = original is not None and original.owner == core.context.require_member()
     if original and is_own and original.specification.audience != manifest.specification.audience:
         # The earlier audience may include someone whom the owner has excluded, and the current one a thief.
         specification = replace(specification, audience=(MINE,))

@@ -114,7 +114,7 @@ from colla.node.monitoring.fault_tolerance import assess_fault_tolerance
 from colla.node.runner import now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.service import purge_at_s
-from colla.project.diagnosis import diagnose_failure, no_capacity_error
+from colla.project.diagnosis import NO_OUTPUT, diagnose_failure, no_capacity_error
 from colla.project.home_page import has_home_page
 
 STATIC_ENVIRONMENT: Final = "static"
@@ -390,6 +390,9 @@ async def _collect_failures(
             (age_s, replica.detail, (), replica.failure or "failed")
         ]:
             cause = await asyncio.to_thread(diagnose_failure, text, lines, specification, code)
+            if cause is NO_OUTPUT and not known:  # The replica's node has refused, or has not responded.
+                hint = f"Its owner and administrators can run `colla logs {specification.name}`."
+                cause = cause._replace(text="Its output is not available on this node.", hint=hint)
             reports.append(ReplicaFailureInfo(name, replica.version, ago_s, text, *cause, code))
     return tuple(sorted(reports, key=lambda report: -report.age_s))
 

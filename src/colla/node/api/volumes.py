@@ -50,9 +50,9 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
 from colla.model.secret_encryption import decrypt_value, unwrap_content_key
-from colla.model.service import SecretText, Service, VolumeSpec
+from colla.model.service import SecretText, Service, SignedSpecification, Specification, VolumeSpec
 from colla.model.service_ports import keep_opened_ports, make_ports_private
-from colla.model.service_settings import ServiceSettings
+from colla.model.service_settings import ACCESS_SETTINGS, ServiceSettings, format_setting
 from colla.model.text import ELSEWHERE
 from colla.model.volume import (
     VolumeBranch,
@@ -539,9 +539,12 @@ def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnaps
     )
 
 
-def _refuse_futile_rollback(call: ApiCall[RollbackRequest], service: Service, version: int) -> None:
+def _refuse_futile_rollback(
+    call: ApiCall[RollbackRequest], service: Service, before: SignedSpecification
+) -> None:
     """Raise `CollaError` (`no_version`) if a failed update has already been undone as far as requested."""
     name = call.core.display_name(service)
+    version = before.version
     with_volume = call.body.restore_volume
     is_empty = call.core.catalog.rollback_settings(service.id) == ServiceSettings.from_service(service)
     hint = "No older version is kept. Deploy the version that you want."
@@ -554,7 +557,23 @@ def _refuse_futile_rollback(call: ApiCall[RollbackRequest], service: Service, ve
         raise CollaError("no_version", text, hint if is_empty else older)
     if is_empty and not with_volume and not service.release.is_unresolved:
         text = f"The files and settings of version {version} of {name} are already in effect."
+        if kept := _warn_about_restrictions(name, before, service.specification):
+            text = f"The files of version {version} of {name} are already in effect. {kept[0].text}"
         raise CollaError("no_version", text, hint)
+
+
+def _warn_about_restrictions(
+    name: str, before: Specification, restored: Specification
+) -> tuple[Finding, ...]:
+    """Return a warning if a rollback to `before` leaves the service less open than that version was."""
+    kept = [
+        path for path in (*ACCESS_SETTINGS, "runs_on") if getattr(before, path) != getattr(restored, path)
+    ]
+    if not kept:
+        return ()
+    names = ", ".join(map(format_setting, kept))
+    text = f"A rollback admits nobody, so these settings are not restored: {names}."
+    return (warn_about_service(name, "restrictions_kept", text, hint="To change them, deploy again."),)
 
 
 @routes.post(
@@ -581,7 +600,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
             f"{name} has no previous version to roll back to.",
             "Deploy the version that you want.",
         )
-    _refuse_futile_rollback(call, service, before.version)
+    _refuse_futile_rollback(call, service, before)
     if removed := sorted(set(before.secrets) - {secret.name for secret in service.secrets}):
         text = f"Version {before.version} of {name} needs secrets that are not set: {', '.join(removed)}."
         hint = (
@@ -605,6 +624,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     if settings := core.catalog.rollback_settings(call.resolve_service().id, with_volume=with_volume):
         findings += await warn_about_allowed_nodes(call, service, settings.specification.runs_on)
         await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
+        findings += _warn_about_restrictions(name, before, settings.specification)
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
         return RollbackResponse(name, before.version, findings=findings, changes=changes)
