@@ -16,6 +16,7 @@ references. Chunks of objects in `partial/` are retained so that their fetch can
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
 import os
 import shutil
@@ -55,6 +56,8 @@ QUARANTINED_MAX = 64
 """How many corrupt chunks are retained for inspection. The oldest are deleted first."""
 DISK_RESERVE_BYTES = 512 * 1024 * 1024
 """A new object is refused if it would leave less free disk space than this for the rest of the system."""
+_OVERLOAD_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+"""The read errors that say nothing about a chunk, and that other nodes can cause."""
 
 
 class ChunkMissingError(CollaError):
@@ -321,8 +324,11 @@ class ChunkStore:
             for chunk, size in local_object.chunks.items()
             if size and self._index.present.get(chunk, size) != size
         ]
+        # Any member can send a manifest with false sizes, so only its hash may condemn a chunk.
         for chunk in wrong_size:
-            self._quarantine_chunk(chunk)
+            with contextlib.suppress(CorruptChunkError, ChunkMissingError):
+                self.read(chunk)
+                break  # The chunk is intact, so the manifest is false and its object never completes.
         missing = self._index.missing(local_object)
         if not missing or not local_object.complete:
             return []
@@ -397,6 +403,9 @@ class ChunkStore:
             self._on_chunk_missing(chunk)
             raise ChunkMissingError(chunk) from None
         except OSError as error:
+            if error.errno in _OVERLOAD_ERRORS:
+                with translate_disk_errors(path):
+                    raise
             data = b""
             reason = f"it cannot be read: {error.strerror}"
         if digest(data) == chunk:

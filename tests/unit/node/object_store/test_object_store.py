@@ -299,6 +299,24 @@ async def test_read_error_counts_as_corruption(
     assert not store.has(stored.object)
 
 
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.ENFILE, errno.ENOMEM])
+async def test_an_overloaded_node_keeps_the_chunks_that_it_cannot_read(
+    stores: Any, site: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    store = await stores.open()
+    stored = await store.put(site)
+    before = stores.files()
+
+    def fail(path: Path, *, from_disk: bool) -> bytes:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(chunk_store_module, "read_file_bytes", fail)
+    with pytest.raises(CollaError, match=os.strerror(code)):
+        await store.read_chunk(ChunkId(stored.object))
+    assert store.has(stored.object)
+    assert stores.files() == before
+
+
 async def test_quarantine_is_bounded(stores: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_store_module, "QUARANTINED_MAX", 2)
     store = await stores.open()
@@ -566,6 +584,22 @@ async def test_manifest_with_wrong_chunk_size_never_completes(stores: Any) -> No
     with pytest.raises(BadManifestError):
         await store.finish_fetch(object_id)
     assert not store.has(object_id)
+
+
+async def test_manifest_with_wrong_chunk_size_does_not_destroy_another_object(stores: Any) -> None:
+    store = await stores.open()
+    victim = await put_bytes(store, b"program")
+    # The sender withholds the second chunk, so the fetch never reaches the check of the sizes.
+    chunks = [[digest(b"program"), 4], [digest(b"withheld"), 8]]
+    forged = msgspec.msgpack.encode(["file", MANIFEST_VERSION, chunks])
+    object_id = ObjectId(digest(forged))
+    await store.begin_fetch(object_id)
+    await store.add_chunk(ChunkData(ChunkId(object_id), forged))
+    await store.missing_chunks(object_id)
+    await store.close()
+    again = await stores.open()
+    assert [data async for data in again.read(victim.object)] == [b"program"]
+    assert not again.has(object_id)
 
 
 WRITER_SCRIPT = """
