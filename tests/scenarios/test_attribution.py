@@ -13,6 +13,7 @@ from colla.core.services.requests import RemoveService, SetActive, SetAllowedNod
 from colla.core.volumes.messages import BallotRange, LeaseRenew
 from colla.model.service import AllowedNodes, SecretText
 from colla.model.volume import VolumeBallot
+from colla.node.api.restore_points import list_takeover_warnings
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 
@@ -132,6 +133,26 @@ def test_a_silent_takeover_is_an_event_and_does_not_hide_the_purge_that_follows(
     group.run(2.0)
     group.call(service.administrator, RemoveService(service.id))
     assert len(service.list_purge_alerts()) == 1
+
+
+@pytest.mark.parametrize("is_voluntary", [False, True], ids=["taken", "given"])
+def test_the_status_warns_a_former_owner_of_a_takeover(is_voluntary: bool) -> None:
+    service = OwnedService()
+    group = service.group
+
+    def list_warnings(host: SimHost) -> list[str]:
+        return [finding.code for finding in list_takeover_warnings(host.core, host.clock.now())]
+
+    first = service.owner if is_voluntary else service.administrator
+    # A second transfer must not hide the first.
+    for signer, receiver in ((first, service.administrator), (service.administrator, group[2])):
+        group.call(signer, TransferService(service.id, group.get_owner(receiver).id))
+        group.run(15.0)
+        assert list_warnings(service.owner) == ([] if is_voluntary else ["service_taken"])
+    assert list_warnings(service.administrator) == list_warnings(group[2]) == []
+    group.call(service.administrator, TransferService(service.id, group.get_owner(service.owner).id))
+    group.run(15.0)
+    assert list_warnings(service.owner) == []
 
 
 @pytest.mark.parametrize("is_trash_expired", [False, True], ids=["by the owner", "after the trash"])

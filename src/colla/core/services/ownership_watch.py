@@ -19,7 +19,7 @@ from colla.core.contract.effects import DropLocalEntry, StoreLocalEntry
 from colla.core.contract.events import CatalogChanged
 from colla.core.contract.time import Instant
 from colla.core.services.catalog import ServiceCatalog
-from colla.core.services.catalog_records import KIND_WANTED
+from colla.core.services.catalog_records import KIND_ADOPTED, KIND_WANTED
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import MemberId, NodeId, ServiceId, short_id
 from colla.model.service import Service
@@ -55,7 +55,7 @@ class _SeenService(NamedTuple):
 
 
 class OwnershipWatch:
-    """Reports the events `service_transferred` and `service_removed`, and lists the recent purges."""
+    """Reports the events `service_transferred` and `service_removed`, and lists the recent losses."""
 
     def __init__(self, context: Context, catalog: ServiceCatalog) -> None:
         self._context = context
@@ -79,6 +79,21 @@ class OwnershipWatch:
             and now.wall_ms - loss.at_ms < REMEMBERED_MS
             and self._catalog.is_removed(service)
         ]
+
+    def list_takeovers(self, member: MemberId, now: Instant) -> list[Service]:
+        """Return the services that `member` has lost within `REMEMBERED_MS`, without transferring them."""
+        found = []
+        for service_id, loss in self._losses.items():
+            service = self._catalog.service(service_id)
+            is_lost = member in loss.owners and now.wall_ms - loss.at_ms < REMEMBERED_MS
+            if service is None or service.owner == member or not is_lost:
+                continue
+            # The latest transfer may be an administrator's confirmation, so its signer proves nothing.
+            records = self._catalog.entry(service_id).records
+            given = records.written_by(member, records.versions(KIND_ADOPTED))
+            if all(loss.at_ms - transfer.stamp.wall_ms >= REMEMBERED_MS for transfer in given):
+                found.append(service)
+        return found
 
     def _observe(self, service: Service) -> _SeenService:
         if not service.trashed_ms:

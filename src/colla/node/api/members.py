@@ -61,7 +61,11 @@ from colla.node.api.local_node import (
 )
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
-from colla.node.api.restore_points import list_purge_warnings, list_restore_point_warnings
+from colla.node.api.restore_points import (
+    list_purge_warnings,
+    list_restore_point_warnings,
+    list_takeover_warnings,
+)
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
@@ -102,6 +106,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
     findings = [
         *_check_membership(node),
         *list_purge_warnings(core, now()),
+        *list_takeover_warnings(core, now()),
         *_list_confirmation_requests(core),
         *core.new_nodes.list_warnings(now()),
         *node.node_events.list_warnings(),

@@ -333,6 +333,24 @@ def list_purge_warnings(core: Core, now: Instant) -> list[Finding]:
     ]
 
 
+def list_takeover_warnings(core: Core, now: Instant) -> list[Finding]:
+    """Return a warning for each service that someone else has recently taken from this node's member."""
+    member = core.membership.owner_of(core.identity.node)
+    if member is None:
+        return []
+    return [
+        warn_about_service(
+            service.name,
+            "service_taken",
+            f"Someone else transferred your service {service.name}, which now belongs to "
+            f"{core.member_name(service.owner)}.",
+            Fix("show_restore_points"),
+            hint="`colla events` shows who. If it has a volume, your restore points stay for seven days.",
+        )
+        for service in core.ownership.list_takeovers(member, now)
+    ]
+
+
 async def list_restore_point_warnings(call: ApiContext) -> list[Finding]:
     """Return a warning if a write on this node has recently failed because of protected restore points."""
     refused_s = call.node.volumes.refused_for_protection_s
