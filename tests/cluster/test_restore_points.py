@@ -67,6 +67,8 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
     # An administrator replaces the program, the secret and the data. Anna restores all three in place.
     await club.colla("laptop", "service set wiki --owner ida")
     point = await club.wait_for_point("attic", node="shed", reason="transfer")
+    await club.wait_for_point("attic", node="attic", reason="transfer")
+    assert "now belongs to ida" in " ".join((await club.colla("attic", "status")).split())
     await club.deploy("laptop", "evil")
     await club.colla("laptop", "secret set wiki KEY", typed="stolen")
     await club.wait_for_page("laptop", "evil stolen precious")
@@ -109,7 +111,7 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
 
 async def test_status_says_that_restore_points_make_writes_fail(club: Club) -> None:
     await club.wait_until_connected()
-    await club.deploy("attic", "first")
+    assert "three times its size" in " ".join((await club.deploy("attic", "first")).split())
     await eventually(lambda: club.request("attic", data=Random(1).randbytes(900_000)))
     await club.colla("attic", "rm wiki --purge --yes")
     await club.wait_for_point("attic", reason="removal")

@@ -7,6 +7,7 @@ every effect that messages and records can make its core request.
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -14,6 +15,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -23,7 +25,11 @@ from waiting import eventually
 
 from colla.capture.protocol import FileChange, PathDeletion
 from colla.core.contract.effects import DropVolumeReplica, FenceVolume, SaveBranch
-from colla.core.contract.events import VolumeOperationFailed, VolumeOperationSucceeded, VolumeReplicaFailed
+from colla.core.contract.events import (
+    VolumeOperationFailed,
+    VolumeOperationSucceeded,
+    VolumeReplicaFailed,
+)
 from colla.core.objects.copies import LocalObjects
 from colla.core.volumes.branches import describe_loss
 from colla.core.volumes.messages import BallotRange
@@ -240,9 +246,34 @@ async def test_two_protected_restore_points_remain_after_the_first_weeks(siege: 
     await siege.settle()
     await siege.wait(HOUR_S)
     await siege.wait(3 * DAY_S)
-    assert [int(point.clock_s // HOUR_S) for point in siege.points] == [0, 1, 25, 73]
+    assert [int(point.clock_s // HOUR_S) for point in siege.points] == [0, 25]
     await siege.wait(3 * WEEK_S + DAY_S)
-    assert [round((siege.running_s - point.clock_s) / DAY_S) for point in siege.points] == [8, 1]
+    assert [round((siege.running_s - point.clock_s) / DAY_S) for point in siege.points] == [10, 3]
+
+
+async def test_the_first_hour_gets_a_restore_point_that_gives_way(siege: Siege) -> None:
+    await create_precious_state(siege)
+    await siege.overwrite()
+    await siege.wait(HOUR_S)
+    await siege.overwrite()
+    await siege.wait(HOUR_S)
+    assert [(point.clock_s // HOUR_S, point.is_protected) for point in siege.points] == [
+        (0, True),
+        (1, False),
+    ]
+
+
+@pytest.mark.extended
+async def test_a_volume_that_is_rewritten_daily_keeps_only_two_old_states(siege: Siege) -> None:
+    size_bytes = 600_000
+    # Besides those two, there are the current state and the one that is being written.
+    siege.victim.contributed_bytes = int(4.6 * size_bytes)
+    for step_s in (1, HOUR_S, *[DAY_S] * 18):
+        await siege.send(*file(b"notes", siege.rng.randbytes(size_bytes)))
+        assert not siege.victim.events_of(VolumeReplicaFailed)
+        await siege.settle()
+        await siege.wait(step_s)
+    await siege.check()
 
 
 async def test_a_write_fails_before_a_protected_restore_point_goes(siege: Siege) -> None:
@@ -367,7 +398,7 @@ async def restore_points(siege: Siege) -> service.RestorePointService:
         context=SimpleNamespace(online_peers=list),
     )
     made = service.RestorePointService(lambda: core, siege.victim.data, None, RpcNetwork().add(core), print)
-    made._opened.set()
+    await made.open_stores()
     return made
 
 
@@ -412,6 +443,51 @@ async def test_a_fetched_program_counts_against_the_contribution(
     siege.victim.background_tasks.spawn(restore_points.fetch_programs())
     await eventually(fetched.is_set)
     assert holdings.count_bytes_besides_volumes() == 1000
+
+
+async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
+    siege: Siege, restore_points: service.RestorePointService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create_precious_state(siege)
+    await siege.purge()
+    await siege.victim.data.close()
+    siege.victim.start()
+    core = restore_points._core()
+    restarted = service.RestorePointService(
+        lambda: core, siege.victim.data, None, RpcNetwork().add(core), lambda event: None
+    )
+    monkeypatch.setattr(service, "OPEN_RETRY_S", 0.01)
+    with monkeypatch.context() as patch:
+        patch.setattr(VolumeStore, "__init__", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+        siege.victim.background_tasks.spawn(restarted.open_stores())
+        assert await restarted.list_local() == []
+        assert restarted.needs_object(SPECIFICATION.object)
+    await eventually(restarted.list_local, "the store is opened")
+    await eventually(lambda: not restarted.needs_object(ObjectId(b"x" * 32)), "other objects may go")
+    assert restarted.needs_object(SPECIFICATION.object)
+
+
+@pytest.mark.parametrize(("is_purged", "expected_bytes"), [(False, 700), (True, 720)])
+async def test_programs_count_with_their_real_size_unless_the_core_counts_them(
+    siege: Siege, restore_points: service.RestorePointService, is_purged: bool, expected_bytes: int
+) -> None:
+    await create_precious_state(siege)
+    # A false size would otherwise use up the creator's share, so that no node accepts the restored volume.
+    forged = replace(SPECIFICATION, object=ObjectId(b"n" * 32), object_bytes=1 << 40)
+    siege.victim.definition = replace(DEFINITION, specification=forged)
+    await siege.settle()
+    if is_purged:
+        await siege.purge()
+    core = restore_points._core()
+    core.volumes = SimpleNamespace(controllers={} if is_purged else {SERVICE: None}, restore_point_usages=())
+    core.holdings = LocalObjects([(SPECIFICATION.object, 700), (forged.object, 20)])
+    posted: list[Any] = []
+    restore_points._post = posted.append
+    siege.victim.background_tasks.spawn(restore_points.report_usage())
+    await eventually(lambda: posted)
+    (usage,) = posted[0].volumes
+    assert (usage.creator, usage.program_bytes) == (ANNA, expected_bytes)
+    assert bool(usage.disk_bytes) == is_purged
 
 
 async def test_many_deploys_do_not_keep_many_large_programs(

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig, QuotaConfig
-from colla.core.contract.events import RemovedVolumesMeasured, RemovedVolumeUsage
+from colla.core.contract.events import RestorePointsMeasured, RestorePointUsage
 from colla.core.members.removal import RemovalScope, trace_removal
 from colla.core.members.requests import RemoveMember
 from colla.core.node import SetContribution
@@ -88,12 +88,25 @@ def test_restore_points_of_a_removed_volume_count_against_its_creators_share() -
     service = anna.core.catalog.service(service_id)
     assert anna.core.volumes.storage_refusal(service, 5 * MB) == ""
     before_bytes = contributed_bytes(anna)
-    usage = RemovedVolumeUsage(ServiceId(b"p" * 16), otto.core.context.require_member(), 4 * MB, 2 * MB)
-    anna.post(RemovedVolumesMeasured((usage,)))
+    usage = RestorePointUsage(ServiceId(b"p" * 16), otto.core.context.require_member(), 4 * MB, 2 * MB)
+    anna.post(RestorePointsMeasured((usage,)))
     group.run(0.1)
     refusal = anna.core.volumes.storage_refusal(service, 5 * MB)
     assert "share" in refusal and "restore points" in refusal
     assert contributed_bytes(anna) == before_bytes + 4 * MB
+
+
+def test_old_programs_of_a_live_volume_count_against_its_creators_share() -> None:
+    group, anna, otto, twin = trio()
+    service_id = group.deploy("wiki", 1, twin, 1000, active=False, volume=VolumeSpec(("/data",)))
+    group.run(2.0)
+    service = anna.core.catalog.service(service_id)
+    anna.core.volumes._ensure_controller(service_id, anna.clock.now())
+    assert anna.core.volumes.storage_refusal(service, 5 * MB) == ""
+    usage = RestorePointUsage(service_id, otto.core.context.require_member(), 0, 6 * MB)
+    anna.core.volumes.on_restore_points_measured((usage,), anna.clock.now())
+    refusal = anna.core.volumes.storage_refusal(service, 5 * MB)
+    assert "share" in refusal and "restore points" in refusal
 
 
 def test_copies_beyond_a_smaller_share_move_away() -> None:

@@ -75,12 +75,12 @@ class Club:
         assert result.exit_code == code, result.output
         return result.output
 
-    async def deploy(self, at: str, edition: str) -> None:
+    async def deploy(self, at: str, edition: str) -> str:
         directory = self.base / "wiki"
         directory.mkdir(exist_ok=True)
         (directory / "app.py").write_text(PROGRAM.replace("EDITION", edition))
         (directory / "colla.toml").write_text('command = "python3 app.py"\n')
-        await self.colla(at, f"deploy {directory} --volume /data --env MODE={edition}")
+        return await self.colla(at, f"deploy {directory} --volume /data --env MODE={edition}")
 
     async def request(self, at: str, name: str = "wiki", data: bytes | None = None) -> str:
         """Read the page or replace the notes. Raises `CollaError` unless the status is 200."""

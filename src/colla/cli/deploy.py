@@ -646,6 +646,11 @@ def _print_deploy_result(
     if not (change.created or change.changes or has_imported):
         done = f"{change.name} is unchanged, so nothing was restarted."
     context.out.note(f"{done} Its files are stored on {format_count(stored.copies, 'node')}.")
+    if change.created and (volume := report.specification.volume):
+        context.out.note(
+            f"Its volume can hold {format_size(volume.max_size_bytes)}. With its restore points, data that "
+            "is often rewritten takes up to three times its size on each node."
+        )
     if took_s is not None:
         running = format_replicas(len(report.locations))
         context.out.note(f"{running} ready after {took_s:.1f} s, on {format_node_names(report)}.")

@@ -552,7 +552,8 @@ class NodeDaemon:
         if not self.settings.current.site:
             spawn(self._choose_site)
         spawn(self.snapshot_service.run)
-        spawn(self.restore_points.run)
+        spawn(self.restore_points.open_stores)
+        spawn(self.restore_points.report_usage)
         spawn(self.restore_points.fetch_programs)
         spawn(self.backups.run)
         spawn(self.backup_host.run)

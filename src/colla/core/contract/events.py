@@ -107,8 +107,12 @@ class HostedBackupsMeasured(CoreEvent, frozen=True):
     size_bytes: int
 
 
-class RemovedVolumeUsage(msgspec.Struct, frozen=True):
-    """The disk space that the restore points of a removed volume take, and that of their programs."""
+class RestorePointUsage(msgspec.Struct, frozen=True):
+    """The disk space that a volume's restore points take, and that of their programs.
+
+    While the core manages the volume, it knows the size of its store and of its current program, so both are
+    left out.
+    """
 
     service: ServiceId
     creator: MemberId
@@ -116,10 +120,10 @@ class RemovedVolumeUsage(msgspec.Struct, frozen=True):
     program_bytes: int
 
 
-class RemovedVolumesMeasured(CoreEvent, frozen=True):
-    """These are now the volumes of which this node has only restore points."""
+class RestorePointsMeasured(CoreEvent, frozen=True):
+    """These are now the volumes whose restore points take space that the core does not measure itself."""
 
-    volumes: tuple[RemovedVolumeUsage, ...]
+    volumes: tuple[RestorePointUsage, ...]
 
 
 class BackupScheduled(CoreEvent, frozen=True):

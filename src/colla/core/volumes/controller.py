@@ -47,8 +47,8 @@ from colla.core.contract.events import (
     MembershipChanged,
     NodeResumed,
     PresenceChanged,
-    RemovedVolumesMeasured,
-    RemovedVolumeUsage,
+    RestorePointsMeasured,
+    RestorePointUsage,
     SegmentStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
@@ -1036,7 +1036,7 @@ class VolumeSubsystem:
         self._objects_bytes = objects_bytes
         self.programs = programs
         self.controllers: dict[ServiceId, VolumeController] = {}
-        self.removed_volumes: tuple[RemovedVolumeUsage, ...] = ()
+        self.restore_point_usages: tuple[RestorePointUsage, ...] = ()
         self.awake_s = NEVER
         self._handover_requests: list[int] = []
 
@@ -1102,12 +1102,12 @@ class VolumeSubsystem:
         managed_bytes = sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
         return managed_bytes + sum(usage.disk_bytes for usage in self._list_removed_volumes())
 
-    def _list_removed_volumes(self) -> list[RemovedVolumeUsage]:
-        return [usage for usage in self.removed_volumes if usage.service not in self.controllers]
+    def _list_removed_volumes(self) -> list[RestorePointUsage]:
+        return [usage for usage in self.restore_point_usages if usage.service not in self.controllers]
 
-    @handles(RemovedVolumesMeasured)
-    def on_removed_volumes_measured(self, volumes: tuple[RemovedVolumeUsage, ...], now: Instant) -> None:
-        self.removed_volumes = volumes
+    @handles(RestorePointsMeasured)
+    def on_restore_points_measured(self, volumes: tuple[RestorePointUsage, ...], now: Instant) -> None:
+        self.restore_point_usages = volumes
 
     def storage_refusal(self, service: Service, size_bytes: int, as_voter: bool = False) -> str:
         """Return why this node will not store the service's volume of `size_bytes`, or "" if it will.
@@ -1134,7 +1134,7 @@ class VolumeSubsystem:
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)
         removed = self._list_removed_volumes()
         removed_bytes = sum(usage.disk_bytes for usage in removed)
-        cause = ", counting the restore points of removed volumes" if removed else ""
+        cause = ", counting restore points" if self.restore_point_usages else ""
         if self._objects_bytes() + sum(taken.values()) + removed_bytes > contribution.disk_bytes:
             return f"not enough contributed disk space is free{cause}"
         share = contribution.share
@@ -1142,7 +1142,8 @@ class VolumeSubsystem:
         if share is not None and quota_member is not None:
             known = filter(None, map(context.catalog.service, taken))
             charges = [(hosted.specification.owner, taken[hosted.id]) for hosted in known]
-            charges += [(usage.creator, usage.disk_bytes + usage.program_bytes) for usage in removed]
+            charges += [(usage.creator, usage.disk_bytes) for usage in removed]
+            charges += [(usage.creator, usage.program_bytes) for usage in self.restore_point_usages]
             charged_bytes = sum(
                 size for creator, size in charges if context.quota_member(creator) == quota_member
             )

@@ -251,13 +251,21 @@ class VolumeManager:
         found = [snapshots.restore_points for snapshots in self._snapshots.values()]
         return [restore_points for restore_points in found if restore_points.points]
 
-    async def open_all(self) -> None:
-        """Open every store on the disk, including those of volumes that the core has forgotten."""
+    async def open_all(self) -> bool:
+        """Open every store on the disk, including those of volumes that the core has forgotten.
+
+        Returns:
+            False if one has failed that a later attempt may open.
+        """
+        is_complete = True
         for path in await asyncio.to_thread(lambda: sorted(self._directory.glob(f"[0-9a-f]*/{STORE_FILE}"))):
             try:
                 await self._open_existing(ServiceId(bytes.fromhex(path.parent.name)))
             except (CollaError, ValueError) as error:
                 log.warning("cannot read the restore points in %s: %s", path, error)
+                if isinstance(error, CollaError) and error.code != "format_too_old":
+                    is_complete = False
+        return is_complete
 
     @contextlib.contextmanager
     def read_version(self, service: ServiceId, version: VolumeVersion) -> Iterator[ReadView]:

@@ -23,8 +23,10 @@ from colla.node.volumes.retention import DAY_S, HOUR_S
 from colla.node.volumes.store import RestorePoint, ServiceDefinition
 
 PROTECTION_S: Final = PROTECTION_DAYS * DAY_S
-FIRST_WEEK_AGES_S: Final = (HOUR_S, DAY_S, 3 * DAY_S)
-"""The ages at which a new volume replica takes protected restore points. Its first one has almost no data."""
+SECOND_POINT_AGE_S: Final = DAY_S
+"""When a volume replica takes its second protected restore point. The first may have almost no data."""
+EARLY_POINT_AGE_S: Final = HOUR_S
+"""When it takes an unprotected one between those two."""
 PROTECTED_POINTS_MAX: Final = 12
 """With this many protected restore points, transfers, the wall clock and a volume's return add no more."""
 UNPROTECTED_POINTS_MAX: Final = 24
@@ -69,14 +71,15 @@ def find_due_reason(
     if not milestones or is_removed(points):
         return "scheduled"
     latest = milestones[-1]
-    has_reached_age = any(latest.clock_s < age_s <= clock_s for age_s in FIRST_WEEK_AGES_S)
+    has_reached_age = latest.clock_s < SECOND_POINT_AGE_S <= clock_s
     if has_reached_age or clock_s - latest.clock_s >= PROTECTION_S:
         return "scheduled"
     # The wall clock keeps the restore points recent on a computer that is mostly off.
     is_outdated = latest.definition.owner != owner or wall_s - latest.at_s >= PROTECTION_S
     if is_outdated and may_protect_more(points):
         return "scheduled"
-    if max(clock_s - points[-1].clock_s, wall_s - points[-1].at_s) >= DAY_S:
+    is_early_point_due = points[-1].clock_s < EARLY_POINT_AGE_S <= clock_s
+    if is_early_point_due or max(clock_s - points[-1].clock_s, wall_s - points[-1].at_s) >= DAY_S:
         return "daily"
     return None
 

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from colla.api.volumes import RESTORE_POINT_PREFIX, RestorePointReason
 from colla.capture.protocol import FileChange
-from colla.core.contract.events import CoreEvent, RemovedVolumesMeasured, RemovedVolumeUsage
+from colla.core.contract.events import CoreEvent, RestorePointsMeasured, RestorePointUsage
 from colla.core.node import Core
 from colla.core.services.secrets import list_needed_secrets, open_keys, seal_keys
 from colla.model import encrypted_variables
@@ -51,6 +51,7 @@ from colla.node.volumes.store import DIGEST_BYTES, RestorePoint, ServiceDefiniti
 log = logging.getLogger(__name__)
 
 MEASURE_INTERVAL_S: Final = 1.0
+OPEN_RETRY_S: Final = 30.0
 FETCH_INTERVAL_S: Final = 5.0
 FETCH_RETRY_S: Final = 300.0
 """How long to wait after the files of a program could not be fetched."""
@@ -173,6 +174,8 @@ class RestorePointService:
         self._rpc = rpc
         self._post = post
         self._opened = asyncio.Event()
+        """Is set after the first attempt to open each store."""
+        self._are_all_open = False
         rpc.register(LIST_RESTORE_POINTS, self._list, authorize=rpc.require_member)
         rpc.register(DESCRIBE_RESTORE_POINT, self._describe, authorize=self._find)
         rpc.register(READ_RESTORE_POINT, self._send_tree, authorize=self._find)
@@ -184,29 +187,32 @@ class RestorePointService:
 
     # -- disk space and programs ----------------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Open all stored volumes, and keep the core informed of those that it no longer manages."""
-        await self._volumes.open_all()
-        self._opened.set()
+    async def open_stores(self) -> None:
+        """Open all stored volumes, and retry those that fail, for example because the disk is full."""
+        while not self._are_all_open:
+            self._are_all_open = await self._volumes.open_all()
+            self._opened.set()
+            if not self._are_all_open:
+                await asyncio.sleep(OPEN_RETRY_S)
+
+    async def report_usage(self) -> None:
+        """Keep the core informed of the space that it does not measure itself. Never returns."""
         while True:
+            found = await self.list_local()
             core = self._core()
-            usages = tuple(
-                RemovedVolumeUsage(
-                    local.volume_replica.service,
-                    local.points[-1].definition.specification.owner,
-                    local.volume_replica.disk_bytes,
-                    sum(_list_programs(local).values()),
-                )
-                for local in self._volumes.list_restore_points()
-                if local.volume_replica.service not in core.volumes.controllers
+            stored = core.holdings.contributed_objects() if found else {}
+            measured = (
+                _measure_usage(local, stored, local.volume_replica.service in core.volumes.controllers)
+                for local in found
             )
-            if usages != core.volumes.removed_volumes:
-                self._post(RemovedVolumesMeasured(usages))
+            usages = tuple(usage for usage in measured if usage.disk_bytes or usage.program_bytes)
+            if usages != core.volumes.restore_point_usages:
+                self._post(RestorePointsMeasured(usages))
             await asyncio.sleep(MEASURE_INTERVAL_S)
 
     def needs_object(self, object_id: ObjectId) -> bool:
         """Return whether an object has the program of a restore point. It may until all stores are open."""
-        if not self._opened.is_set():
+        if not self._are_all_open:
             return True
         return any(object_id in _list_programs(local) for local in self._volumes.list_restore_points())
 
@@ -367,6 +373,25 @@ class RestorePointService:
 
 def _list_programs(local: LocalRestorePoints) -> dict[ObjectId, int]:
     return policy.choose_programs(local.points, local.definition)
+
+
+def _measure_usage(
+    local: LocalRestorePoints, stored: dict[ObjectId, int], is_managed: bool
+) -> RestorePointUsage:
+    """Return what a volume's restore points take. If the core manages it, that is only its old programs.
+
+    Args:
+        stored: The real sizes of this node's objects in bytes. A specification can claim any size.
+    """
+    programs = _list_programs(local)
+    if is_managed and local.definition:
+        del programs[local.definition.specification.object]
+    return RestorePointUsage(
+        local.volume_replica.service,
+        local.points[-1].definition.specification.owner,
+        0 if is_managed else local.volume_replica.disk_bytes,
+        sum(stored.get(program, 0) for program in programs),
+    )
 
 
 def _summarize(local: LocalRestorePoints, index: int) -> RestorePointSummary:
