@@ -999,7 +999,9 @@ async def test_the_overview_shows_the_buttons_of_every_kind_of_warning(club: Das
     # The guestbook has no volume, and therefore no backups.
     for link in sorted(set(links) - {f"#/service/{GUESTBOOK}/{part}" for part in ("backups", "variables")}):
         await club.tab.evaluate("hash => { location.hash = hash }", link)
-        await club.tab.locator(f"a[aria-current][href='{link}']").first.wait_for()
+        # The footer has one link for the restore points of all services.
+        current = "#/restore-points" if link.startswith("#/restore-points/") else link
+        await club.tab.locator(f"a[aria-current][href='{current}']").first.wait_for()
     await club.visit("")
     stalled = UpgradeStatus("1.0", "ask", "downloading", "The download has failed.", is_stalled=True)
     shown = msgspec.to_builtins({"upgrade": stalled, "findings": check_upgrade(stalled)})
