@@ -50,6 +50,7 @@ class BackupNode:
         core.keyring.require_variables = lambda _, specification: specification
         core.identity.node = NodeId(b"desk")
         core.catalog.service.return_value = None
+        core.catalog.is_removed.return_value = False
         core.membership.owner_of.return_value = b"anna"
         reader = Mock(wait_for_primary=AsyncMock(return_value=Mock(replicas=())), read_changes=self._read)
         objects = MagicMock(export=AsyncMock(side_effect=lambda _, path, replace: path.mkdir(exist_ok=True)))
