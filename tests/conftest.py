@@ -76,6 +76,8 @@ settings.load_profile("ci" if os.environ.get("CI") else "local")
 
 # Invites must not depend on whether `make bundle` has been run in this checkout.
 os.environ["COLLA_BUNDLE"] = ""
+# Commands print other links in an SSH session, in which a developer may well run the tests.
+os.environ.pop("SSH_CONNECTION", None)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -12,7 +12,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Literal
 
@@ -258,6 +258,42 @@ async def test_a_missing_secret_is_set_and_the_service_starts(tmp_path: Path) ->
         assert await attic.ask(lambda client: client.get_secret_values(GUESTBOOK)) == {"API_TOKEN": "sesame"}
         page = await eventually(lambda: fetch_front_page(attic, GUESTBOOK), "the service has started")
         assert '"API_TOKEN": "sesame"' in page
+
+
+@asynccontextmanager
+async def forward_port(local_port: int, host: str, port: int) -> AsyncIterator[None]:
+    """Pass the connections to `local_port` on to another port, as `ssh -L` does."""
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(65536):
+                writer.write(data)
+                await writer.drain()
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        remote_reader, remote_writer = await asyncio.open_connection(host, port)
+        await asyncio.gather(copy(reader, remote_writer), copy(remote_reader, writer))
+
+    with closing(await asyncio.start_server(forward, "127.0.0.1", local_port)):
+        yield
+
+
+async def test_the_links_of_an_ssh_session_stay_on_the_forwarded_port(tmp_path: Path) -> None:
+    async with one_node(tmp_path, "static") as club:
+        attic = club.nodes["attic"]
+        await deploy(attic, make_site(tmp_path, "blog"), "blog", 1)
+        await eventually(lambda: fetch_front_page(attic, "blog"), "the site has started")
+        in_ssh = {"SSH_CONNECTION": "192.0.2.7 50000 192.0.2.20 22"}
+        dashboard = (await attic.run_colla("dashboard", env=in_ssh)).stderr
+        blog = (await attic.run_colla("open", "blog", env=in_ssh)).stderr
+        local_port, host, port = dashboard.split(" -L ")[1].split()[0].split(":")
+        async with forward_port(int(local_port), host, int(port)):
+            await club.tab.goto(dashboard.split()[-1])
+            tile = club.tab.get_by_role("link", name="Open blog")
+            assert await tile.get_attribute("href") == f"http://blog.localhost:{local_port}/"
+            await club.tab.goto(blog.split()[-1])
+            assert club.tab.url == f"http://blog.localhost:{local_port}/"
+            assert await club.tab.locator("body").inner_text() == "blog"
 
 
 @pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed")

@@ -11,10 +11,12 @@ from urllib.parse import urlsplit
 import msgspec
 import typer
 
+from colla.api.dashboard import LoginLinkResponse
 from colla.api.services import ServiceInfo
 from colla.cli.command import ServiceArgument, node_stopped_error
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
+from colla.cli.ssh_session import SshSession, find_ssh_session, print_forwarding
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.platforms import IS_LINUX
@@ -37,19 +39,43 @@ async def open_dashboard(
 ) -> None:
     """Open the dashboard in your browser.
 
+    In an SSH session, print the command that forwards it to your own computer.
+
     Examples:
         colla dashboard
         colla dashboard --login
     """
     async with context.open_client() as client:
-        if login:
-            login_link = await client.create_dashboard_login_link()
-            context.out.print_json(login_link) if context.out.json else context.out.print_text(login_link.url)
-            return
         url = build_dashboard_url((await client.get_node()).gateway)
-        context.out.print_result(DashboardOutput(url), url)
-        if not print_only:
-            await open_dashboard_in_browser(context, client, url)
+        ssh_session = _find_session_to_forward(context, print_only)
+        if ssh_session is not None:
+            _print_forwarded_link(
+                context, ssh_session, url, await client.create_dashboard_login_link(), login
+            )
+        elif login:
+            login_link = await client.create_dashboard_login_link()
+            context.out.print_result(login_link, login_link.url)
+        else:
+            context.out.print_result(DashboardOutput(url), url)
+            if not print_only:
+                await open_dashboard_in_browser(context, client, url)
+
+
+def _find_session_to_forward(context: CommandContext, print_only: bool) -> SshSession | None:
+    """Return the SSH session of a user who wants to see a page, or None if a program wants only the URL."""
+    if print_only or context.out.json:
+        return None
+    return find_ssh_session()
+
+
+def _print_forwarded_link(
+    context: CommandContext, session: SshSession, url: str, login_link: LoginLinkResponse, login: bool
+) -> None:
+    # A script on this computer still reads the URL. On a terminal, it would be the wrong link to click.
+    if not context.out.is_terminal:
+        context.out.print_text(login_link.url if login else url)
+    # The forwarded connections belong to the user who logged in, who need not be the node's user.
+    print_forwarding(context.out, session, login_link.url)
 
 
 def build_dashboard_url(gateway: str) -> str:
@@ -69,7 +95,7 @@ async def open_dashboard_in_browser(context: CommandContext, client: Client, url
 
 
 def _has_display() -> bool:
-    if os.environ.get("CI") or os.environ.get("SSH_CONNECTION"):
+    if os.environ.get("CI") or find_ssh_session() is not None:
         return False
     named = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
     return named or not IS_LINUX
@@ -104,6 +130,8 @@ async def open_service(
 ) -> None:
     """Open a service in your browser and print its URL.
 
+    In an SSH session, print the command that forwards it to your own computer.
+
     Examples:
         colla open blog
         curl "$(colla open blog --print)"
@@ -114,10 +142,15 @@ async def open_service(
         if not report.url:
             hint = f"If it listens on a port, connect to that with `colla port-forward {report.name}`."
             raise CollaError("not_http", f"{report.name} serves no HTTP, so a browser cannot open it.", hint)
+        ssh_session = _find_session_to_forward(context, print_only)
+        if ssh_session is not None:
+            forwarded_link = await client.create_login_link(report.name)
+            _print_forwarded_link(context, ssh_session, report.url, forwarded_link, login)
+            return
         opening = context.out.is_terminal and not print_only
         login_link = await client.create_login_link(report.name) if login or opening else None
         if login and login_link is not None:
-            context.out.print_json(login_link) if context.out.json else context.out.print_text(login_link.url)
+            context.out.print_result(login_link, login_link.url)
             return
         loopback = "" if _can_resolve(report.url) else await _open_loopback_url(client, report.name)
     if context.out.json:

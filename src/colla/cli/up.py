@@ -42,6 +42,7 @@ from colla.cli.host_setup import report_setup, warn_about_environments
 from colla.cli.output import format_cores
 from colla.cli.public_relays import ask_group_relays, ask_node_relays
 from colla.cli.service_access import build_dashboard_url, open_dashboard_in_browser
+from colla.cli.ssh_session import find_ssh_session
 from colla.client.client import Client
 from colla.files.text_files import read_stdin_lines
 from colla.host import service_units
@@ -489,7 +490,10 @@ def _print_node_ready(
             f"disk (environments: {settings['environments']}){forwards}. You can change this with `colla "
             "node contribute`."
         )
-    out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
+    if find_ssh_session() is None:
+        out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
+    else:
+        out.note("`colla dashboard` shows how to open the dashboard on your own computer.")
     out.note(f"Next, run {next_step}.")
 
 

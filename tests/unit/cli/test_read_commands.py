@@ -15,6 +15,7 @@ import msgspec
 import pytest
 from typer.testing import Result
 
+from colla.api.dashboard import LoginLinkResponse
 from colla.api.health import HealthResponse, NodeDependency, ServiceSafety
 from colla.api.local_node import NodeEventInfo
 from colla.api.members import GroupStatusResponse, MemberSummary
@@ -176,6 +177,38 @@ def test_open_prints_the_address(
     assert node.bodies("POST forwards")[0]["shared"]
     monkeypatch.setattr("colla.cli.service_access._can_resolve", lambda url: True)
     assert json.loads(colla("open", "blog", "--json").stdout)["loopback_url"] == ""
+
+
+@pytest.mark.parametrize(
+    ("connection", "gateway_port", "local_port", "destination"),
+    [
+        ("192.168.1.7 50000 192.168.1.20 22", 8642, 18642, "anna@192.168.1.20"),
+        ("fd00::7 50000 fd00::20 2222", 60000, 50000, "-p 2222 anna@fd00::20"),
+    ],
+)
+def test_ssh_session_gets_the_forwarding_command(
+    colla: RunColla,
+    node: Any,
+    samples: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    connection: str,
+    gateway_port: int,
+    local_port: int,
+    destination: str,
+) -> None:
+    monkeypatch.setenv("SSH_CONNECTION", connection)
+    monkeypatch.setattr("os.getlogin", lambda: "anna")
+    monkeypatch.setattr("colla.cli.service_access._can_resolve", lambda url: True)
+    link = LoginLinkResponse("", f"http://localhost:{gateway_port}/.colla/enter?code=c", False)
+    node.respond("GET node", samples.node).respond("GET services/blog", samples.service("blog", "vps"))
+    node.respond("POST services/blog/login-link", link).respond("POST dashboard/login-link", link)
+    for command in (("dashboard",), ("open", "blog")):
+        result = colla(*command, terminal=True)
+        assert f"ssh -N -L {local_port}:127.0.0.1:{gateway_port} {destination}" in result.stderr
+        assert f"http://localhost:{local_port}/.colla/enter?code=c" in result.stderr
+        assert result.stdout == ""
+    assert colla("open", "blog").stdout == "http://blog.localhost:8642/\n"
+    assert "ssh" not in colla("open", "blog", "--print").stderr
 
 
 def test_node_events_are_followed_until_the_node_stops(colla: RunColla, node: Any, samples: Any) -> None:

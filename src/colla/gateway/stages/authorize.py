@@ -174,7 +174,7 @@ class RequestAuthorizer:
                 if self._authenticator.runs_as_member(request)
                 else f"{LOGIN_PATH}?code={self._authenticator.create_login_code()}"
             )
-            location = _build_origin(request, name + ".localhost") + path
+            location = _build_origin(incoming, name + ".localhost") + path
         reply = web.Response(status=303, headers={**PAGE_HEADERS, "Location": location})
         self._authenticator.set_session_cookie(request, incoming.host_name, reply)
         return reply
@@ -188,12 +188,14 @@ def make_denial_response(incoming: IncomingRequest, denial: GatewayErrorPage) ->
     request = incoming.request
     is_navigation = request.method == "GET" and "text/html" in request.headers.get("Accept", "")
     if denial is LOGIN_REQUIRED and is_navigation and isinstance(incoming.host_route, ServiceHost):
-        location = f"{_build_origin(request, 'localhost')}{LOGIN_PATH}?to={incoming.host_route.host_name}"
+        location = f"{_build_origin(incoming, 'localhost')}{LOGIN_PATH}?to={incoming.host_route.host_name}"
         return web.Response(status=303, headers={**PAGE_HEADERS, "Location": location})
     return make_error_response(request, denial)
 
 
-def _build_origin(request: web.BaseRequest, host: str) -> str:
-    """Return the URL of `host` on the port at which the request arrived."""
-    assert request.transport is not None
-    return f"http://{host}:{request.transport.get_extra_info('sockname')[1]}"
+def _build_origin(incoming: IncomingRequest, host: str) -> str:
+    """Return the URL of `host` on the port that the browser uses, which `ssh -L` may have changed."""
+    transport = incoming.request.transport
+    assert transport is not None
+    port = incoming.host_port or transport.get_extra_info("sockname")[1]
+    return f"http://{host}:{port}"

@@ -89,7 +89,14 @@ export const download = async (path, name) =>
   saveFile(name, await overNetwork((await send('GET', path)).blob()))
 
 /** Return the URL at which this browser can open a service, if there is one. */
-export const serviceUrl = service => service.url && (session.member ? service.https_urls[0] : service.url)
+export function serviceUrl(service) {
+  if (!service.url) return ''
+  if (session.member) return service.https_urls[0]
+  // Through `ssh -L`, the browser reaches the gateway at another port than the node knows.
+  const url = new URL(service.url)
+  url.port = location.port
+  return url.href
+}
 
 export const encode = encodeURIComponent
 

@@ -1,6 +1,6 @@
 // The host names that lead to a service.
 
-import { encode, request, servicePath, session } from './api.js'
+import { encode, request, servicePath, serviceUrl, session } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, usePoll } from './components.js'
 import { html } from './vendor/preact-htm.js'
 import { Findings } from './warnings.js'
@@ -64,8 +64,8 @@ export default function ServiceDomains({ service, status, refresh: refreshStatus
         <${Card} title=${labels.title}><ul class="list divided">
           ${[...new Set([...led, ...claimed])].map(host => renderHost(host, domains))}
           ${!session.member && service.url && html`<${Item} detail=${labels.local}
-            title=${html`<a href=${service.url} target="_blank" rel="noopener">
-              ${new URL(service.url).host}</a>`} />`}
+            title=${html`<a href=${serviceUrl(service)} target="_blank" rel="noopener">
+              ${new URL(serviceUrl(service)).host}</a>`} />`}
         </ul><//>
         ${!session.readOnly && html`<${Card} title=${labels.add}>${domains.length ? html`
           <${Form} submit=${labels.submit} action=${add} done=${labels.added} refresh=${refresh}>
