@@ -8,6 +8,7 @@ import shutil
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from example_apps import copy_example, deploy_example, vendor_packages
@@ -45,11 +46,11 @@ http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), B
 """
 # A one-shot mDNS query from an arbitrary port, as Android sends it (RFC 6762, section 6.7).
 LOOK_UP = r"""
-import select, socket, sys
+import dns.message, select, socket, sys
 asking = socket.socket(type=socket.SOCK_DGRAM)
 asking.bind((sys.argv[1], 0))
-asking.sendto(b"\0\7\0\0\0\1" + bytes(6) + b"\5colla\5local\0\0\1\0\1", ("224.0.0.251", 5353))
-if select.select([asking], [], [], 2)[0] and socket.inet_aton(sys.argv[2]) in asking.recv(1500):
+asking.sendto(dns.message.make_query(sys.argv[2], "A").to_wire(), ("224.0.0.251", 5353))
+if select.select([asking], [], [], 2)[0] and socket.inet_aton(sys.argv[3]) in asking.recv(1500):
     print("found")
 """
 DIARY = """
@@ -113,9 +114,12 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
         await desk.goto("http://localhost:8642/#/members")
         await desk.fill("#new-token [name=device]", "Ben's")
         await desk.select_option("#new-token [name=service]", "board")
-        async with desk.expect_request("**/qr") as drawn:
-            await desk.click("#new-token button")
-        link = (await drawn.value).post_data_json["text"]
+        await desk.click("#new-token button")
+        name = urlsplit(await desk.locator("#new-token code").first.inner_text()).hostname
+        await desk.get_by_text("Only hall answers phones on this LAN").wait_for()
+        # This phone cannot resolve the name.
+        await desk.get_by_text("Does the phone not find the .local name?").click()
+        link = await desk.locator("#new-token details code").first.inner_text()
         assert [token.services for token in await ben.ask(lambda client: client.list_tokens())] == [
             ("board",)
         ]
@@ -133,9 +137,10 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
             "-c",
             LOOK_UP,
             network.addresses["phone"],
+            name,
             network.addresses["hall"],
         )
-        await eventually(lambda: python(*asking), "colla.local is answered")
+        await eventually(lambda: python(*asking), "the group's name is answered")
 
         await phone.evaluate(
             "fetch('/endless').then(got => { window.rest = got.text().catch(() => 'closed') })"

@@ -120,6 +120,16 @@ class Network:
         for name in names:
             self._ip("link", "set", self._cables[name], "master", "bridge1")
 
+    def unplug(self, name: str) -> None:
+        """Disconnect a node silently. If it is then killed, nobody sees its connections close."""
+        self._ip("link", "set", self._cables[name], "nomaster")
+
+    def renumber(self, name: str, address: str) -> None:
+        """Replace the address of a node on the bridges, as a DHCP server may."""
+        _run([*self.prefixes[name], "ip", "addr", "del", f"{self.addresses[name]}/24", "dev", "home0"])
+        _bring_up(self.prefixes[name], "home0", address)
+        self.addresses[name] = address
+
     def drop_between(self, first: str, other: str, *, dropped: bool = True) -> None:
         """Silently lose all packets between two nodes or sites on the bridges, or stop doing so."""
         for source, target in ((first, other), (other, first)):

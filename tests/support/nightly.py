@@ -64,6 +64,7 @@ PARTS = {
         "tests/cluster/test_dashboard_phone.py",
         "tests/cluster/test_proxies_and_vpns.py",
     ),
+    "phones": ("tests/cluster/test_phones.py",),
     "monitoring": (
         "tests/cluster/test_alerts.py",
         "tests/cluster/test_metrics.py",

@@ -66,27 +66,31 @@ class AccessLink(msgspec.Struct, frozen=True):
     """One way in which a device reaches services with a new access token.
 
     Attributes:
-        network: From where it works: `internet`, `lan` or `vpn`.
+        network: From where it works: `internet`, `lan` or `vpn`. `lan_address` is the fallback for a device
+            that cannot resolve the `.local` name in the `lan` link.
         link: A URL that signs a browser in with the token, or "" if the password must be typed.
         addresses: The URL of each accessible service, by service name.
-        findings: Why it does not work yet.
+        findings: Why it does not work yet, or would not survive a failure.
+        password: The token's password for these addresses. The one for a LAN or VPN works nowhere else.
     """
 
     network: str
     link: str
     addresses: dict[str, str]
     findings: tuple[Finding, ...] = ()
+    password: str = ""
 
 
 class TokenCreateResponse(msgspec.Struct, frozen=True):
     """A newly created access token. This is the only response that contains its password.
 
-    `link` and `addresses` are those of the best entry of `links`, or empty if there is none.
+    `password`, `link` and `addresses` are those of the best entry of `links`. If there is none, there is only
+    the password for LAN gateways, or for a token that opens the dashboard the one for HTTPS.
 
     Attributes:
         link: A URL that logs a browser in with the token.
         addresses: The URL of each accessible service, by service name.
-        links: The ways to use the token: at the group's domains, and at this node's LAN and VPN addresses.
+        links: The ways to use the token: at the group's domains, and on this node's LAN and VPNs.
     """
 
     token: AccessTokenInfo

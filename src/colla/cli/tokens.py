@@ -79,7 +79,7 @@ async def create_token(
     """Create an access token, so that a phone or a visitor can use services on your behalf.
 
     The token is shown once, as a QR code, a link and a password. It works on your LAN, and from anywhere at
-    the group's domains.
+    the group's domains. The LAN has a password of its own, which works nowhere else.
 
     Examples:
         colla token create my-phone --personal
@@ -98,7 +98,7 @@ async def create_token(
             chosen = named or await client.list_services()
             lan_gateway = not (chosen and all(service.sign_in_page for service in chosen))
         if lan_gateway:
-            await _enable_lan_gateway(context, client)
+            await offer_lan_gateway(context.out, client)
         response = await client.create_token(request)
     if dashboard and not any(link.link.startswith("https:") for link in response.links):
         context.out.warn("A phone opens the dashboard over HTTPS, and the group has no domain yet.")
@@ -108,12 +108,13 @@ async def create_token(
             "password works on every LAN gateway of the group. To open one, run "
             f"`colla node contribute --gateway lan:8642`{ELSEWHERE}on a node that is connected to a LAN."
         )
-    for link in response.links:
-        context.out.warn(*link.findings)
     if context.out.json:
         context.out.print_json(response)
-    else:
-        _print_token(context.out, response)
+        return
+    _print_token(context.out, response)
+    # The QR code would push earlier lines off the screen.
+    for link in response.links:
+        context.out.warn(*link.findings)
 
 
 def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
@@ -127,27 +128,39 @@ def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
     pairs = [("scan or open", response.link)] if response.link else []
     pairs += [("password", response.password), *response.addresses.items()]
     for link in response.links:
-        if (link.link, link.addresses) != (response.link, response.addresses):
+        if link.network == "lan_address":
+            pairs.append(("fallback", link.link))
+        elif (link.link, link.addresses) != (response.link, response.addresses):
             where = NETWORK_LABELS.get(link.network, link.network)
             pairs += [(f"or open {where}", link.link)] if link.link else []
+            if link.password not in ("", response.password):
+                pairs.append((f"password {where}", link.password))
             pairs += [(f"{service} {where}", url) for service, url in link.addresses.items()]
     out.print_pairs(pairs)
+    if any(link.network == "lan_address" for link in response.links):
+        out.note(
+            "If a phone cannot find the .local name, open the fallback, and use its IP address in apps too. "
+            "It works only while that node is on and keeps its address."
+        )
     if token.operator_domain:
         out.note("Whoever has this link can act as you. Open it only in a browser, and never in an app.")
     else:
         out.note("In an app such as a calendar, enter the service's URL, any user name, and this password.")
 
 
-async def _enable_lan_gateway(context: CommandContext, client: Client) -> None:
+async def offer_lan_gateway(out: CommandOutput, client: Client) -> None:
+    """Ask whether to make the node a LAN gateway, unless it has a gateway. Without a terminal, do it.
+
+    Raises:
+        CollaError: `port_in_use`, or another error that keeps the gateway from listening.
+    """
     node = await client.get_node()
-    question = "Let devices on this LAN reach public services, and other services with an access token?"
-    if not node.contribution.gateway and context.out.ask_yes_no(question, default=True):
+    question = "Let phones on this network reach the group's apps? Private apps need an access token."
+    if not node.contribution.gateway and out.ask_yes_no(question, default=True):
         await client.contribute(
             replace(node.contribution, gateway=f"{LAN_ADDRESS}:{node.gateway.rpartition(':')[2]}")
         )
-        context.out.note(
-            "This node is now a LAN gateway. Turn this off with `colla node contribute --gateway none`."
-        )
+        out.note("This node is now a LAN gateway. Turn this off with `colla node contribute --gateway none`.")
 
 
 async def list_tokens(

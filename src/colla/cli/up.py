@@ -43,6 +43,7 @@ from colla.cli.output import format_cores
 from colla.cli.public_relays import ask_group_relays, ask_node_relays
 from colla.cli.service_access import build_dashboard_url, open_dashboard_in_browser
 from colla.cli.ssh_session import find_ssh_session
+from colla.cli.tokens import offer_lan_gateway
 from colla.client.client import Client
 from colla.files.text_files import read_stdin_lines
 from colla.host import service_units
@@ -244,9 +245,10 @@ async def join(
     """Join a group with a join token, and start this node.
 
     The token is read from stdin or from a prompt, because other users of this computer can see command-line
-    arguments. The command asks for your name and what the node should contribute. With --contribute or
-    --environments, or without a terminal, it asks nothing. You then join under your login name, and the node
-    contributes only what the options say. `colla node contribute` has all settings.
+    arguments. The command asks for your name, what the node should contribute, and whether it serves phones
+    on its LAN. With --contribute or --environments, or without a terminal, it asks nothing. You then join
+    under your login name, and the node contributes only what the options say. `colla node contribute` has all
+    settings.
 
     Examples:
         colla join
@@ -342,6 +344,19 @@ async def join_with_token(
     async with Client(directory) as client:
         await warn_about_environments(context.out, client, contribution)
         await report_setup(context.out, client, may_ask=may_ask)
+        if may_ask and lan:
+            await _offer_gateway_on_lan(context, client)
+
+
+async def _offer_gateway_on_lan(context: CommandContext, client: Client) -> None:
+    """Offer to serve phones if this computer is on a LAN. The node has joined, so a failure is a warning."""
+    from colla.node.links.addresses import list_lan_ips
+
+    try:
+        if list_lan_ips():
+            await offer_lan_gateway(context.out, client)
+    except CollaError as error:
+        context.out.warn(f"This node did not become a LAN gateway. {error.message}")
 
 
 def _attach_terminal() -> bool:

@@ -94,9 +94,10 @@ class OriginHistory:
         self._bindings = bindings or {}
         self._save = save
 
-    def is_available(self, origin: str, service: ServiceId) -> bool:
-        """Return whether `origin` is not known to have served any service other than `service`."""
-        return origin not in self._bindings or self._bindings[origin].service == service
+    def find_service(self, origin: str) -> ServiceId | None:
+        """Return the service that `origin` served last, or None if none is known."""
+        binding = self._bindings.get(origin)
+        return binding.service if binding else None
 
     async def bind(self, origin: str, service: ServiceId) -> OriginBinding:
         """Record that `origin` serves `service` now, and return its binding once that is stored."""

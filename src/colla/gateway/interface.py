@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.model.errors import CollaError
-from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
+from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId
 from colla.model.service import ContainerPort
 from colla.model.service_state import ServiceState
 from colla.platforms.local_sockets import reserve_address
@@ -275,22 +275,8 @@ class TunnelOpener(Protocol):
 GATEWAY_PORT = 8642
 """The gateway's default port."""
 LOOPBACK = "127.0.0.1"
-SERVICE_PORTS = range(20_000, 30_000)
-"""The range of per-service ports.
-
-It is below the usual ephemeral ports, so outgoing connections do not take them.
-"""
 BACKLOG = 4096
 PORT_TRIES_MAX = 8
-
-
-def preferred_port(service: ServiceId) -> int:
-    """Return the TCP port to try first when a service needs a port of its own on this machine.
-
-    Port forwards and access from LAN devices use it. It is derived from a hash of the service's ID, so that
-    bookmarks keep working. It may already be in use.
-    """
-    return SERVICE_PORTS[int.from_bytes(digest(service)[:8], "big") % len(SERVICE_PORTS)]
 
 
 def is_loopback(address: str) -> bool:

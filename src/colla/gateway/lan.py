@@ -1,32 +1,25 @@
-"""The LAN gateway, which lets devices without a node use services with an access token (decision 0043).
+"""The LAN gateway, which lets devices without a node use services with an access token (decision 0167).
 
 A phone cannot resolve colla's host names, and programs expect to be served at the root path. Each service
-therefore gets its own port, and a front page accepts the token and lists the services. This module opens and
+therefore gets its own port, and a home page accepts the token and lists the services. This module opens and
 closes the ports, and `lan_sign_in` authorizes their requests.
 
 Invariants:
 - A service's port is open only on LAN addresses and on the VPN addresses that the owner has named, and only
   while some token grants access to the service.
+- A service has the same port on every node (`model/lan.py`). If that port is taken, it has none here.
 - A port never passes to another service, because browsers cannot be told to clear a plain HTTP origin.
 """
 
 from __future__ import annotations
 
 import asyncio
-import socket
+from collections import Counter
 from collections.abc import Sequence
-from itertools import islice
 from random import Random
 
 from colla.gateway.browser_state import OriginHistory
-from colla.gateway.interface import (
-    PORT_TRIES_MAX,
-    SERVICE_PORTS,
-    Resolver,
-    TunnelOpener,
-    listen,
-    preferred_port,
-)
+from colla.gateway.interface import Resolver, TunnelOpener, listen
 from colla.gateway.lan_sign_in import LanPortTable, LanSignIn
 from colla.gateway.listener import ListenerConfig
 from colla.gateway.request_counts import RequestCounter
@@ -37,6 +30,7 @@ from colla.gateway.token_auth import AccessTokenLookup
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
+from colla.model.lan import preferred_port
 
 SERVICE_PORTS_MAX = 128
 
@@ -45,6 +39,9 @@ class LanGateway(Gateway):
     """A gateway that lets devices on the LAN, such as phones, use services with an access token.
 
     Call `open` once, and then `reconcile` every few seconds, never concurrently.
+
+    Attributes:
+        problems: A sentence for each of the group's ports that the last `reconcile` could not open.
     """
 
     def __init__(
@@ -73,10 +70,11 @@ class LanGateway(Gateway):
             deploy_handler=deploy_handler,
         )
         self._tokens = tokens
-        self._listening: dict[tuple[str, ServiceId | None], asyncio.Server] = {}
+        self._listening: dict[tuple[str, int], asyncio.Server] = {}
+        self.problems: tuple[str, ...] = ()
 
     async def open(self, lan_ips: Sequence[str], vpn_ips: Sequence[str] = ()) -> None:
-        """Start listening: on the configured port for the login page, and on one port per accessible service.
+        """Start listening: on the configured port, the home port, and one port per accessible service.
 
         A service is accessible if some valid access token may use it. At most `SERVICE_PORTS_MAX` get a port.
 
@@ -85,7 +83,7 @@ class LanGateway(Gateway):
             vpn_ips: Those of the VPN addresses named by the owner that this machine has now.
 
         Raises:
-            CollaError: A port could not be opened.
+            CollaError: The configured port could not be opened.
         """
         if self.config.address != LAN_ADDRESS:
             await self.listen(self.config)
@@ -97,7 +95,7 @@ class LanGateway(Gateway):
         Call this every few seconds. The arguments are those of `open`.
 
         Raises:
-            CollaError: A port could not be opened. All other changes have been applied.
+            CollaError: The configured port could not be opened. All other changes have been applied.
         """
         listened = (LAN_ADDRESS, "0.0.0.0", "::")
         lan_ips = [ip for ip in lan_ips if self.config.address in (*listened, ip) and ip not in vpn_ips]
@@ -108,50 +106,63 @@ class LanGateway(Gateway):
             if self.ports.ips
             else {}
         )
-        fronts = [(ip, None) for ip in self.ports.ips if not self._has_front_listener(ip)]
+        problems: list[str] = []
+        services = self._assign_ports(problems)
         wanted = dict.fromkeys(
-            [*fronts, *((ip, service) for ip in self.ports.ips for service in self.ports.names)]
+            (ip, port)
+            for ip in self.ports.ips
+            for port in (self.config.port, self._tokens.home_port, *services)
+            if port != self.config.port or not self._has_front_listener(ip)
         )
         for gone in self._listening.keys() - wanted:
             self._close_listener(self._listening.pop(gone))
-        self.ports.service_by_address = {
-            at: service for at, service in self.ports.service_by_address.items() if (at[0], service) in wanted
-        }
+            self.ports.service_by_address.pop(gone, None)
         failures = []
-        for ip, service in wanted:
+        for ip, port in wanted:
             try:
-                if (ip, service) not in self._listening:
-                    await self._open_port(ip, service)
+                if (ip, port) not in self._listening:
+                    await self._open_port(ip, port, services.get(port))
             except CollaError as error:
-                failures.append(error)
+                if port == self.config.port:
+                    failures.append(error)
+                else:
+                    problems.append(f"{error.message} colla tries again until the port is free.")
+        self.problems = tuple(problems)
         if failures:
             raise failures[0]
+
+    def _assign_ports(self, problems: list[str]) -> dict[int, ServiceId]:
+        """Return the accessible services by their ports, and add a sentence to `problems` for each other one.
+
+        Two services have one port only if they were created at the same time, or by a modified node. The
+        port then stays with the one that it has served here. If that is neither, it is unknown which of them
+        a phone means.
+        """
+        claims = Counter(map(preferred_port, self.ports.names))
+        services = {}
+        for service, name in self.ports.names.items():
+            port = preferred_port(service)
+            served = self._origins.find_service(f"lan {port}")
+            if port == self.config.port:
+                problems.append(f"Port {port} of {name} is the gateway's own. Choose another with --gateway.")
+            elif served == service or (served is None and claims[port] == 1):
+                services[port] = service
+            else:
+                problems.append(
+                    f"Port {port} of {name} also belongs to another service. To get a new port, restore "
+                    f"{name} as a new service."
+                )
+        return services
 
     def _has_front_listener(self, ip: str) -> bool:
         """Return whether the listener on the configured address also accepts connections to `ip`."""
         return self.config.address in (ip, "::") or (self.config.address == "0.0.0.0" and ":" not in ip)
 
-    async def _open_port(self, ip: str, service: ServiceId | None) -> None:
-        if service is None:
-            listener = listen(ip, self.config.port, "the gateway", "--gateway")
-        else:
-            listener = self._listen_for_service(ip, service)
-            self.ports.service_by_address[listener.getsockname()[:2]] = service
-        port = listener.getsockname()[1]
-        self._listening[ip, service] = await self._open(self.config, listener)
+    async def _open_port(self, ip: str, port: int, service: ServiceId | None) -> None:
+        purpose = "the gateway" if service is None else self.ports.names[service]
+        listener = listen(ip, port, purpose, "--gateway")
+        if service is not None:
+            self.ports.service_by_address[ip, port] = service
+        self._listening[ip, port] = await self._open(self.config, listener)
         if service is not None:
             await self._origins.bind(f"lan {port}", service)
-
-    def _listen_for_service(self, ip: str, service: ServiceId) -> socket.socket:
-        """Listen on the first free port, from the service's preferred one, that no other service has had."""
-        start = SERVICE_PORTS.index(preferred_port(service))
-        ports = (*SERVICE_PORTS[start:], *SERVICE_PORTS[:start])
-        unused = (port for port in ports if self._origins.is_available(f"lan {port}", service))
-        *first, last = islice(unused, PORT_TRIES_MAX)
-        for port in first:
-            try:
-                return listen(ip, port, "the gateway")
-            except CollaError as error:
-                if error.code != "port_in_use":
-                    raise
-        return listen(ip, last, "the gateway")

@@ -1,13 +1,14 @@
-"""Access tokens on the LAN: authorizes the requests to the ports that `lan` has opened (decision 0043).
+"""Access tokens on the LAN: authorizes the requests to the ports that `lan` has opened (decision 0167).
 
-The front port accepts a token and lists its services. Each other port leads to one service, whatever the Host
-header says. Requests for a domain are left to `sign_in`.
+The group's home port and the configured port accept a token and list its services. Each other port leads to
+one service, whatever the Host header says. Requests for a domain are left to `sign_in`.
 
 Invariants:
 - Without a valid token, no response names the group or a service. Wrong, expired and revoked tokens get the
   same response.
-- A token is accepted only from the LAN, at such a VPN address, or through a proxy that reports HTTPS.
-  Replicas never see its password, and a browser's cookie holds a session instead of it (`token_sessions`).
+- Only a token's LAN password is accepted, and only directly from the LAN or at a named VPN address, never
+  through a proxy. Replicas never see it, and a browser's cookie holds a session instead (`token_sessions`).
+- A session works at every LAN gateway of the group.
 - Cross-origin requests are rejected. Over plain HTTP, browsers send only `Origin`, so a request with a cookie
   but without `Origin` may only read.
 """
@@ -15,6 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from ipaddress import ip_address
 
 from aiohttp import web
@@ -30,16 +32,21 @@ from colla.gateway.interface import Resolver
 from colla.gateway.local_auth import TOKEN_COOKIE_PREFIX
 from colla.gateway.sign_in import HttpsSignIn, read_form
 from colla.gateway.sign_in_pages import (
+    ICON_PATH,
     LAN_PAGE_HEADERS,
+    MANIFEST_PATH,
+    SERVICE_ICON_PATH,
     TOKEN_INVALID,
     TOKEN_PATH,
     make_confirmation,
-    make_page,
+    make_home_page,
+    make_icon,
+    make_manifest,
+    make_service_icon,
     make_token_form,
-    render_service_list,
 )
 from colla.gateway.stages.authorize import TokenGrant
-from colla.gateway.stages.identify import IncomingRequest
+from colla.gateway.stages.identify import IncomingRequest, wants_websocket
 from colla.gateway.token_auth import (
     TOKEN_REQUIRED,
     AccessTokenLookup,
@@ -50,30 +57,29 @@ from colla.gateway.token_auth import (
     list_passwords,
 )
 from colla.gateway.token_sessions import create_session, read_session
-from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor, find_visitor
+from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor
 from colla.model.ids import ServiceId
-
-LOCAL_NAME = "colla.local"
+from colla.model.lan import preferred_port
 
 OUTSIDE_LAN = GatewayErrorPage(
     403,
     "outside_lan",
     "Not available outside the LAN",
-    "Over plain HTTP on the Internet, anyone could read the access token.",
-    "Connect to the gateway's LAN, or use an https address. For a VPN, the gateway's owner must name "
+    "This address serves only devices that connect directly from the gateway's own network.",
+    "Connect to that network, or use the group's https address. For a VPN, the gateway's owner must name "
     "its address with --vpn-address.",
 )
 
-_FORWARDED = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Proto", "X-Real-Ip")
+_FORWARDED = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-Ip")
 
 
 class LanPortTable:
     """The open ports of a LAN gateway. `LanGateway` writes the table, and `LanSignIn` reads it.
 
     Attributes:
-        front_port: The port of the page that accepts a token and lists its services.
+        front_port: The port that the owner has configured.
         ips: The addresses at which devices can reach the gateway: those on the LAN, then `vpn_ips`.
-        names: The host name of each service that has a port.
+        names: The host name of each service that should have a port.
         service_by_address: The service at each IP address and port.
     """
 
@@ -84,17 +90,10 @@ class LanPortTable:
         self.names: dict[ServiceId, str] = {}
         self.service_by_address: dict[tuple[str, int], ServiceId] = {}
 
-    def list_service_urls(self, holder: TokenHolder, ip: str) -> dict[str, str]:
-        """Return the URL of each service, by name, that the holder of an access token may use from the LAN.
-
-        Only services with an open port on `ip`, one of this machine's LAN addresses, are included.
-        """
-        here = [
-            (service, port)
-            for (at, port), service in self.service_by_address.items()
-            if at == ip and holder.may_use(service)
-        ]
-        return dict(sorted((self.names[service], format_origin(ip, port) + "/") for service, port in here))
+    def list_open(self, ip: str) -> dict[ServiceId, str]:
+        """Return the host name of each service whose port is open on `ip`."""
+        here = (service for (at, _), service in self.service_by_address.items() if at == ip)
+        return {service: self.names[service] for service in here if service in self.names}
 
 
 class LanSignIn:
@@ -107,9 +106,9 @@ class LanSignIn:
         self._tokens = tokens
         self._ports = ports
         self._https = https
-        self._authenticator = TokenAuthenticator(tokens)
-        # Cookies are shared among ports, and this machine may run gateways for other groups.
-        self._cookie = f"{TOKEN_COOKIE_PREFIX}{ports.front_port}"
+        self._authenticator = TokenAuthenticator(tokens, on_lan=True)
+        # Cookies are shared among the ports of an IP address, which may also serve other groups.
+        self._cookie = TOKEN_COOKIE_PREFIX + tokens.lan_name.removesuffix(".local")
 
     async def authorize(self, incoming: IncomingRequest) -> TokenGrant | web.StreamResponse | None:
         """Return a grant, a page of the sign-in, or None if the request continues without a token."""
@@ -117,52 +116,84 @@ class LanSignIn:
         ip, port = request.get_extra_info("sockname", ("", 0))[:2]
         ip = ip.removeprefix("::ffff:")
         is_front = port == self._ports.front_port
-        if is_front and not (ip in self._ports.ips and _names_this_machine(incoming)):
+        if is_front and not (ip in self._ports.ips and self._names_this_machine(incoming)):
             return await self._https.authorize(incoming)
-        visitor = incoming.visitor
-        if not visitor.is_proxied and _is_local_https_proxy(request):
-            visitor = find_visitor(request, (visitor.address,))
-        if not _is_safe_transport(request, visitor, via_vpn=ip in self._ports.vpn_ips):
+        if not _is_from_lan(request, incoming.visitor, via_vpn=ip in self._ports.vpn_ips):
             if is_front and incoming.target != TOKEN_PATH:
                 return None
             raise GatewayRejectionError(OUTSIDE_LAN)
-        if incoming.host_name == LOCAL_NAME:
-            # Any device can claim this mDNS name, so redirect to the IP address before setting a cookie.
-            return web.Response(
-                status=307, headers=LAN_PAGE_HEADERS | {"Location": format_origin(ip, port) + "/"}
-            )
+        outcome = await self._authorize_on_lan(incoming, ip, port)
+        if isinstance(outcome, web.Response) and self._must_close(incoming):
+            outcome.force_close()
+        return outcome
+
+    def _names_this_machine(self, incoming: IncomingRequest) -> bool:
+        """Return whether the request's host is the group's LAN name, an IP address or `localhost`."""
+        return incoming.host_name == self._tokens.lan_name or isinstance(
+            classify_host([incoming.host], public_only=True), FrontPageHost
+        )
+
+    def _must_close(self, incoming: IncomingRequest) -> bool:
+        """Return whether the client must not keep its connection for later requests.
+
+        A computer that loses power closes no connection. A phone that reused one would wait for minutes, and
+        not look up the name again.
+        """
+        return incoming.host_name == self._tokens.lan_name and not wants_websocket(incoming.request)
+
+    async def _authorize_on_lan(
+        self, incoming: IncomingRequest, ip: str, port: int
+    ) -> TokenGrant | web.Response:
+        request = incoming.request
+        is_home = port in (self._ports.front_port, self._tokens.home_port)
         if incoming.target == TOKEN_PATH:
-            return await self._handle_token_login(request, visitor)
+            return await self._handle_token_login(request)
+        if is_home and incoming.target == ICON_PATH:
+            return make_icon()
         cookie = read_session(self._tokens.session_key, request.cookies.get(self._cookie, "")).decode()
         passwords = list_passwords(request)
         passwords.append((cookie, "cookie"))
         for password, source in passwords:
             if (holder := self._authenticator.authenticate(password)) is None:
                 continue
-            if is_front:
-                urls = self._ports.list_service_urls(holder, ip)
-                listed = render_service_list(holder.name, holder.expires_s, urls)
-                return make_page(200, holder.group, listed, LAN_PAGE_HEADERS)
+            if is_home:
+                return await self._serve_home(incoming, holder, ip)
             service = self._ports.service_by_address.get((ip, port))
             if service is not None and holder.may_use(service):
                 credential = self._authenticator.make_credential(password, source, service)
-                return self._authorize_service(incoming, service, credential, visitor)
+                return self._authorize_service(incoming, service, credential)
         return self._require_token(request)
 
+    async def _serve_home(self, incoming: IncomingRequest, holder: TokenHolder, ip: str) -> web.Response:
+        host = incoming.host_name if incoming.host_name == self._tokens.lan_name else ip
+        urls = list_service_urls(self._ports.list_open(ip), holder, host)
+        if incoming.target == MANIFEST_PATH:
+            return make_manifest(holder.group)
+        if incoming.target.startswith(SERVICE_ICON_PATH):
+            return await make_service_icon(self._tokens, incoming.target, urls)
+        return make_home_page(holder, urls, over_https=False)
+
     def _authorize_service(
-        self, incoming: IncomingRequest, service: ServiceId, credential: TokenCredential, visitor: Visitor
+        self, incoming: IncomingRequest, service: ServiceId, credential: TokenCredential
     ) -> TokenGrant | web.Response:
         """Grant an authenticated request access to `service`, after checking that it is not cross-site."""
-        located = self._resolver.locate(self._ports.names[service])
+        visitor = incoming.visitor
+        located = self._resolver.locate(self._ports.names.get(service, ""))
         if located is None or located.service != service:
             return self._require_token(incoming.request)
         if is_forged(incoming, located, credential, visitor):
             raise GatewayRejectionError(CROSS_SITE_REQUEST)
         return self._authenticator.make_grant(
-            incoming.request, located, credential, visitor, is_isolated=True, has_reusable_origin=False
+            incoming.request,
+            located,
+            credential,
+            visitor,
+            is_isolated=True,
+            has_reusable_origin=False,
+            closes_connection=self._must_close(incoming),
         )
 
-    async def _handle_token_login(self, request: web.BaseRequest, visitor: Visitor) -> web.Response:
+    async def _handle_token_login(self, request: web.BaseRequest) -> web.Response:
         if request.method != "POST":
             # Over plain HTTP, a browser does not say whether a page opened the link (login CSRF).
             session = read_session(self._tokens.session_key, request.cookies.get(self._cookie, ""))
@@ -176,15 +207,14 @@ class LanSignIn:
         if fields.get("confirmed") == "no":
             return make_confirmation(holder.name, holder.member, password, "")
         reply = web.Response(status=303, headers=LAN_PAGE_HEADERS | {"Location": "/"})
-        reply.headers.add(*self._build_session_header(visitor, password, holder))
+        reply.headers.add(*self._build_session_header(password, holder))
         return reply
 
-    def _build_session_header(self, visitor: Visitor, password: str, holder: TokenHolder) -> tuple[str, str]:
+    def _build_session_header(self, password: str, holder: TokenHolder) -> tuple[str, str]:
         """Return the Set-Cookie header of a new session, which lasts as long as the token."""
         session = create_session(self._tokens.session_key, password.encode())
         attributes = f"Max-Age={int(holder.expires_s - time.time())}; Path=/; HttpOnly; SameSite=Lax"
-        secure = "; Secure" if visitor.scheme == "https" else ""
-        return "Set-Cookie", f"{self._cookie}={session}; {attributes}{secure}"
+        return "Set-Cookie", f"{self._cookie}={session}; {attributes}"
 
     def _require_token(self, request: web.BaseRequest) -> web.Response:
         had_cookie = self._cookie in request.cookies
@@ -197,28 +227,26 @@ class LanSignIn:
         return reply
 
 
-def format_origin(ip: str, port: int) -> str:
-    """Return the URL of a port on an IPv4 or IPv6 address, without a path."""
-    return f"http://[{ip}]:{port}" if ":" in ip else f"http://{ip}:{port}"
+def format_origin(host: str, port: int) -> str:
+    """Return the URL of a port on a name, an IPv4 address or an IPv6 address, without a path."""
+    return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
 
 
-def _names_this_machine(incoming: IncomingRequest) -> bool:
-    """Return whether the request's host is `LOCAL_NAME`, an IP address or `localhost`."""
-    return incoming.host_name == LOCAL_NAME or isinstance(
-        classify_host([incoming.host], public_only=True), FrontPageHost
-    )
+def list_service_urls(names: Mapping[ServiceId, str], holder: TokenHolder, host: str) -> dict[str, str]:
+    """Return the URL at `host` of each service in `names` that the holder may use, sorted by name."""
+    urls = {
+        name: format_origin(host, preferred_port(service)) + "/"
+        for service, name in names.items()
+        if holder.may_use(service)
+    }
+    return dict(sorted(urls.items()))
 
 
-def _is_local_https_proxy(request: web.BaseRequest) -> bool:
-    """Return whether the request comes from a proxy on this machine that reports HTTPS."""
-    here = request.remote == request.get_extra_info("sockname", ("",))[0]
-    return bool(here) and request.headers.get("X-Forwarded-Proto", "").lower() == "https"
-
-
-def _is_safe_transport(request: web.BaseRequest, visitor: Visitor, *, via_vpn: bool) -> bool:
-    """Return whether a token in the request has not crossed the Internet unencrypted."""
+def _is_from_lan(request: web.BaseRequest, visitor: Visitor, *, via_vpn: bool) -> bool:
+    """Return whether the request has come directly from a private network."""
+    # A proxy or tunnel has a private address, whoever its visitor is. That holds also if it is not trusted.
     if visitor.is_proxied or any(name in request.headers for name in _FORWARDED):
-        return visitor.scheme == "https"
+        return False
     if visitor.address == UNKNOWN_ADDRESS:
         return False
     # Only the address at which the request arrived tells a VPN from carrier-grade NAT, which uses the same

@@ -45,7 +45,6 @@ from colla.gateway.interface import (
     is_loopback,
     listen_as_localhost,
     listen_preferring,
-    preferred_port,
 )
 from colla.gateway.local_auth import can_identify_peers, find_peer_uid, find_udp_uids
 from colla.gateway.stages.forward import strip_gateway_cookies
@@ -53,6 +52,7 @@ from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream,
 from colla.gateway.waiting import QueuedRequest, ReplacementQueue, WaitingClient
 from colla.http.head import HEAD_END, split_head
 from colla.model.errors import CollaError
+from colla.model.lan import preferred_port
 from colla.model.service import ContainerPort
 from colla.platforms import get_user_id
 from colla.platforms.local_sockets import has_peer_closed

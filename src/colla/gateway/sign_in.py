@@ -51,6 +51,7 @@ from colla.gateway.request_body import read_request_body
 from colla.gateway.sign_in_pages import (
     DASHBOARD_PATH,
     HTTPS_PAGE_HEADERS,
+    PAGE_UNKNOWN,
     SIGN_OUT_PATH,
     TOKEN_INVALID,
     TOKEN_PATH,
@@ -93,7 +94,6 @@ DASHBOARD_TOKEN_REQUIRED = GatewayErrorPage(
     "The dashboard needs an access token that includes it. Yours may have expired or been revoked.",
     "Create one with `colla token create NAME --dashboard`, or in the dashboard under Settings, Phone.",
 )
-PAGE_UNKNOWN = GatewayErrorPage(404, "page_unknown", "No such page", "The sign-in page is at /.")
 _RETURN_PATH = re.compile(r"/[!-~]*")
 
 RemoteDashboardHandler = Callable[[web.BaseRequest, str, str, bool], Awaitable[web.StreamResponse]]
@@ -310,12 +310,16 @@ class HttpsSignIn:
         if path == SIGN_OUT_PATH:
             expired = (_format_cookie(LOGIN_COOKIE, "", 0), _format_cookie(BROWSER_COOKIE, "", 0, domain))
             return _handle_sign_out(request, *expired)
-        if path not in ("/", TOKEN_PATH):
-            raise GatewayRejectionError(PAGE_UNKNOWN)
         stored = decode_cookie(next(iter(_list_cookies(request, LOGIN_COOKIE)), ""))
         browser_key = stored[:KEY_BYTES]
         key = stored[KEY_BYTES:]
         holder = self._tokens.find_key_holder(key) if len(key) == KEY_BYTES else None
+        if holder is not None and path.startswith(pages.SERVICE_ICON_PATH):
+            hosted = self._tokens.list_hosted(origin.name).values()
+            names = [service.name for service in hosted if holder.may_use(service.id)]
+            return await pages.make_service_icon(self._tokens, path, names)
+        if path not in ("/", TOKEN_PATH):
+            raise GatewayRejectionError(PAGE_UNKNOWN)
         is_link = path == TOKEN_PATH and "host" not in request.query
         if holder is None or is_link or request.method == "POST":
             why = "Your access token has expired or been revoked." if stored and holder is None else ""
@@ -354,9 +358,10 @@ class HttpsSignIn:
             if request.method == "POST":
                 return _redirect("/")
             urls = {service.name: origin.build_url(name, "/") for name, service in reversed(usable.items())}
-            listed = pages.render_service_list(holder.name, holder.expires_s, dict(sorted(urls.items())))
-            link = pages.DASHBOARD_LINK if holder.sees_dashboard and self.dashboard else ""
-            return pages.make_home_page(holder.group, listed + link)
+            has_dashboard = holder.sees_dashboard and self.dashboard is not None
+            return pages.make_home_page(
+                holder, dict(sorted(urls.items())), over_https=True, has_dashboard=has_dashboard
+            )
         challenge = decode_cookie(request.query.get("challenge", ""))
         if host not in usable or len(challenge) != KEY_BYTES:
             body = (

@@ -4,6 +4,7 @@
 
 Invariants:
 - Replicas never see a token's password.
+- A token's LAN password is accepted only on the LAN, and its HTTPS password only over HTTPS.
 - A request in progress is aborted within `RECHECK_S` after its token has expired or been revoked.
 """
 
@@ -57,6 +58,7 @@ class TokenHolder(msgspec.Struct, frozen=True):
         sees_dashboard: Whether that member let the token open the dashboard.
         operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
         issuer_may_use: Returns whether the member who created the token may use a service.
+        has_lan_password: Whether the holder has shown only the token's LAN password.
     """
 
     name: str
@@ -67,6 +69,7 @@ class TokenHolder(msgspec.Struct, frozen=True):
     sees_dashboard: bool = False
     operator_host: str = ""
     issuer_may_use: Callable[[ServiceId], bool] = lambda service: True
+    has_lan_password: bool = False
 
     def may_use(self, service: ServiceId) -> bool:
         """Return whether the token grants access to `service`."""
@@ -84,16 +87,21 @@ class HostedService(NamedTuple):
 class AccessTokenLookup(Protocol):
     """Looks up access tokens, the passwords with which devices without colla use specific services.
 
-    All methods read this node's copy of the group's state and never use the network.
+    All methods but `fetch_icon` read this node's copy of the group's state and never use the network.
     """
 
     session_key: bytes
-    """32 secret bytes that encrypt this node's LAN sessions. They stay the same when the node restarts."""
+    """32 secret bytes that encrypt LAN sessions. They are the same on all nodes of the group."""
+    lan_name: str
+    """The group's multicast DNS name."""
+    home_port: int
+    """The port of the group's home page on every LAN gateway."""
 
     def find_holder(self, password: str) -> TokenHolder | None:
         """Return the name, permitted services and expiry time of the access token that has this password.
 
-        The result is None if the password is wrong, or if the token has expired or been revoked.
+        Both of a token's passwords are found. The result is None if the password is wrong, or if the token
+        has expired or been revoked.
         """
         ...
 
@@ -112,8 +120,12 @@ class AccessTokenLookup(Protocol):
         """
         ...
 
+    async def fetch_icon(self, name: str) -> str:
+        """Return the icon of the service with this name as a `data:` URL, or "" if it has none."""
+        ...
+
     def derive_key(self, password: str) -> bytes:
-        """Return the 32-byte private key of the token that has this password."""
+        """Return the 32-byte private key of a token's HTTPS password."""
         ...
 
     def find_key_holder(self, key: bytes) -> TokenHolder | None:
@@ -157,20 +169,29 @@ class TokenCredential(NamedTuple):
 
 
 class TokenAuthenticator:
-    """Checks the passwords of access tokens, and watches the tokens of the requests in progress."""
+    """Checks the passwords of access tokens, and watches the tokens of the requests in progress.
 
-    def __init__(self, tokens: AccessTokenLookup) -> None:
+    Args:
+        on_lan: Whether it accepts only LAN passwords. Otherwise it accepts only HTTPS passwords.
+    """
+
+    def __init__(self, tokens: AccessTokenLookup, *, on_lan: bool = False) -> None:
         self._tokens = tokens
+        self._on_lan = on_lan
         self._active_requests: dict[asyncio.Transport, TokenCredential] = {}
         self._recheck: asyncio.TimerHandle | None = None
 
     def authenticate(self, password: str) -> TokenHolder | None:
         """Return the holder of the valid token that has this password, or None."""
+        holder = self._find_holder(password)
+        return holder if holder is not None and holder.has_lan_password == self._on_lan else None
+
+    def _find_holder(self, password: str) -> TokenHolder | None:
         return self._tokens.find_holder(password) if _PASSWORD.fullmatch(password) else None
 
     def has_basic_token(self, request: web.BaseRequest) -> bool:
-        """Return whether the Authorization header holds the password of a valid token, for any service."""
-        return self.authenticate(_parse_basic_password(request)) is not None
+        """Return whether the Authorization header holds either password of a valid token, for any service."""
+        return self._find_holder(_parse_basic_password(request)) is not None
 
     def make_credential(self, password: str, source: CredentialSource, service: ServiceId) -> TokenCredential:
         """Return the credential for a password that `authenticate` has accepted."""
@@ -186,6 +207,7 @@ class TokenAuthenticator:
         *,
         is_isolated: bool,
         has_reusable_origin: bool,
+        closes_connection: bool = False,
     ) -> TokenGrant:
         """Return the grant for a request that `is_forged` has cleared. See `TokenGrant` for the arguments."""
         return TokenGrant(
@@ -197,6 +219,7 @@ class TokenAuthenticator:
             forwards_authorization=not self.has_basic_token(request),
             is_isolated=is_isolated,
             has_reusable_origin=has_reusable_origin,
+            closes_connection=closes_connection,
         )
 
     @contextlib.contextmanager

@@ -367,7 +367,9 @@ class NodeDaemon:
             tunnels,
             self.node_events.publish,
             self.monitoring.add_metrics_page(dashboard.handle_request),
-            NodeAccessTokens(lambda: self.core, multicast=self.settings.current.lan_discovery),
+            NodeAccessTokens(
+                lambda: self.core, multicast=self.settings.current.lan_discovery, icons=dashboard.fetch_icon
+            ),
             load_origin_history(self.directory),
             create_public_traffic(self.settings.current.public_gateway, self.directory),
             self.monitoring.requests,

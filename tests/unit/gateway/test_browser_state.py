@@ -79,5 +79,5 @@ async def test_an_unreadable_history_is_replaced_unless_it_is_newer(
     (tmp_path / ORIGINS_NAME).write_text(content)
     await load_origin_history(tmp_path).bind("local blog", b"old")
     assert ORIGINS_NAME in caplog.text
-    assert load_origin_history(tmp_path).is_available("local blog", b"new") != replaced
+    assert (load_origin_history(tmp_path).find_service("local blog") == b"old") == replaced
     assert ((tmp_path / ORIGINS_NAME).read_text() != content) == replaced

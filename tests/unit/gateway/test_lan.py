@@ -7,6 +7,7 @@ import re
 import socket
 from base64 import b64encode
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,7 @@ import pytest
 
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
 from colla.gateway.lan import LAN_ADDRESS, LanGateway
+from colla.gateway.lan_sign_in import list_service_urls
 from colla.gateway.listener import ListenerConfig
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.gateway.token_auth import TokenHolder
@@ -24,9 +26,12 @@ from colla.gateway.token_sessions import create_session
 from colla.gateway.tunnels import SocketStream
 
 ON_LAN = "127.0.0.2"
+SECOND = "127.0.0.4"
+NAME = "colla-abcdefgh.local"
 HOLDERS = {
-    "sesame": TokenHolder("<phone>", "circle", (b"wiki",), 1e10),
-    "all": TokenHolder("all", "circle", (), 1e10),
+    "sesame": TokenHolder("<phone>", "circle", (b"wiki",), 1e10, has_lan_password=True),
+    "all": TokenHolder("all", "circle", (), 1e10, has_lan_password=True),
+    "for-https": TokenHolder("all", "circle", (), 1e10),
 }
 BASIC = "Basic " + b64encode(b"me:sesame").decode()
 
@@ -38,7 +43,7 @@ async def mirror(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 
 
 @pytest.fixture
-async def lan() -> AsyncIterator[Any]:
+async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     program = await asyncio.start_server(mirror, ON_LAN, 0)
 
     async def tunnel(*_: object) -> SocketStream:
@@ -54,16 +59,40 @@ async def lan() -> AsyncIterator[Any]:
         make_caller=lambda *_: TokenCaller(b"proof"),
         list_accessible_services=lambda: opened,
         session_key=bytes(32),
+        lan_name=NAME,
+        fetch_icon=fetch_icon,
     )
-    with socket.create_server((ON_LAN, 0)) as free:
-        port = free.getsockname()[1]
-    gateway = LanGateway(node, node, Random(0), ListenerConfig(LAN_ADDRESS, port, public_only=True), node)
-    await gateway.open([ON_LAN])
-    urls = gateway.ports.list_service_urls(HOLDERS["all"], ON_LAN) | {"front": f"http://{ON_LAN}:{port}"}
-    cookie = f"colla-token-{port}={create_session(node.session_key, b'sesame')}"
-    yield SimpleNamespace(gateway=gateway, opened=opened, cookie=cookie, **urls)
-    await gateway.close()
+    # Tests run in parallel, so they cannot use the fixed ports.
+    with ExitStack() as stack:
+        free = [stack.enter_context(socket.create_server((ON_LAN, 0))).getsockname()[1] for _ in range(4)]
+    port, node.home_port = free[:2]
+    ports = {b"wiki": free[2], b"diary": free[3], b"impostor": free[2]}
+    for module in ("lan", "lan_sign_in"):
+        monkeypatch.setattr(f"colla.gateway.{module}.preferred_port", ports.get)
+    gateways = []
+
+    async def open_gateway(ip: str, proxies: tuple[str, ...] = ()) -> LanGateway:
+        config = ListenerConfig(LAN_ADDRESS, port, public_only=True, proxies=proxies)
+        gateways.append(LanGateway(node, node, Random(0), config, node))
+        await gateways[-1].open([ip])
+        return gateways[-1]
+
+    gateway = await open_gateway(ON_LAN)
+    urls = list_urls(gateway, ON_LAN)
+    urls |= {"front": f"http://{ON_LAN}:{port}", "home": f"http://{ON_LAN}:{node.home_port}"}
+    cookie = f"colla-token-colla-abcdefgh={create_session(node.session_key, b'sesame')}"
+    yield SimpleNamespace(gateway=gateway, open_gateway=open_gateway, opened=opened, cookie=cookie, **urls)
+    for gateway in gateways:
+        await gateway.close()
     program.close()
+
+
+async def fetch_icon(name: str) -> str:
+    return "data:image/gif;base64," + b64encode(b"GIF89a " + name.encode()).decode()
+
+
+def list_urls(gateway: LanGateway, ip: str) -> dict[str, str]:
+    return list_service_urls(gateway.ports.list_open(ip), HOLDERS["all"], ip)
 
 
 async def send_request(url: str, method: str = "GET", **headers: str) -> tuple[int, str]:
@@ -76,7 +105,7 @@ async def send_request(url: str, method: str = "GET", **headers: str) -> tuple[i
 
 
 async def test_services_outside_the_token_are_not_disclosed(lan: Any) -> None:
-    for url in (lan.front, lan.wiki):
+    for url in (lan.front, lan.wiki, f"{lan.home}/manifest.webmanifest", f"{lan.home}/.colla/icons/wiki"):
         for headers in (
             {},
             {"Accept": "text/html"},
@@ -88,8 +117,10 @@ async def test_services_outside_the_token_are_not_disclosed(lan: Any) -> None:
     _, listed = await send_request(lan.front, Cookie=lan.cookie)
     assert lan.wiki in listed and "diary" not in listed and "<phone>" not in listed
     assert (await send_request(lan.diary, Cookie=lan.cookie))[0] == 401
-    status, text = await send_request(lan.front, Host="colla.local")
-    assert status == 307 and lan.front in text
+    _, listed = await send_request(lan.home, Cookie=lan.cookie, Host=NAME)
+    assert lan.wiki.replace(ON_LAN, NAME) in listed and ON_LAN not in listed
+    assert (await send_request(f"{lan.home}/.colla/icons/wiki", Cookie=lan.cookie))[1].endswith("GIF89a wiki")
+    assert (await send_request(f"{lan.home}/.colla/icons/diary", Cookie=lan.cookie))[0] == 404
 
 
 async def test_token_is_stripped_but_app_credentials_are_kept(lan: Any) -> None:
@@ -117,15 +148,52 @@ async def test_cross_service_requests_are_rejected(lan: Any) -> None:
         assert "cross_site_request" in (await send_request(url, method, Cookie=lan.cookie, **headers))[1]
 
 
-async def test_token_from_outside_the_lan_needs_https(lan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (
-        "outside_lan" in (await send_request(lan.wiki, Authorization=BASIC, X_Forwarded_For="192.88.99.1"))[1]
-    )
-    assert (await send_request(lan.wiki, Authorization=BASIC, X_Forwarded_Proto="https"))[0] == 200
-    monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "192.88.99.1")
-    for headers in ({}, {"X_Forwarded_Proto": "https"}):
-        assert "outside_lan" in (await send_request(lan.wiki, Authorization=BASIC, **headers))[1]
-        assert "wiki" not in (await send_request(lan.front, Authorization=BASIC, **headers))[1]
+async def test_a_captured_password_or_cookie_is_useless_from_outside_the_lan(
+    lan: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await lan.open_gateway(SECOND, proxies=(ON_LAN,))
+
+    async def is_refused(ip: str, **headers: str) -> bool:
+        answers = [
+            await send_request(url.replace(ON_LAN, ip), Host=NAME, **credential, **headers)
+            for url in (lan.wiki, lan.home, lan.front)
+            for credential in ({"Authorization": BASIC}, {"Cookie": lan.cookie})
+        ]
+        return all(status in (403, 404) and "wiki" not in text for status, text in answers)
+
+    assert not await is_refused(ON_LAN)
+    for ip in (ON_LAN, SECOND):  # A tunnel that the owner has not named, and a trusted proxy.
+        assert await is_refused(ip, X_Forwarded_For="192.168.1.7")
+        assert await is_refused(ip, X_Forwarded_For="192.88.99.1", X_Forwarded_Proto="https")
+        assert await is_refused(ip, X_Forwarded_Proto="https")
+    assert await is_refused(SECOND)
+    monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "192.88.99.1")  # A port that the router forwards.
+    assert await is_refused(ON_LAN)
+
+
+async def test_the_https_password_is_not_accepted_on_the_lan(lan: Any) -> None:
+    assert (await send_request(lan.wiki, X_Colla_Access_Token="for-https"))[0] == 401
+    assert await log_in(lan, "for-https") == ""
+    basic = "Basic " + b64encode(b"me:for-https").decode()
+    status, seen = await send_request(lan.wiki, Cookie=lan.cookie, Authorization=basic)
+    assert status == 200 and "Authorization" not in seen
+
+
+async def test_a_connection_to_the_name_is_not_kept_for_later(lan: Any) -> None:
+    async with aiohttp.ClientSession(headers={"Host": NAME, "Cookie": lan.cookie}) as session:
+        for url in (lan.home, lan.wiki, lan.wiki):  # The last request may take the fast path.
+            async with session.get(url) as response:
+                assert (response.status, response.headers.getall("Connection")) == (200, ["close"])
+
+
+async def test_a_taken_port_is_reported_and_not_replaced(lan: Any) -> None:
+    with socket.create_server((SECOND, urlsplit(lan.wiki).port)):
+        second = await lan.open_gateway(SECOND)
+        assert list(list_urls(second, SECOND)) == ["diary"]
+        assert ["wiki" in problem for problem in second.problems] == [True]
+    await second.reconcile([SECOND])
+    assert not second.problems
+    assert (await send_request(lan.wiki.replace(ON_LAN, SECOND), Cookie=lan.cookie))[0] == 200
 
 
 async def test_ports_track_tokens_and_addresses(lan: Any) -> None:
@@ -165,23 +233,24 @@ async def test_the_cookie_is_a_session_and_not_the_token(lan: Any, monkeypatch: 
     assert (await send_request(lan.wiki, Cookie=cookie))[0] == 401
 
 
-async def test_a_port_never_passes_to_another_service(lan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("colla.gateway.lan.preferred_port", lambda _: urlsplit(lan.wiki).port)
+async def test_a_port_never_passes_to_another_service(lan: Any) -> None:
     del lan.opened[b"wiki"]
     await lan.gateway.reconcile([ON_LAN])
     lan.opened[b"impostor"] = "impostor"
     await lan.gateway.reconcile([ON_LAN])
+    assert list(list_urls(lan.gateway, ON_LAN)) == ["diary"] and "impostor" in lan.gateway.problems[0]
     lan.opened[b"wiki"] = "wiki"
     await lan.gateway.reconcile([ON_LAN])
-    urls = lan.gateway.ports.list_service_urls(HOLDERS["all"], ON_LAN)
-    assert urls["wiki"] == lan.wiki != urls["impostor"]
+    assert list_urls(lan.gateway, ON_LAN) == {"diary": lan.diary, "wiki": lan.wiki}
+    # A new gateway cannot know which of the two a phone means.
+    assert list(list_urls(await lan.open_gateway(SECOND), SECOND)) == ["diary"]
 
 
 async def test_carrier_grade_nat_counts_as_a_vpn_only_at_a_named_address(
     lan: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await lan.gateway.reconcile([ON_LAN], ["127.0.0.3"])
-    in_vpn = lan.gateway.ports.list_service_urls(HOLDERS["all"], "127.0.0.3")["wiki"]
+    in_vpn = list_urls(lan.gateway, "127.0.0.3")["wiki"]
     monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "100.64.0.9")
     assert "outside_lan" in (await send_request(lan.wiki, Authorization=BASIC))[1]
     assert (await send_request(in_vpn, X_Colla_Access_Token="sesame"))[0] == 200

@@ -23,16 +23,23 @@ from yarl import URL
 
 from colla.core.contract.time import Instant
 from colla.core.domains.registry import SetDomain
-from colla.core.members.access_tokens import CreateAccessToken, RevokeAccessToken, derive_token_key
+from colla.core.members.access_tokens import (
+    CreateAccessToken,
+    RevokeAccessToken,
+    derive_lan_password,
+    derive_token_key,
+    make_gateway_proof,
+)
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
 from colla.gateway.listener import ListenerConfig
 from colla.gateway.server import Gateway
-from colla.gateway.sign_in import BROWSER_COOKIE, SERVICE_COOKIE, HttpsSignIn, _derive_key
+from colla.gateway.sign_in import BROWSER_COOKIE, LOGIN_COOKIE, SERVICE_COOKIE, HttpsSignIn, _derive_key
 from colla.gateway.token_auth import TOKEN_HEADER
 from colla.gateway.token_sessions import create_session, encode_cookie
 from colla.gateway.tunnels import SocketStream
 from colla.model.domains import DomainSettings, GroupDomain
-from colla.node.ingress.token_lookup import NodeAccessTokens
+from colla.model.keys import SecretKey
+from colla.node.ingress.token_lookup import _ANY_GATEWAY, NODE_PREFIX_BYTES, NodeAccessTokens
 from sim.group import SimGroup
 from sim.host import SimHost
 
@@ -71,12 +78,24 @@ class Club:
         self.group.run(1.0)
 
     def create_token(self, name: str, *urls: str) -> str:
-        key = derive_token_key(self.group[0].core.identity.group, f"sesame-{name}")
-        self.write(CreateAccessToken(key, name, tuple(self.services[url] for url in urls), 3600))
-        return f"sesame-{name}"
+        return self.issue(name, tuple(self.services[url] for url in urls))
+
+    def issue(self, name: str, services: tuple[bytes, ...], **options: Any) -> str:
+        """Create a token, and return its HTTPS password."""
+        password = f"sesame-{name}"
+        key = self.derive_key(self.derive_lan_password(password))
+        https_key = self.derive_key(password).public
+        self.write(CreateAccessToken(key, name, services, 3600, https_key=https_key, **options))
+        return password
+
+    def derive_key(self, password: str) -> SecretKey:
+        return derive_token_key(self.group[0].core.identity.group, password)
+
+    def derive_lan_password(self, password: str) -> str:
+        return derive_lan_password(self.derive_key(password))
 
     def revoke(self, password: str) -> None:
-        self.write(RevokeAccessToken(derive_token_key(self.group[0].core.identity.group, password).public))
+        self.write(RevokeAccessToken(self.derive_key(self.derive_lan_password(password)).public))
 
 
 class Page(NamedTuple):
@@ -201,6 +220,56 @@ async def test_a_link_leads_to_the_home_page_and_a_session_works_at_every_gatewa
     club.set_gateways(club.group[2])
     phone.gateway = 2
     assert (await phone.open(f"{WIKI}/")).text.startswith("as grandma")
+
+
+async def test_the_home_page_has_icons_only_for_the_holders_services(club: Club) -> None:
+    phone = await sign_in(club, "grandma", WIKI)
+    (icon,) = re.findall(r'<img src="([^"]*)"', (await phone.open(f"{LOGIN}/")).text)
+    assert ">W</text>" in (await phone.send(LOGIN + icon)).text
+    assert (await phone.send(LOGIN + icon.replace("wiki", "diary"))).status == 404
+    assert (await Browser(club).send(LOGIN + icon)).status == 404
+
+
+async def test_a_captured_lan_password_opens_nothing_over_https(club: Club) -> None:
+    async def show_dashboard(*_: Any) -> web.Response:
+        return web.Response(text="dashboard")
+
+    club.sign_ins[0].dashboard = show_dashboard
+    password = club.issue("mine", (), personal=True, dashboard=True)
+    captured = club.derive_lan_password(password)
+    node = club.group[0].node
+    wiki = club.services[WIKI]
+
+    async def attack(secret: str) -> list[bool]:
+        """Return which ways in work with `secret`, for someone who knows the source and the group's ID."""
+        basic = "Basic " + b64encode(f"me:{secret}".encode()).decode()
+        pages = [
+            await Browser(club).send(f"{WIKI}/", Authorization=basic),
+            await Browser(club).send(f"{WIKI}/", **{TOKEN_HEADER: secret}),
+            await Browser(club).follow_link(f"{LOGIN}/.colla/token", secret),
+            await Browser(club).follow_link(f"{OUTSIDE}/.colla/token", secret),
+        ]
+        browser_key = bytes(32)
+        login = f"{LOGIN_COOKIE}={encode_cookie(browser_key + club.derive_key(secret).seed)}"
+        pages += [await Browser(club).send(f"{LOGIN}/dashboard/", Cookie=login)]
+        lan_key = club.derive_key(captured)
+        proof = lan_key.public + make_gateway_proof(club.derive_key(secret), _ANY_GATEWAY, wiki)[32:]
+        signatures = {node[:NODE_PREFIX_BYTES]: make_gateway_proof(lan_key, node, wiki)[32:]}
+        session = create_session(
+            _derive_key(browser_key, "wiki.club.example"), msgspec.msgpack.encode((proof, signatures))
+        )
+        cookies = f"{BROWSER_COOKIE}={encode_cookie(browser_key)}; {SERVICE_COOKIE}={session}"
+        pages += [await Browser(club).send(f"{WIKI}/", Cookie=cookies)]
+        return [page.status == 200 for page in pages]
+
+    assert await attack(password) == [True] * 6
+    assert await attack(captured) == [False] * 6
+    tokens = NodeAccessTokens(lambda: club.group[1].core, multicast=False)
+    holder = tokens.find_holder(captured)
+    assert holder.has_lan_password and not holder.sees_dashboard
+    lan_cookie = f"colla-token-{tokens.lan_name[:-6]}={create_session(tokens.session_key, captured.encode())}"
+    for url in (f"{WIKI}/", f"{LOGIN}/dashboard/"):
+        assert (await Browser(club).send(url, Cookie=lan_cookie)).status == 401
 
 
 async def test_a_stranger_who_enters_the_password_returns_to_the_page(club: Club) -> None:
@@ -386,8 +455,7 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
         return web.Response(text=f"{'views' if read_only else 'operates'} {target}")
 
     async def visit(name: str, *services: bytes, **options: Any) -> Browser:
-        key = derive_token_key(club.group[0].core.identity.group, f"sesame-{name}")
-        club.write(CreateAccessToken(key, name, services, 3600, **options))
+        club.issue(name, services, **options)
         await (browser := Browser(club)).follow_link(f"{own_login}/.colla/token", f"sesame-{name}")
         return browser
 

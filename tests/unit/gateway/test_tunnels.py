@@ -22,7 +22,6 @@ from colla.gateway.interface import (
     TunnelError,
     listen,
     listen_preferring,
-    preferred_port,
 )
 from colla.gateway.port_forward import PortForwardManager, UdpSession, find_port
 from colla.gateway.tunnels import (
@@ -38,6 +37,7 @@ from colla.gateway.tunnels import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId, ServiceId
+from colla.model.lan import preferred_port
 from colla.model.service import ContainerPort
 
 HEADER = TunnelHeader(ServiceId(b"s" * 16), ReplicaId(b"r" * 16))

@@ -46,10 +46,13 @@ def test_unconfirmed_spare_does_not_hide_that_writes_are_on_one_disk() -> None:
 def test_backups_and_phones_depend_on_nodes() -> None:
     owners = {"attic": "anna", "loft": "ben"}
     gateways = {"attic": "", "loft": "lan:8642"}
+    sites = {"attic": "north", "loft": "south"}
     tokens = []
 
     def find_entry(node: str) -> SimpleNamespace:
-        offer = SimpleNamespace(contribution=Contribution(gateway=gateways[node]))
+        offer = SimpleNamespace(
+            contribution=Contribution(gateway=gateways[node], labels=(("site", sites[node]),))
+        )
         return SimpleNamespace(node=node, announcement=offer)
 
     core = SimpleNamespace(
@@ -71,6 +74,10 @@ def test_backups_and_phones_depend_on_nodes() -> None:
     assert [(dependency.kind, dependency.nodes) for dependency in list_dependencies(node)] == [
         ("phones", ("loft",))
     ]
+    gateways["attic"] = "lan:8700"
+    assert [dependency.nodes for dependency in list_dependencies(node)] == [("attic",), ("loft",)]
+    sites["attic"] = "south"
+    assert [dependency.nodes for dependency in list_dependencies(node)] == [("attic", "loft")]
 
 
 def test_read_only_dashboard_gets_nothing_about_the_owner_of_its_node() -> None:

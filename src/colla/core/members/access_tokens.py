@@ -1,13 +1,16 @@
 """Access tokens, with which a phone or a visitor without a node uses services on a member's behalf.
 
-A token is a key pair derived from a password. A record publishes its public key, its scope and its expiry;
-the password is stored nowhere. See decision 0043.
+A token has two passwords, and a key pair is derived from each. The *HTTPS password* works at the group's
+domains. The *LAN password* is a hash of it, and works only at LAN gateways, where anyone may overhear it. Its
+key identifies the token. A record publishes both public keys, the scope and the expiry. The passwords are
+stored nowhere. See decision 0167.
 
 Invariants:
 - A token is valid while the issuing node belongs to the group or was retired, until it expires by the
   verifier's clock or its issuer or an administrator revokes it.
-- Only someone who knows the password can write the record that issues a token. A token that two nodes issue
-  is invalid.
+- Only someone who knows a password can write the record that issues a token. A token that two nodes issue is
+  invalid.
+- The LAN password reveals nothing about the HTTPS password or its key.
 - The proof that a gateway sends to a serving node is valid only for that gateway and service, and reveals
   nothing about the password.
 """
@@ -63,6 +66,7 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
         personal: Whether it is for the issuer's own device, so that single sign-on presents it as the issuer.
         operator_domain: The domain at which it may make changes in the dashboard as the issuer, or "".
         dashboard: Whether it opens the read-only dashboard. An `operator_domain` implies that.
+        https_key: The public key derived from the HTTPS password. If empty, the token works only on a LAN.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -72,13 +76,14 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
     personal: bool = False
     operator_domain: str = ""
     dashboard: bool = False
+    https_key: bytes = b""
 
 
 class AccessToken(msgspec.Struct, frozen=True):
     """An access token (a password with which a device without colla uses services) and its current state.
 
     Attributes:
-        id: The public key derived from the password.
+        id: The public key derived from the LAN password.
         grant: The token's name, its services and its expiry.
         member: The member who issued it.
         state: `valid`, `expired`, `revoked` or `void`. It is void if the issuing node has left the group
@@ -111,13 +116,14 @@ class CreateAccessToken(WriteRequest, frozen=True):
     The response is the number of nodes that store the token's record.
 
     Attributes:
-        key: The private key derived from the password. Only its public half is stored.
+        key: The private key derived from the LAN password. Only its public half is stored.
         name: Who or what the token is for.
         services: The services that it grants access to. Empty means all.
         lifetime_s: For how many seconds from now it is valid.
         personal: Whether it is for the member's own device.
         operator_domain: The domain at which it may make changes in the dashboard, or "".
         dashboard: Whether it opens the read-only dashboard.
+        https_key: The public key derived from the HTTPS password.
     """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
@@ -128,6 +134,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
     personal: bool = False
     operator_domain: str = ""
     dashboard: bool = False
+    https_key: bytes = b""
 
 
 class RevokeAccessToken(WriteRequest, frozen=True):
@@ -156,6 +163,11 @@ def derive_token_key(group: GroupId, password: str) -> SecretKey:
     """
     characters = password.lower().translate(str.maketrans("01", "ol", "- "))
     return SecretKey(digest(b"colla access token 1" + group + characters.encode(errors="replace")))
+
+
+def derive_lan_password(https_key: SecretKey) -> str:
+    """Return the LAN password of the token whose HTTPS password has this key. This cannot be reversed."""
+    return make_password(digest(b"colla lan password 1" + https_key.seed))
 
 
 def issuer_statement(issuer: NodeId) -> bytes:
@@ -228,22 +240,21 @@ class AccessTokens:
         return next((token for token in self._find_by_id(token_id, now) if token.state == "valid"), None)
 
     def verify_gateway_proof(
-        self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant
+        self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant, *, by_https_key: bool = False
     ) -> AccessToken | None:
         """Return the access token that a client presented to the reverse proxy on `gateway`, or None.
 
         The node that runs `service` calls this with the `proof` that the gateway made with
         `make_gateway_proof`. The result is None if the token is unknown, no longer valid or not for this
-        service, or if the signature is wrong.
+        service, or if the signature is wrong. With `by_https_key`, the signature after the token's id must be
+        that of the HTTPS password's key.
         """
         found = self.find_valid(proof[:KEY_BYTES], now)
         if found is None or not found.allows(service):
             return None
-        return (
-            found
-            if _verify_cached(found.id, _gateway_statement(gateway, service), proof[KEY_BYTES:])
-            else None
-        )
+        signer = found.grant.https_key if by_https_key else found.id
+        is_signed = _verify_cached(signer, _gateway_statement(gateway, service), proof[KEY_BYTES:])
+        return found if is_signed else None
 
     def _find_by_id(self, token_id: bytes, now: Instant) -> list[AccessToken]:
         """Return one token for each node that claims to have issued this key."""
@@ -316,6 +327,7 @@ class AccessTokens:
                 request.personal,
                 request.operator_domain,
                 request.dashboard,
+                request.https_key,
             )
         )
         self._writes.submit_for_request(

@@ -95,7 +95,7 @@ class ServiceCatalog:
         self.deploy_keys = DeployKeyReader(records, membership, check_deployable)
         self._gone: dict[ServiceId, None] = {}
         self._sorted: tuple[Service, ...] | None = None
-        self._refresh(self._all())
+        self._refresh(self.list_known_ids())
 
     # Queries (views.CatalogView).
 
@@ -308,13 +308,13 @@ class ServiceCatalog:
 
         Returns a `CatalogChanged` event if any service changed, and otherwise an empty list.
         """
-        return self._changed(self._all())
+        return self._changed(self.list_known_ids())
 
     def _changed(self, subjects: Sequence[ServiceId]) -> list[InternalEvent]:
         changed = self._refresh(subjects) if subjects else ()
         return [CatalogChanged(tuple(changed))] if changed else []
 
-    def _all(self) -> list[ServiceId]:
+    def list_known_ids(self) -> list[ServiceId]:
         """Return the ids of all services that have an entry, a specification or a tombstone."""
         subjects = dict.fromkeys(self._entries)
         for kind in (KIND_SPEC, KIND_TOMBSTONE):

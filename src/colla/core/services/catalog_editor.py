@@ -58,6 +58,7 @@ from colla.core.services.release_records import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
+from colla.model.lan import preferred_port
 from colla.model.record import RecordKey, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX
 from colla.model.service import (
@@ -83,6 +84,7 @@ from colla.model.service_settings import (
 from colla.model.text import ELSEWHERE
 
 UNKNOWN_ORIGINS = SettingOrigins()
+ID_TRIES_MAX = 64
 
 
 class CatalogEditor:
@@ -101,6 +103,15 @@ class CatalogEditor:
         self.catalog = catalog
         self._membership = membership
         self._frontiers_of = frontiers_of
+
+    def _choose_id(self, rng: Random, owner: MemberId) -> tuple[ServiceId, bytes]:
+        """Return a new id and its nonce, if possible with a LAN port that no service has or has had."""
+        taken = {preferred_port(known) for known in self.catalog.list_known_ids()}
+        for _ in range(ID_TRIES_MAX):
+            service, nonce = new_service_id(rng, owner)
+            if preferred_port(service) not in taken:
+                break
+        return service, nonce
 
     def create(
         self,
@@ -126,7 +137,7 @@ class CatalogEditor:
         specification = msgspec.structs.replace(specification, version=1)
         self._check_change(specification, author, None)
         _check_replicas(replicas)
-        service, nonce = new_service_id(rng, specification.owner)
+        service, nonce = self._choose_id(rng, specification.owner)
         if encrypt is not None:
             specification = encrypt(Service(service, specification, active, replicas), specification)
         allowed_nodes = AllowedNodesBody(specification.runs_on, (), origins.runs_on)

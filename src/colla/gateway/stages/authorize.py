@@ -65,12 +65,13 @@ class TokenGrant(msgspec.Struct, frozen=True):
 
     Attributes:
         caller: The proof of the token for the replica's node.
-        visitor: The client's address and scheme. On the LAN, a proxy on this machine may have reported them.
+        visitor: The client's address and scheme.
         is_valid: Returns whether the token is still valid.
         supervise: Aborts the request when the token ends.
         forwards_authorization: False if the Authorization header holds a token's password.
         is_isolated: Whether other origins must be kept from embedding the response.
         has_reusable_origin: Whether the origin may have served another service before (`browser_state`).
+        closes_connection: Whether the client is told not to reuse its connection.
     """
 
     located: ResolvedService
@@ -81,6 +82,7 @@ class TokenGrant(msgspec.Struct, frozen=True):
     forwards_authorization: bool
     is_isolated: bool
     has_reusable_origin: bool
+    closes_connection: bool = False
 
 
 AccessGrant = MemberGrant | AnonymousGrant | TokenGrant

@@ -171,6 +171,8 @@ class RequestRouter:
         )
         if isinstance(headers, web.Response):
             return headers
+        if grant.closes_connection:
+            headers = [*headers, ("Connection", "close")]
         return ServiceDestination(
             located,
             name=located.name,

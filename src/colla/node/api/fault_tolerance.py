@@ -55,14 +55,14 @@ def list_dependencies(node: NodeComponents) -> tuple[NodeDependency, ...]:
     core = node.core
     found = [*_find_alert_dependency(core), *_list_backup_dependencies(node)]
     if any(token.state == "valid" for token in core.access_tokens.list_all(now())):
-        # A phone knows one address, so a second gateway on the LAN does not help it.
-        found += (
-            NodeDependency(
-                "phones", (core.node_name(entry.node),), "phones that use its address would lose access"
-            )
-            for entry in filter(None, map(core.presence.entry, core.presence.present()))
-            if entry.announcement.contribution.gateway.startswith(f"{LAN_ADDRESS}:")
-        )
+        sites: dict[str, list[str]] = {}
+        for entry in filter(None, map(core.presence.entry, core.presence.present())):
+            contribution = entry.announcement.contribution
+            if contribution.gateway.startswith(f"{LAN_ADDRESS}:"):
+                name = core.node_name(entry.node)
+                sites.setdefault(contribution.site or name, []).append(name)
+        effect = "phones in that home would lose access"
+        found += (NodeDependency("phones", tuple(names), effect) for names in sites.values())
     return tuple(found)
 
 

@@ -122,6 +122,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *(finding for schedule in node.backups.list_schedules() for finding in schedule.findings),
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *list_network_warnings(node),
+        *(node.gateway.lan_gateway.list_findings() if node.gateway.lan_gateway else ()),
         *warn_about_missing_links(core),
         *list_upgrade_warnings(core, describe_upgrade(node)),
         *node.releases.daily_check.list_findings(),

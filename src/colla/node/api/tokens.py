@@ -5,11 +5,20 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator
 
-from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse, TokenRevokeResponse
+from msgspec.structs import replace
+
+from colla.api.tokens import (
+    AccessLink,
+    AccessTokenInfo,
+    TokenCreateRequest,
+    TokenCreateResponse,
+    TokenRevokeResponse,
+)
 from colla.core.members.access_tokens import (
     AccessToken,
     CreateAccessToken,
     RevokeAccessToken,
+    derive_lan_password,
     derive_token_key,
     make_password,
 )
@@ -21,6 +30,7 @@ from colla.model.ids import short_id
 from colla.model.record import Record
 from colla.node.api.domains import require_domain
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.ingress.lan_gateway import build_lan_links
 from colla.node.ingress.single_sign_on import describe_token_user
 from colla.node.ingress.token_lookup import can_use, explain_shared_domain
 from colla.node.runner import now
@@ -47,7 +57,9 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
             text = f"You may not use {service.name}, so a token of yours cannot open it."
             raise CollaError("bad_token", text, f"Ask {call.core.member_name(service.owner)}.")
     password = make_password(secrets.token_bytes(16))
-    key = derive_token_key(call.core.identity.group, password)
+    https_key = derive_token_key(call.core.identity.group, password)
+    lan_password = derive_lan_password(https_key)
+    key = derive_token_key(call.core.identity.group, lan_password)
     body = call.body
     if (body.dashboard or body.operator_domain) and (body.services or not body.personal):
         text = "A token that opens the dashboard must be personal and for all services."
@@ -55,24 +67,29 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
     domain = _resolve_operator_domain(call)
     operated = domain.name if domain else ""
     await call.submit(
-        CreateAccessToken(key, body.name, services, body.ttl_s, body.personal, operated, body.dashboard)
+        CreateAccessToken(
+            key, body.name, services, body.ttl_s, body.personal, operated, body.dashboard, https_key.public
+        )
     )
-    lan_gateway = call.node.gateway.lan_gateway
-    links = call.node.gateway.access_tokens.build_https_links(password)
-    links += await lan_gateway.build_access_links(password) if lan_gateway is not None else []
-    if domain is not None:
+    gateways = call.node.gateway
+    links = [replace(link, password=password) for link in gateways.access_tokens.build_https_links(password)]
+    if domain is None:
+        links += await build_lan_links(call.core, gateways.access_tokens, gateways.lan_gateway, lan_password)
+    else:
         # Any other gateway that saw this password could act as the member.
         link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
         links = [candidate for candidate in links if candidate.link == link]
-    # The first of equally good links wins, so one that works from anywhere is preferred.
-    best = min(
-        links,
-        key=lambda candidate: (not candidate.link, bool(candidate.findings), candidate.network == "lan"),
-        default=None,
-    )
     token = _describe_token(call.core, _find_token(call.core, key.public.hex()))
-    link, addresses = (best.link, best.addresses) if best else ("", {})
-    return TokenCreateResponse(token, password, link, addresses, tuple(links))
+    if not links:
+        return TokenCreateResponse(token, password if token.dashboard else lan_password, "", {})
+    best = min(links, key=_rank_link)
+    return TokenCreateResponse(token, best.password, best.link, best.addresses, tuple(links))
+
+
+def _rank_link(link: AccessLink) -> tuple[bool, bool, int]:
+    """Return a sort key that prefers a link that works, and then one that works from more places."""
+    is_broken = link.network == "internet" and bool(link.findings)
+    return not link.link, is_broken, ("internet", "vpn", "lan", "lan_address").index(link.network)
 
 
 def _resolve_operator_domain(call: ApiCall[TokenCreateRequest]) -> GroupDomain | None:

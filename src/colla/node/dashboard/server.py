@@ -169,7 +169,7 @@ class DashboardServer:
         if parts == [SESSION_PATH]:
             return _json_response(session)
         if request.method == "GET" and len(parts) == 3 and (parts[0], parts[2]) == ("services", "icon"):
-            return _json_response(await self._get_upload_manager().app_installer.fetch_icon(parts[1]))
+            return _json_response(await self.fetch_icon(parts[1]))
         if session.read_only:
             return await self._serve_read_only(request, parts, session.member)
         if parts == [TERMINAL_PATH]:
@@ -217,6 +217,10 @@ class DashboardServer:
     async def _store_upload(self, request: web.BaseRequest, upload_id: str) -> web.StreamResponse:
         body = msgspec.json.decode(await request.read(), type=DashboardFileRequest)
         return _json_response(await self._get_upload_manager().store_file(upload_id, body))
+
+    async def fetch_icon(self, service: str) -> str:
+        """Return a service's icon as a `data:` URL, or "". Raises `not_found` for an unknown service."""
+        return await self._get_upload_manager().app_installer.fetch_icon(service)
 
     def _get_upload_manager(self) -> UploadManager:
         if self._uploads is None:

@@ -1,50 +1,45 @@
-"""Management of the contributed LAN gateway and of its name, `colla.local`.
+"""Runs the contributed LAN gateway, and builds the links with which phones reach a LAN's gateways.
 
-The gateway follows changes to the group's access tokens and to this node's addresses. The name is announced
-by multicast DNS (RFC 6762) while an access token grants access to some service. If a LAN has several
-gateways, all of them respond, and any one works.
+The gateway follows changes to the group's access tokens and to this node's addresses. All gateways of a LAN
+answer for the group's name (`lan_name`), and any one works.
+
+Invariant: a gateway that lacks one of the group's ports answers for the name only while no other one does.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import secrets
+import random
 from collections.abc import Callable
-from ipaddress import ip_address, ip_network
-
-from zeroconf import Error as ZeroconfError
-from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from colla.api.tokens import AccessLink
 from colla.core.contract.effects import LocalEvent
+from colla.core.node import Core
 from colla.gateway.lan import LanGateway
-from colla.gateway.lan_sign_in import LOCAL_NAME, format_origin
+from colla.gateway.lan_sign_in import format_origin, list_service_urls
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
+from colla.model.text import ELSEWHERE
+from colla.node.ingress.lan_name import LanNameResponder, look_up_lan_name
 from colla.node.ingress.token_lookup import NodeAccessTokens
-from colla.node.links.addresses import local_ips
+from colla.node.links.addresses import host_names, list_lan_ips, local_ips
 from colla.tasks import BackgroundTasks
 
-log = logging.getLogger(__name__)
-
 REFRESH_S = 2.0
-PRIVATE_NETWORKS = tuple(map(ip_network, ("192.168.0.0/16", "10.0.0.0/8", "172.16.0.0/12")))
-"""The RFC 1918 ranges, with the most common one for home networks first."""
-MDNS_SERVICE_TYPE = "_http._tcp.local."
-
-
-def list_lan_ips() -> list[str]:
-    """Return this node's private IPv4 addresses, the most likely home network first."""
-    ips = local_ips()[0]
-    return [ip for network in PRIVATE_NETWORKS for ip in ips if ip_address(ip) in network]
+NO_NAME_WARNING = Finding(
+    "warning",
+    "no_lan_name",
+    "No node answers for the group's name on this LAN, because multicast DNS is off or blocked. The link "
+    "therefore works only while this node is on and keeps its address.",
+)
 
 
 class LanGatewayManager:
     """Runs the HTTP reverse proxy through which devices in the LAN that do not run colla open services.
 
-    It moves the listeners when this node's addresses change, and announces the name `colla.local` by
-    multicast DNS while an access token is valid for some service.
+    It moves the listeners when this node's addresses change, and answers for the group's name.
     """
 
     def __init__(
@@ -54,15 +49,30 @@ class LanGatewayManager:
         notify: Callable[[LocalEvent], None],
         vpn_addresses: tuple[str, ...] = (),
     ) -> None:
+        self.gateway = gateway
         self._vpn_addresses = vpn_addresses
-        self._gateway = gateway
         self._access_tokens = access_tokens
         self._notify = notify
         self._tasks = BackgroundTasks()
         self._refresh_lock = asyncio.Lock()
         self._last_error = ""
-        self._announced_ips: tuple[str, ...] = ()
-        self._zeroconf: AsyncZeroconf | None = None
+        self._responder = LanNameResponder(access_tokens.lan_name, access_tokens.home_port)
+
+    @property
+    def lan_ip(self) -> str:
+        """The address at which phones on the LAN reach this gateway, or "" if it has none."""
+        ports = self.gateway.ports
+        return next((ip for ip in ports.ips if ip not in ports.vpn_ips), "")
+
+    @property
+    def answers_name(self) -> bool:
+        """Whether this gateway answers for the group's name now."""
+        return bool(self._responder.ip)
+
+    def list_findings(self) -> list[Finding]:
+        """Return a warning for each of the group's ports that this gateway lacks now."""
+        hint = "Meanwhile, this node serves phones only if no other one on its LAN does."
+        return [Finding("warning", "lan_port_taken", problem, hint) for problem in self.gateway.problems]
 
     async def open(self) -> None:
         """Listen on this node's LAN addresses, and follow changes to them in the background.
@@ -71,9 +81,9 @@ class LanGatewayManager:
             CollaError: For example `port_in_use`. No listener stays open in that case.
         """
         try:
-            await self._gateway.open(*self._list_ips())
+            await self.gateway.open(*self._list_ips())
         except CollaError:
-            await self._gateway.close()
+            await self.gateway.close()
             raise
         self._tasks.spawn_restarting(self._refresh_periodically)
 
@@ -81,26 +91,27 @@ class LanGatewayManager:
         """Close all listeners and withdraw the mDNS announcement."""
         await self._tasks.cancel_and_wait()
         async with self._refresh_lock:
-            await asyncio.gather(self._gateway.close(), self._announce_mdns(()))
+            await asyncio.gather(self.gateway.close(), self._responder.answer_with(""))
 
-    async def build_access_links(self, password: str) -> list[AccessLink]:
-        """Return how a device reaches this gateway with a token: in the LAN, and at each VPN address.
+    async def refresh(self) -> None:
+        """Bring the ports and the answers for the name up to date."""
+        async with self._refresh_lock:
+            try:
+                await self.gateway.reconcile(*self._list_ips())
+            except CollaError as error:
+                if str(error) != self._last_error:
+                    text = f"The LAN gateway cannot accept connections. {error}"
+                    self._notify(LocalEvent("lan_gateway_failed", text))
+                self._last_error = str(error)
+            await self._responder.answer_with(await self._choose_answer())
 
-        The result is empty if the token is invalid or this node has none of those addresses.
-        """
-        await self._refresh()
-        gateway = self._gateway
-        holder = self._access_tokens.find_holder(password)
-        if holder is None:
-            return []
-        return [
-            AccessLink(
-                "vpn" if ip in gateway.ports.vpn_ips else "lan",
-                f"{format_origin(ip, gateway.config.port)}{TOKEN_PATH}#{password}",
-                gateway.ports.list_service_urls(holder, ip),
-            )
-            for ip in dict.fromkeys((*gateway.ports.ips[:1], *gateway.ports.vpn_ips))
-        ]
+    async def _choose_answer(self) -> str:
+        ip = self.lan_ip if self._access_tokens.multicast else ""
+        if ip and self.gateway.problems:
+            responders = await look_up_lan_name(self._access_tokens.lan_name, ip)
+            if any(other != ip for other in responders):
+                return ""
+        return ip
 
     def _list_ips(self) -> tuple[list[str], list[str]]:
         """Return this node's LAN addresses, and those of the named VPN addresses that it has now."""
@@ -111,43 +122,77 @@ class LanGatewayManager:
 
     async def _refresh_periodically(self) -> None:
         while True:
-            ips = tuple(ip for ip in self._gateway.ports.ips if ip not in self._gateway.ports.vpn_ips)
-            wanted = self._access_tokens.multicast and ips and self._access_tokens.list_accessible_services()
-            await self._announce_mdns(ips if wanted else ())
-            await asyncio.sleep(REFRESH_S)
-            await self._refresh()
+            await self.refresh()
+            # Without jitter, two gateways that lack a port could keep yielding to each other.
+            await asyncio.sleep(REFRESH_S * random.uniform(0.5, 1.5))
 
-    async def _refresh(self) -> None:
-        async with self._refresh_lock:
-            try:
-                await self._gateway.reconcile(*self._list_ips())
-            except CollaError as error:
-                if str(error) != self._last_error:
-                    self._notify(
-                        LocalEvent(
-                            "lan_gateway_failed", f"The LAN gateway cannot accept connections. {error}"
-                        )
-                    )
-                self._last_error = str(error)
 
-    async def _announce_mdns(self, ips: tuple[str, ...]) -> None:
-        if ips == self._announced_ips:
-            return
-        self._announced_ips = ips
-        before = self._zeroconf
-        self._zeroconf = None
-        try:
-            if before is not None:
-                await before.async_close()
-            if ips:
-                self._zeroconf = AsyncZeroconf(interfaces=list(ips))
-                service_info = AsyncServiceInfo(
-                    MDNS_SERVICE_TYPE,
-                    f"colla-{secrets.token_hex(4)}.{MDNS_SERVICE_TYPE}",
-                    port=self._gateway.config.port,
-                    parsed_addresses=list(ips),
-                    server=f"{LOCAL_NAME}.",
-                )
-                await (await self._zeroconf.async_register_service(service_info, cooperating_responders=True))
-        except (OSError, ZeroconfError) as error:
-            log.info("cannot announce %s on this network: %s", LOCAL_NAME, error)
+async def build_lan_links(
+    core: Core, tokens: NodeAccessTokens, manager: LanGatewayManager | None, password: str
+) -> list[AccessLink]:
+    """Return how a device uses a token's LAN password: by the group's name, by an address, and in each VPN.
+
+    This asks the LAN which gateways answer, so it takes about a second. The result is empty if the token is
+    invalid, or if neither this node nor another one on its LAN is a gateway.
+
+    Args:
+        manager: This node's gateway, or None if it has none.
+    """
+    if manager is not None:
+        await manager.refresh()
+    own_ip = manager.lan_ip if manager else ""
+    others = await _find_other_gateways(core, tokens, own_ip)
+    holder = tokens.find_holder(password)
+    if holder is None:
+        return []
+    names = tokens.list_accessible_services()
+
+    def build(network: str, host: str, port: int, *findings: Finding) -> AccessLink:
+        link = f"{format_origin(host, port)}{TOKEN_PATH}#{password}"
+        return AccessLink(network, link, list_service_urls(names, holder, host), findings, password)
+
+    problems = manager.list_findings() if manager else []
+    findings = list(problems)
+    own_port = manager.gateway.config.port if manager else 0
+    answering = list(others.values())
+    if manager is not None and manager.answers_name:
+        answering.append(core.node_name(core.identity.node))
+    links = []
+    if answering:
+        # A gateway that lacks a port is silent while another answers, but would still take over.
+        if len(others) + bool(own_ip) == 1:
+            findings.append(_warn_about_single_gateway(answering[0]))
+        links.append(build("lan", tokens.lan_name, tokens.home_port, *findings))
+        if others and (problems or not own_ip):
+            links.append(build("lan_address", next(iter(others)), tokens.home_port))
+        else:
+            links.append(build("lan_address", own_ip, own_port))
+    elif own_ip:
+        links.append(build("lan", own_ip, own_port, *findings, NO_NAME_WARNING))
+    return links + [build("vpn", ip, own_port) for ip in (manager.gateway.ports.vpn_ips if manager else ())]
+
+
+async def _find_other_gateways(core: Core, tokens: NodeAccessTokens, own_ip: str) -> dict[str, str]:
+    """Return the name of each other online node that answers for the group's name here, by its address."""
+    ips = [own_ip] if own_ip else list_lan_ips()
+    if not (ips and tokens.multicast and core.context.online_peers()):
+        return {}
+    responders = await look_up_lan_name(tokens.lan_name, ips[0])
+    # Any device can answer, so only the announced addresses of the group's gateways count.
+    return {
+        ip: core.node_name(node)
+        for node in core.context.online_peers()
+        if (entry := core.presence.entry(node)) and entry.announcement.contribution.gateway
+        for ip in host_names(entry.announcement.addresses)
+        if ip in responders and ip not in ips
+    }
+
+
+def _warn_about_single_gateway(node_name: str) -> Finding:
+    return Finding(
+        "warning",
+        "single_lan_gateway",
+        f"Only {node_name} answers phones on this LAN, so they lose access here while it is off.",
+        f"For failover, run `colla node contribute --gateway {LAN_ADDRESS}:8642`{ELSEWHERE}on a second node "
+        "in this home. The link stays the same.",
+    )

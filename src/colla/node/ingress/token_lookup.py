@@ -5,13 +5,14 @@ the proofs that the replica's node has always verified, so that node needs to kn
 
 Invariants:
 - A session cannot be turned into the token's key, or into a session for another service.
+- A LAN password makes no such session, and opens no dashboard.
 - A session also holds a signature that gateways verify and never pass on. The replica's node, which sees a
   gateway's proof, therefore cannot make a session from it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 
 import msgspec
@@ -21,6 +22,7 @@ from colla.api.tokens import AccessLink
 from colla.core.members.access_tokens import (
     PROOF_CACHE_SIZE,
     AccessToken,
+    derive_lan_password,
     derive_token_key,
     make_gateway_proof,
 )
@@ -34,6 +36,7 @@ from colla.model.errors import DECODE_ERRORS
 from colla.model.findings import Finding, Fix
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey
+from colla.model.lan import derive_home_port, derive_lan_name
 from colla.model.service import Service
 from colla.node.runner import now
 
@@ -96,28 +99,51 @@ class NodeAccessTokens:
     """Looks up access tokens (passwords for devices without a node) for the gateways that serve other hosts.
 
     It implements `AccessTokenLookup`, which describes the methods. `multicast` is whether the owner allows
-    this node to announce itself in the LAN.
+    this node to announce itself in the LAN. `icons` implements `fetch_icon`.
     """
 
-    def __init__(self, core: Callable[[], Core], *, multicast: bool) -> None:
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        *,
+        multicast: bool,
+        icons: Callable[[str], Awaitable[str]] | None = None,
+    ) -> None:
+        group = core().identity.group
         self.multicast = multicast
-        self.session_key = blake3(core().identity.secret.seed, derive_key_context=SESSION_CONTEXT).digest()
+        self.session_key = blake3(group, derive_key_context=SESSION_CONTEXT).digest()
+        self.lan_name = derive_lan_name(group)
+        self.home_port = derive_home_port(group)
         self._core = core
-        self._key = lru_cache(PROOF_CACHE_SIZE)(partial(derive_token_key, core().identity.group))
+        self._icons = icons
+        self._key = lru_cache(PROOF_CACHE_SIZE)(partial(derive_token_key, group))
         self._make_proof = lru_cache(PROOF_CACHE_SIZE)(make_gateway_proof)
 
     def find_holder(self, password: str) -> TokenHolder | None:
-        return self._find_holder(self._key(password))
+        key = self._key(password)
+        if token := self._core().access_tokens.find_valid(key.public, now()):
+            return self._describe_on_lan(token)
+        return self._find_https_holder(key)
 
     def find_key_holder(self, key: bytes) -> TokenHolder | None:
-        return self._find_holder(SecretKey(key))
+        return self._find_https_holder(SecretKey(key))
 
     def derive_key(self, password: str) -> bytes:
         return self._key(password).seed
 
-    def _find_holder(self, key: SecretKey) -> TokenHolder | None:
-        token = self._core().access_tokens.find_valid(key.public, now())
-        return self._describe(token) if token else None
+    async def fetch_icon(self, name: str) -> str:
+        return await self._icons(name) if self._icons else ""
+
+    def _derive_lan_key(self, https_key: SecretKey) -> SecretKey:
+        return self._key(derive_lan_password(https_key))
+
+    def _find_https_holder(self, key: SecretKey) -> TokenHolder | None:
+        token = self._core().access_tokens.find_valid(self._derive_lan_key(key).public, now())
+        return self._describe(token) if token and token.grant.https_key == key.public else None
+
+    def _describe_on_lan(self, token: AccessToken) -> TokenHolder:
+        holder = self._describe(token)
+        return msgspec.structs.replace(holder, sees_dashboard=False, operator_host="", has_lan_password=True)
 
     def _describe(self, token: AccessToken) -> TokenHolder:
         core = self._core()
@@ -143,7 +169,11 @@ class NodeAccessTokens:
         return service is not None and can_use(core, service, member)
 
     def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
-        return TokenCaller(self._make_proof(self._key(password), self._core().identity.node, service))
+        core = self._core()
+        key = self._key(password)
+        if core.access_tokens.find_valid(key.public, now()) is None:
+            key = self._derive_lan_key(key)
+        return TokenCaller(self._make_proof(key, core.identity.node, service))
 
     def list_accessible_services(self) -> dict[ServiceId, str]:
         core = self._core()
@@ -153,14 +183,15 @@ class NodeAccessTokens:
         return {
             service.id: core.display_name(service)
             for service in core.catalog.services()
-            if any(holder.may_use(service.id) for holder in holders)
+            if _has_pages(service) and any(holder.may_use(service.id) for holder in holders)
         }
 
     # -- sessions over HTTPS
 
     def issue_session(self, key: bytes, service: ServiceId, host: str) -> bytes:
         core = self._core()
-        secret = SecretKey(key)
+        https_key = SecretKey(key)
+        secret = self._derive_lan_key(https_key)
         domain = core.domains.find(host)
         listed = domain.settings.gateways if domain else ()
         gateways = list(dict.fromkeys((core.identity.node, *listed, *self._list_proxied_gateways())))
@@ -168,7 +199,8 @@ class NodeAccessTokens:
             node[:NODE_PREFIX_BYTES]: self._make_proof(secret, node, service)[KEY_BYTES:]
             for node in gateways[:SESSION_GATEWAYS_MAX]
         }
-        return msgspec.msgpack.encode((self._make_proof(secret, _ANY_GATEWAY, service), signatures))
+        proof = secret.public + self._make_proof(https_key, _ANY_GATEWAY, service)[KEY_BYTES:]
+        return msgspec.msgpack.encode((proof, signatures))
 
     def open_session(self, session: bytes, service: ServiceId) -> tuple[TokenHolder, TokenCaller] | None:
         try:
@@ -176,7 +208,9 @@ class NodeAccessTokens:
         except DECODE_ERRORS:
             return None
         core = self._core()
-        token = core.access_tokens.verify_gateway_proof(proof, _ANY_GATEWAY, service, now())
+        token = core.access_tokens.verify_gateway_proof(
+            proof, _ANY_GATEWAY, service, now(), by_https_key=True
+        )
         if token is None or not self._may_use(token.member, service):
             return None
         own = token.id + signatures.get(core.identity.node[:NODE_PREFIX_BYTES], b"")

@@ -27,6 +27,8 @@ ADDRESSES_MAX = 32
 ADDRESS_CHARS_MAX = 300
 RESOLVE_TIMEOUT_S = 2.0
 """The timeout for resolving one DNS name. Dialing numeric addresses never waits for DNS."""
+PRIVATE_NETWORKS = tuple(map(ipaddress.ip_network, ("192.168.0.0/16", "10.0.0.0/8", "172.16.0.0/12")))
+"""The RFC 1918 ranges, with the most common one for home networks first."""
 VIRTUAL_INTERFACES = (
     "br-",
     "cni",
@@ -178,6 +180,16 @@ def local_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
                 target[ip] = None
     by_family = sorted(reachable, key=lambda ip: ":" in ip)
     return tuple(by_family), tuple(virtual)
+
+
+def list_lan_ips() -> list[str]:
+    """Return this node's private IPv4 addresses, the most likely home network first and tunnels last."""
+    ips = local_ips()[0]
+    tunnels = [name for name, state in read_interface_states().items() if state.is_point_to_point]
+    interfaces = psutil.net_if_addrs()
+    in_tunnel = {entry.address for name in tunnels for entry in interfaces.get(name, ())}
+    private = [ip for network in PRIVATE_NETWORKS for ip in ips if ipaddress.ip_address(ip) in network]
+    return sorted(private, key=lambda ip: ip in in_tunnel)
 
 
 def has_internet_route() -> bool:

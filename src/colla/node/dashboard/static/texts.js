@@ -327,6 +327,13 @@ export const texts = {
     qrCode: 'QR code of the access token',
     scan: 'Scan this with a phone on the same network. It is shown only once.',
     scanAnywhere: 'Scan this with a phone, or send the link privately. It is shown only once.',
+    otherLinks: {
+      lan_address: 'Does the phone not find the .local name?',
+      lan: 'Link for this network only',
+      vpn: 'Link for the VPN',
+      internet: 'Link for another domain',
+    },
+    fallback: 'Scan this instead. It works only while that computer is on and keeps its address.',
     noLink: 'Open one of these addresses and enter the password. It is shown only once.',
     personal: 'This is my own device, so it may open my accounts in apps',
     noGateway: 'Phones cannot reach this node. The password works on any node that has a LAN gateway.',

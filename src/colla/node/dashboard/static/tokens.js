@@ -30,7 +30,9 @@ function TokenForm({ status, tokens, refresh }) {
       ttl_s: fields.get('days') * DAY_S,
       personal: fields.has('personal'),
     })
-    return { ...response, qr: response.link && await request('POST', 'qr', { text: response.link }) }
+    const addQrCode = async way => ({ ...way, qr: way.link && await request('POST', 'qr', { text: way.link }) })
+    const others = response.links.filter(way => way.link && way.link !== response.link)
+    return { ...await addQrCode(response), others: await Promise.all(others.map(addQrCode)) }
   }, refresh)
   const hasEnded = tokens.some(token => token.id === created?.token.id && token.status !== 'valid')
   return html`<${Card} title=${labels.formTitle} id="new-token">
@@ -50,20 +52,30 @@ function TokenForm({ status, tokens, refresh }) {
       <button disabled=${busy}>${labels.create}</button>
     </form>
     <${ErrorNotice} error=${error} />
-    ${created && !hasEnded && html`<div class="credential" role="status">
-      ${created.qr && html`<${QrCode} qr=${created.qr} label=${labels.qrCode} />`}
-      <div>
-        <b>${describeLink(created)}</b>
+    ${created && !hasEnded && html`<div role="status">
+      <${Credential} way=${created} title=${describeLink(created)}>
         <${Findings} findings=${created.links.flatMap(one => one.findings)} ...${{ status, refresh }} />
-        ${created.link && html`<code tabindex="0">${created.link}</code>`}
-        <p class="muted">${labels.passwordHint}</p>
-        <code tabindex="0">${created.password}</code>
-        ${Object.entries(created.addresses).map(([service, url]) => html`
-          <p class="muted" key=${service}>${service}: ${url}</p>`)}
-      </div>
+      <//>
+      ${created.others.map(way => html`<details key=${way.link} class="other-link">
+        <summary>${labels.otherLinks[way.network]}</summary>
+        <${Credential} way=${way} title=${way.network === 'lan_address' ? labels.fallback : describeLink(way)} />
+      </details>`)}
     </div>`}
   <//>`
 }
+
+const Credential = ({ way, title, children }) => html`<div class="credential">
+  ${way.qr && html`<${QrCode} qr=${way.qr} label=${labels.qrCode} />`}
+  <div>
+    <b>${title}</b>
+    ${children}
+    ${way.link && html`<code tabindex="0">${way.link}</code>`}
+    <p class="muted">${labels.passwordHint}</p>
+    <code tabindex="0">${way.password}</code>
+    ${Object.entries(way.addresses).map(([service, url]) => html`
+      <p class="muted" key=${service}>${service}: ${url}</p>`)}
+  </div>
+</div>`
 
 function describeLink({ link, links }) {
   if (!link) return links.length ? labels.noLink : labels.noGateway

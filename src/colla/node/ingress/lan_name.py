@@ -1,0 +1,112 @@
+"""The group's name on a LAN: answers for it by multicast DNS (RFC 6762), and finds out who else does.
+
+Every LAN gateway answers with its own address only, so a failed node drops out by being silent. It sends no
+goodbye, and so the records live only for `TTL_S`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import socket
+from ipaddress import ip_address
+
+from zeroconf import DNSAddress, DNSIncoming, DNSOutgoing, DNSQuestion
+from zeroconf import Error as ZeroconfError
+from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
+
+log = logging.getLogger(__name__)
+
+TTL_S = 10
+"""How long a phone may remember an address. RFC 6762, section 6.7, allows no more for one-shot queries."""
+SERVICE_TYPE = "_http._tcp.local."
+MDNS_ADDRESS = ("224.0.0.251", 5353)
+QUERIES = 3
+"""How often a lookup sends its query, because Wi-Fi does not retransmit multicast."""
+QUERY_INTERVAL_S = 0.4
+RESPONDERS_MAX = 64
+_TYPE_A = 1
+_CLASS_IN = 1
+
+
+class LanNameResponder:
+    """Answers queries for the group's `name`, and advertises its home page at `port`.
+
+    Attributes:
+        ip: The address with which it answers now, or "".
+    """
+
+    def __init__(self, name: str, port: int) -> None:
+        self.ip = ""
+        self._name = name
+        self._port = port
+        self._zeroconf: AsyncZeroconf | None = None
+        self._last_error = ""
+
+    async def answer_with(self, ip: str) -> None:
+        """Answer with this IPv4 address on its network, or stop if it is "". A failure leaves `ip` empty."""
+        if ip == self.ip and (ip or self._zeroconf is None):
+            return
+        self.ip = ""
+        before = self._zeroconf
+        self._zeroconf = None
+        try:
+            if before is not None:
+                await before.async_close()
+            if ip:
+                self._zeroconf = AsyncZeroconf(interfaces=[ip])
+                service = AsyncServiceInfo(
+                    SERVICE_TYPE,
+                    f"colla-{secrets.token_hex(4)}.{SERVICE_TYPE}",
+                    port=self._port,
+                    parsed_addresses=[ip],
+                    server=f"{self._name}.",
+                    host_ttl=TTL_S,
+                )
+                await (await self._zeroconf.async_register_service(service, cooperating_responders=True))
+                self.ip = ip
+        except (OSError, ZeroconfError) as error:
+            if str(error) != self._last_error:
+                log.info("cannot announce %s on this network: %s", self._name, error)
+            self._last_error = str(error)
+
+
+class _AnswerCollector(asyncio.DatagramProtocol):
+    def __init__(self, name: str) -> None:
+        self.ips: dict[str, None] = {}
+        self._name = f"{name}."
+
+    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
+        for record in DNSIncoming(data).answers():
+            if not isinstance(record, DNSAddress) or record.key != self._name:
+                continue
+            if len(record.address) == 4 and len(self.ips) < RESPONDERS_MAX:
+                self.ips[str(ip_address(record.address))] = None
+
+
+async def look_up_lan_name(name: str, ip: str) -> list[str]:
+    """Return all addresses with which devices on the network of this node's address `ip` answer for `name`.
+
+    This takes about a second. It sends one-shot queries, as Android does. The answers are not authenticated,
+    and there are none if the network has no multicast.
+    """
+    collector = _AnswerCollector(name)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+        try:
+            asking.bind((ip, 0))
+            asking.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(ip))
+        except OSError as error:
+            log.debug("cannot look up %s from %s: %s", name, ip, error)
+            return []
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.create_datagram_endpoint(lambda: collector, sock=asking.dup())
+    try:
+        for _ in range(QUERIES):
+            query = DNSOutgoing(0, multicast=False, id_=secrets.randbits(16))
+            query.add_question(DNSQuestion(f"{name}.", _TYPE_A, _CLASS_IN))
+            transport.sendto(query.packets()[0], MDNS_ADDRESS)
+            await asyncio.sleep(QUERY_INTERVAL_S)
+    finally:
+        transport.close()
+    return list(collector.ips)

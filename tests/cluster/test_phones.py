@@ -1,0 +1,257 @@
+"""A phone that knows only its link keeps its apps when the LAN gateways of its home fail or move."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import pty
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from dashboard_browser import DashboardBrowser, needs_browser, open_browser
+from mdns_phone import MdnsPhone, needs_avahi, start_phone
+from namespaces import LAN, Network
+from playwright.async_api import Error as BrowserError
+from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
+from waiting import eventually
+
+from colla import Client
+from colla.api.invites import InviteRequest
+from colla.node.storage.settings import SettingsStore
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.nightly,
+    pytest.mark.partition,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_browser,
+    needs_avahi,
+]
+
+CALDAV_CLIENT = """
+import caldav, datetime, sys
+client = caldav.DAVClient(sys.argv[1], username="me", password=sys.argv[2], timeout=20)
+(calendar,) = client.principal().calendars()
+calendar.save_event(dtstart=datetime.date.today(), summary=sys.argv[3], uid=sys.argv[3])
+print(*sorted(event.icalendar_component["SUMMARY"] for event in calendar.events()))
+"""
+"""Finds the calendar from the server's address, adds an event unless it is there, and lists all."""
+OCCUPY_PORT = """
+import socket, sys
+listener = socket.create_server(("", int(sys.argv[1])))
+print(flush=True)
+sys.stdin.read()
+"""
+PATIENCE_MS = 15_000
+"""After how long the phone's user gives up on a page, and tries again."""
+SINGLE_GATEWAY = "answers phones on this LAN"
+
+
+@dataclass
+class PhoneHome:
+    """A LAN with a phone and nodes, of which the first has created the group and deployed `board`."""
+
+    network: Network
+    phone: MdnsPhone
+    base: Path
+    nodes: list[RealNode]
+
+    def add_node(self, name: str) -> RealNode:
+        self.nodes.append(RealNode(self.base, name, self.network.add(name)))
+        return self.nodes[-1]
+
+    async def invite(self) -> str:
+        return (await self.nodes[0].ask(lambda client: client.create_invite(InviteRequest()))).join_token
+
+    async def resolve(self, url: str) -> str:
+        """Return the address to which the phone resolves the URL's host, or ""."""
+        return (await self.phone.run("getent", "ahostsv4", urlsplit(url).hostname)).stdout.partition(" ")[0]
+
+
+async def start_on_lan(node: RealNode) -> None:
+    SettingsStore(node.directory).update(lan_discovery=True, gateway_port=8642)
+    await node.up()
+
+
+@pytest.fixture
+async def home(tmp_path: Path) -> AsyncIterator[PhoneHome]:
+    with Network() as network:
+        async with start_phone(network, tmp_path / "phone") as phone:
+            made = PhoneHome(network, phone, tmp_path, [])
+            try:
+                attic = made.add_node("attic")
+                attic.create_group(
+                    "family", "hashing", everything(("static", "process")), public_relays=False
+                )
+                await start_on_lan(attic)
+                (tmp_path / "board").mkdir()
+                (tmp_path / "board/index.html").write_text("<h1>Dinner is at six</h1>")
+                await deploy(attic, tmp_path / "board", "board", 1)
+                yield made
+            finally:
+                for node in made.nodes:
+                    node.cut_power()
+
+
+async def open_board(browser: DashboardBrowser, home_page: str) -> bool:
+    """Open the home page as its icon on the home screen does, and tap the board. Return whether it loads."""
+    tab = browser.tab
+    try:
+        await tab.goto(home_page, timeout=PATIENCE_MS)
+        assert await tab.get_by_label("Access token password").count() == 0, "the phone was signed out"
+        await tab.get_by_role("link", name="board").click(timeout=PATIENCE_MS)
+        await tab.wait_for_load_state(timeout=PATIENCE_MS)
+        # The browser's cache must not stand in for the gateway.
+        return "Dinner" in await tab.evaluate(
+            f"fetch('/', {{cache: 'no-store', signal: AbortSignal.timeout({PATIENCE_MS})}}).then(got => got.text())"
+        )
+    except BrowserError as error:
+        print(error.message.partition("\n")[0])
+        return False
+
+
+async def check_home_page(browser: DashboardBrowser) -> None:
+    tab = browser.tab
+    await tab.get_by_role("link", name="calendar").wait_for()
+    await tab.wait_for_load_state()
+    assert await tab.evaluate("[...document.images].map(image => image.naturalWidth > 0)") == [True, True]
+    assert ".local" not in await tab.inner_text("body")
+    session = await tab.context.new_cdp_session(tab)
+    manifest = await session.send("Page.getAppManifest")
+    assert (manifest["errors"], json.loads(manifest["data"])["name"]) == ([], "family")
+    await browser.check_accessibility("phone-home")
+    await browser.set_screen("light", 390)
+
+
+async def test_a_browser_and_a_calendar_app_outlive_their_gateway_and_its_address(home: PhoneHome) -> None:
+    attic = home.nodes[0]
+    for name in ("hall", "loft"):
+        node = home.add_node(name)
+        node.prepare_to_join(
+            await home.invite(), everything(("static", "process")), name, public_relays=False
+        )
+        await start_on_lan(node)
+    await attic.run_colla("app", "install", "calendar", "--yes", "--no-wait", prefix=())
+
+    async def is_safe() -> bool:
+        return {report.outcome for report in await attic.ask(Client.get_fault_tolerance)} == {"survives"}
+
+    await eventually(is_safe, "the apps would survive the loss of any node")
+    primaries = await get_replica_locations(attic, "calendar")
+    first, second, _ = sorted(home.nodes, key=lambda node: node.name not in primaries)
+    created = await first.run_colla("token", "create", "grandma")
+    assert f"Only {first.name} {SINGLE_GATEWAY}" in created.text
+    shown = dict(line.split("\t") for line in created.stdout.splitlines())
+    home_page = shown["scan or open"].partition(".colla/")[0]
+    assert urlsplit(home_page).hostname.endswith(".local")
+
+    async def sync_calendar(title: str) -> list[str]:
+        done = await home.phone.run(
+            sys.executable, "-c", CALDAV_CLIENT, shown["calendar"], shown["password"], title
+        )
+        print(done.stderr.strip().rpartition("\n")[2][:200])
+        return done.stdout.split()
+
+    async def wait_for_phone(browser: DashboardBrowser, *titles: str) -> None:
+        began_s = time.monotonic()
+
+        async def use_browser() -> None:
+            await eventually(lambda: open_board(browser, home_page), "the browser shows the board")
+            print(f"The browser worked after {time.monotonic() - began_s:.0f} s.")
+
+        async def use_calendar() -> None:
+            events = await eventually(lambda: sync_calendar(titles[-1]), "the calendar app synchronizes")
+            print(f"The calendar app worked after {time.monotonic() - began_s:.0f} s.")
+            assert events == list(titles)
+
+        await asyncio.gather(use_browser(), use_calendar())
+
+    async with open_browser(program=home.phone.chromium) as browser:
+        await browser.set_screen("light", 390)
+        await browser.tab.goto(shown["scan or open"], wait_until="commit")
+        await check_home_page(browser)
+        await wait_for_phone(browser, "Bins")
+
+        # The configured port differs, and the phone has never met this gateway.
+        await second.run_colla("node", "contribute", "--gateway", "lan:8700")
+        home.network.unplug(first.name)
+        first.cut_power()
+        await wait_for_phone(browser, "Bins", "Picnic")
+        assert await home.resolve(home_page) == home.network.addresses[second.name]
+
+        home.network.renumber(second.name, f"{LAN}.99")
+        await wait_for_phone(browser, "Bins", "Picnic", "Zoo")
+        assert await home.resolve(home_page) == f"{LAN}.99"
+
+
+async def join_on_terminal(node: RealNode, join_token: str) -> str:
+    """Run `colla join`, paste the invite, press Enter at every question, and return the output."""
+    keys, terminal = pty.openpty()
+    with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
+        typing.write(join_token.encode() + b"\n" * 12)
+        done = await asyncio.to_thread(
+            subprocess.run,
+            node.build_command("join", "--member", "ben", "--node-name", node.name, "--no-public-relays"),
+            stdin=stdin,
+            env=os.environ | {NODE_MARKER_ENV: str(node.home)},
+            capture_output=True,
+            text=True,
+        )
+    assert done.returncode == 0, done.stdout + done.stderr
+    node.directory = node.home / "family"
+    return done.stdout + done.stderr
+
+
+async def test_a_node_that_joins_is_a_second_gateway_and_yields_while_a_port_is_taken(
+    home: PhoneHome,
+) -> None:
+    attic = home.nodes[0]
+    hall = home.add_node("hall")
+    assert "Let phones on this network" in await join_on_terminal(hall, await home.invite())
+
+    async def create_token(name: str) -> dict:
+        return json.loads((await attic.run_colla("token", "create", name, "--json")).stdout)
+
+    token = await create_token("first")
+    by_name, by_address = token["links"]
+    assert by_name["findings"] == []
+    board = token["addresses"]["board"]
+
+    async def fetch(url: str) -> bool:
+        return (
+            "Dinner" in (await home.phone.run("curl", "-sm10", "-u", f"me:{token['password']}", url)).stdout
+        )
+
+    assert urlsplit(by_address["link"]).hostname == home.network.addresses["attic"]
+    await eventually(lambda: fetch(by_address["addresses"]["board"]), "the fallback works")
+
+    await hall.run_colla("node", "contribute", "--gateway", "none")
+    pipe = subprocess.PIPE
+    occupy = (*hall.prefix, sys.executable, "-c", OCCUPY_PORT, str(urlsplit(board).port))
+    other_program = await asyncio.create_subprocess_exec(*occupy, stdin=pipe, stdout=pipe)
+    try:
+        assert await other_program.stdout.readline()
+        await hall.run_colla("node", "contribute", "--gateway", "lan:8642")
+        assert "another program is already using it" in (await hall.run_colla("status", code=None)).text
+        (finding,) = (await create_token("second"))["links"][0]["findings"]
+        assert f"Only attic {SINGLE_GATEWAY}" in finding["text"]
+
+        await attic.run_colla("node", "contribute", "--gateway", "none")
+
+        async def resolves_to_hall() -> bool:
+            return await home.resolve(board) == home.network.addresses["hall"]
+
+        await eventually(resolves_to_hall, "the last gateway answers, although it lacks a port")
+    finally:
+        await other_program.communicate(b"")
+    await eventually(lambda: fetch(board), "the board has its port back")
+    assert "another program" not in (await hall.run_colla("status", code=None)).text
