@@ -51,6 +51,7 @@ listener = socket.create_server(("", int(sys.argv[1])))
 print(flush=True)
 sys.stdin.read()
 """
+FETCH_UNCACHED = "ms => fetch('/', {cache: 'no-store', signal: AbortSignal.timeout(ms)}).then(r => r.text())"
 PATIENCE_MS = 15_000
 """After how long the phone's user gives up on a page, and tries again."""
 SINGLE_GATEWAY = "answers phones on this LAN"
@@ -111,9 +112,7 @@ async def open_board(browser: DashboardBrowser, home_page: str) -> bool:
         await tab.get_by_role("link", name="board").click(timeout=PATIENCE_MS)
         await tab.wait_for_load_state(timeout=PATIENCE_MS)
         # The browser's cache must not stand in for the gateway.
-        return "Dinner" in await tab.evaluate(
-            f"fetch('/', {{cache: 'no-store', signal: AbortSignal.timeout({PATIENCE_MS})}}).then(got => got.text())"
-        )
+        return "Dinner" in await tab.evaluate(FETCH_UNCACHED, PATIENCE_MS)
     except BrowserError as error:
         print(error.message.partition("\n")[0])
         return False

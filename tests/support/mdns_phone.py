@@ -1,8 +1,8 @@
 """A phone on a test LAN, whose programs resolve `.local` names by multicast DNS.
 
 Avahi and nss-mdns do that, as on a Linux desktop. They run in a mount namespace of the phone's own.
-`.ci/nightly` unpacks their Debian packages into the virtual environment, because installing them would start a
-daemon and change how this computer resolves names.
+`.ci/nightly` unpacks their Debian packages into the virtual environment, because installing them would start
+a daemon and change how this computer resolves names.
 """
 
 from __future__ import annotations

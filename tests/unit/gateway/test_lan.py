@@ -54,6 +54,7 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
         locate=lambda name: ResolvedService(
             name.encode(), name, "circle", (UpstreamLocation(b"r", b"n", "attic", 0),)
         ),
+        locate_domain=lambda domain: None,
         open=tunnel,
         find_holder=HOLDERS.get,
         make_caller=lambda *_: TokenCaller(b"proof"),

@@ -10,9 +10,7 @@ import asyncio
 import logging
 import secrets
 import socket
-from ipaddress import ip_address
 
-from zeroconf import DNSAddress, DNSIncoming, DNSOutgoing, DNSQuestion
 from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
@@ -26,8 +24,6 @@ QUERIES = 3
 """How often a lookup sends its query, because Wi-Fi does not retransmit multicast."""
 QUERY_INTERVAL_S = 0.4
 RESPONDERS_MAX = 64
-_TYPE_A = 1
-_CLASS_IN = 1
 
 
 class LanNameResponder:
@@ -75,14 +71,22 @@ class LanNameResponder:
 class _AnswerCollector(asyncio.DatagramProtocol):
     def __init__(self, name: str) -> None:
         self.ips: dict[str, None] = {}
-        self._name = f"{name}."
+        self._name = name
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        for record in DNSIncoming(data).answers():
-            if not isinstance(record, DNSAddress) or record.key != self._name:
-                continue
-            if len(record.address) == 4 and len(self.ips) < RESPONDERS_MAX:
-                self.ips[str(ip_address(record.address))] = None
+        import dns.exception
+        import dns.message
+        import dns.rdatatype
+
+        try:
+            answers = dns.message.from_wire(data).answer
+        except dns.exception.DNSException as error:
+            log.debug("%s sent a malformed answer: %r", addr[0], error)
+            return
+        for records in answers:
+            if records.rdtype == dns.rdatatype.A and records.name.to_text().lower() == f"{self._name}.":
+                for record in list(records)[: RESPONDERS_MAX - len(self.ips)]:
+                    self.ips[record.to_text()] = None
 
 
 async def look_up_lan_name(name: str, ip: str) -> list[str]:
@@ -91,6 +95,8 @@ async def look_up_lan_name(name: str, ip: str) -> list[str]:
     This takes about a second. It sends one-shot queries, as Android does. The answers are not authenticated,
     and there are none if the network has no multicast.
     """
+    import dns.message  # Most nodes never look the name up.
+
     collector = _AnswerCollector(name)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
         try:
@@ -103,9 +109,7 @@ async def look_up_lan_name(name: str, ip: str) -> list[str]:
         transport, _ = await loop.create_datagram_endpoint(lambda: collector, sock=asking.dup())
     try:
         for _ in range(QUERIES):
-            query = DNSOutgoing(0, multicast=False, id_=secrets.randbits(16))
-            query.add_question(DNSQuestion(f"{name}.", _TYPE_A, _CLASS_IN))
-            transport.sendto(query.packets()[0], MDNS_ADDRESS)
+            transport.sendto(dns.message.make_query(name, "A").to_wire(), MDNS_ADDRESS)
             await asyncio.sleep(QUERY_INTERVAL_S)
     finally:
         transport.close()

@@ -28,6 +28,7 @@ from colla.core.services.catalog_records import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, digest
+from colla.model.lan import preferred_port
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
 from colla.model.service import ResourceLimits, SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.service_settings import ServiceSettings
@@ -163,6 +164,19 @@ def test_created_service_has_requested_state(ada: CatalogNode) -> None:
     assert found == ada.catalog.service(service) == ada.catalog.by_name("calendar")
     assert (found.name, found.owner, found.active, found.replicas) == ("calendar", ADA, True, 3)
     assert found.has_short_name and found.conflicts == () and found.specification.version == 1
+
+
+def test_a_new_service_gets_a_port_that_no_other_has_had(
+    ada: CatalogNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.model.lan.SERVICE_PORTS", range(8))
+    ports = []
+    for number in range(8):
+        service = ada.create(f"app{number}")
+        ports.append(preferred_port(service))
+        if number % 2:
+            ada.write(ada.editor.remove(service, ADA))
+    assert sorted(ports) == list(range(8))
 
 
 def test_activate_deactivate_scale_modify_and_remove(ada: CatalogNode) -> None:
