@@ -145,7 +145,7 @@ async def test_a_browser_and_a_calendar_app_outlive_their_gateway_and_its_addres
         return {report.outcome for report in await attic.ask(Client.get_fault_tolerance)} == {"survives"}
 
     await eventually(is_safe, "the apps would survive the loss of any node")
-    primaries = await get_replica_locations(attic, "calendar")
+    primaries = await eventually(lambda: get_replica_locations(attic, "calendar"), "the calendar runs")
     first, second, _ = sorted(home.nodes, key=lambda node: node.name not in primaries)
     created = await first.run_colla("token", "create", "grandma")
     assert f"Only {first.name} {SINGLE_GATEWAY}" in created.text

@@ -79,7 +79,8 @@ class _AnswerCollector(asyncio.DatagramProtocol):
         import dns.rdatatype
 
         try:
-            answers = dns.message.from_wire(data).answer
+            # Multicast DNS compresses the name in an NSEC record, which unicast DNS forbids.
+            answers = dns.message.from_wire(data, continue_on_error=True).answer
         except dns.exception.DNSException as error:
             log.debug("%s sent a malformed answer: %r", addr[0], error)
             return
