@@ -30,7 +30,8 @@ function TokenForm({ status, tokens, refresh }) {
       ttl_s: fields.get('days') * DAY_S,
       personal: fields.has('personal'),
     })
-    const addQrCode = async way => ({ ...way, qr: way.link && await request('POST', 'qr', { text: way.link }) })
+    const addQrCode = async way =>
+      ({ ...way, qr: way.link && await request('POST', 'qr', { text: way.link }) })
     const others = response.links.filter(way => way.link && way.link !== response.link)
     return { ...await addQrCode(response), others: await Promise.all(others.map(addQrCode)) }
   }, refresh)
@@ -58,7 +59,8 @@ function TokenForm({ status, tokens, refresh }) {
       <//>
       ${created.others.map(way => html`<details key=${way.link} class="other-link">
         <summary>${labels.otherLinks[way.network]}</summary>
-        <${Credential} way=${way} title=${way.network === 'lan_address' ? labels.fallback : describeLink(way)} />
+        <${Credential} way=${way}
+          title=${way.network === 'lan_address' ? labels.fallback : describeLink(way)} />
       </details>`)}
     </div>`}
   <//>`
