@@ -19,7 +19,7 @@ TEST_PACKAGES=(
 install_test_internet() {
   install_packages bwrap=bubblewrap ip=iproute2 iptables=iptables chromium=chromium curl=curl openssl=openssl \
     /usr/sbin/unbound=unbound pebble=pebble certutil=libnss3-tools || return 1
-  [ -x .venv/caddy/bin/caddy ] || .venv/bin/python tools/bundle_caddy.py .venv/caddy/bin/caddy
+  [ -f .venv/caddy/caddy.conda ] || .venv/bin/python tools/fetch_caddy.py .venv/caddy
 }
 
 # Install the package of each PROGRAM=PACKAGE argument whose program is missing. PROGRAM may also be an

@@ -12,7 +12,6 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from bundle_caddy import write_caddy
 from bundle_linux import build_linux_bundle
 from bundle_macos import build_macos_bundle
 from bundle_parts import BuildUnavailableError
@@ -64,24 +63,12 @@ def main() -> None:
             )
         except BuildUnavailableError as error:
             missing[platform] = error
-        if not chosen.file and platform not in missing and platform.startswith("linux"):
-            add_caddy(platform, chosen.directory)
     for platform, why in missing.items():
         print(f"make: the bundle for {platform} was NOT built: {why}", file=sys.stderr)
     if not chosen.file and len(missing) < len(required or BUILDERS):
-        names = [name for name in ("colla-*", "caddy-*") if any(chosen.directory.glob(name))]
-        files = " ".join(f"{chosen.directory}/{name}" for name in names)
-        print(f"To let every member's invites install them, run: colla upgrade {files}")
+        print(f"To let every member's invites install them, run: colla upgrade {chosen.directory}/colla-*")
     if missing and (required or len(missing) == len(BUILDERS)):
         sys.exit(1)
-
-
-def add_caddy(platform: str, directory: Path) -> None:
-    """Put Caddy beside a bundle, or say why not. A release without it is still usable."""
-    try:
-        write_caddy(platform, directory / f"caddy-{platform}")
-    except BuildUnavailableError as error:
-        print(f"make: HTTPS gateways on {platform} must install Caddy themselves: {error}", file=sys.stderr)
 
 
 def write_bundle(platform: str, version: str, target: Path) -> None:

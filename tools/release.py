@@ -17,7 +17,6 @@ import sys
 import time
 from pathlib import Path
 
-import bundle_caddy
 from bundle import BUILDERS, write_bundle
 from bundle_parts import PROJECT, ROOT, BuildUnavailableError, run
 from release_sbom import build_sbom
@@ -91,11 +90,9 @@ def find_problem(key: Path | None, tag: str | None) -> str:
 
 
 def build_files(directory: Path, version: str) -> None:
-    """Write the bundles, Caddy, the wheel, the source archive, the SBOM and the install script."""
+    """Write the bundles, the wheel, the source archive, the SBOM and the install script."""
     for platform in BUILDERS:
         write_bundle(platform, version, directory / name_bundle_file(platform))
-    for platform in bundle_caddy.PACKAGES:
-        bundle_caddy.write_caddy(platform, directory / f"caddy-{platform}")
     # The source archive has no Git history, so its version comes from the times of its files.
     source_time_s = calendar.timegm(time.strptime(version.partition("+")[0][-14:], "%Y%m%d%H%M%S"))
     subprocess.run(

@@ -9,7 +9,6 @@ import re
 from collections.abc import Iterator
 
 import bootstrap
-import bundle_caddy
 from bundle_parts import PROJECT, ROOT, list_conda_packages, select_dependencies
 from cyclonedx.model import HashAlgorithm, HashType
 from cyclonedx.model.bom import Bom
@@ -19,6 +18,7 @@ from cyclonedx.output.json import JsonV1Dot6
 from packageurl import PackageURL
 
 from colla.model.bundle_header import BUNDLE_PLATFORMS
+from colla.node.domains import caddy_download
 
 SCRIPT_LICENSES = ROOT / "src" / "colla" / "node" / "dashboard" / "static" / "vendor" / "LICENSES.txt"
 
@@ -45,7 +45,9 @@ def list_components() -> Iterator[Component]:
     for name, version in re.findall(r"^(\S+)==(\S+)", wheels, re.MULTILINE):
         yield describe_component(PackageURL("pypi", None, name, version))
     pythons = [package for platform in BUNDLE_PLATFORMS for package in list_conda_packages(platform)]
-    for package in (*pythons, *bundle_caddy.PACKAGES.values()):
+    # No release contains Caddy, but gateways fetch and run this one.
+    caddy = f"linux-64/{caddy_download.PACKAGE_NAME}.conda#{caddy_download.PACKAGE_SHA256}"
+    for package in (*pythons, caddy):
         subdir, file, sha256 = re.split("[/#]", package)
         name, version, build = file.removesuffix(".conda").rsplit("-", 2)
         qualifiers = {"build": build, "channel": "conda-forge", "subdir": subdir}

@@ -676,11 +676,13 @@ async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup,
     await tab.get_by_role("link", name="Check the domain").click()
     await tab.get_by_label("Further gateway").select_option("cellar")
     await club.button("Add gateway").click()
-    await ask_member(club, tab.get_by_role("list", name="Gateways"), "cellar", "cellar to serve club.example")
+    await ask_member(
+        club, find_warning(club, "The owner of cellar has not agreed"), "cellar", "contribute --https"
+    )
     await club.button("Run checks").click()
     await tab.locator(".warning").first.wait_for()
     await club.check_accessibility("domains")
-    async with tab.expect_response("**/checks"):
+    async with tab.expect_response("**/setup"):
         await club.button("Check again").first.click()
 
     await club.visit("settings/phone")
@@ -716,10 +718,10 @@ async def test_gateways_and_dns_settings_are_changed(club: DashboardGroup) -> No
     for left, name in enumerate(("cellar", "attic")):
         await club.confirm(f"Remove {name}")
         await wait_for_api(club, domains, lambda found, left=left: len(found[0].gateways) == 1 - left)
-    await club.button("Run checks").click()
-    await club.button("Choose a gateway").click()
+    await find_warning(club, "The domain has no gateway").get_by_text("Choose a gateway").click()
     assert await tab.evaluate("document.activeElement.name") == "node"
-    await club.button("Use this node").click()
+    await tab.get_by_label("Further gateway").select_option("attic")
+    await club.button("Add gateway").click()
     await club.confirm("Remove attic")
     await club.fill({"Domain name": "club.example"})
     await tab.get_by_label("Gateway", exact=True).select_option("kitchen-pi")
@@ -750,6 +752,15 @@ async def test_gateways_and_dns_settings_are_changed(club: DashboardGroup) -> No
     await club.nodes["attic"].ask(lambda client: client.remove_domain(second.name))
 
     await club.visit("settings/domains")
+    await club.confirm("Remove domain")
+    await wait_for_api(club, domains, lambda found: not found)
+
+    await club.wait_for_text("No domains yet")
+    await club.fill({"Domain name": "tunnel.example"})
+    await tab.get_by_label("How visitors reach the group").select_option("tunnel")
+    await club.wait_for_text("operator can read the traffic")
+    await club.button("Add domain").click()
+    await club.wait_for_text("cloudflared service install")
     await club.confirm("Remove domain")
     await wait_for_api(club, domains, lambda found: not found)
 

@@ -14,7 +14,6 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
-from typing import Literal
 
 import aiohttp
 import oci
@@ -450,18 +449,6 @@ async def test_the_checks_of_a_domain_have_buttons_that_open_its_ports(tmp_path:
         await eventually(is_unpublished)
 
 
-async def check_until(club: DashboardGroup, role: Literal["button", "link"], name: str) -> None:
-    """Run the checks of the only domain until a finding has this button, and press it."""
-
-    async def has_it() -> bool:
-        await club.button("Run checks").click()
-        await club.tab.locator(".spaced + [role=status] .notice").first.wait_for()
-        return await club.tab.get_by_role(role, name=name).count() > 0
-
-    await eventually(has_it, f"a finding offers {name}")
-    await club.tab.get_by_role(role, name=name).click()
-
-
 @needs_internet
 @needs_provider
 async def test_a_domain_gets_its_records_and_a_certificate(tmp_path: Path) -> None:
@@ -482,14 +469,15 @@ async def test_a_domain_gets_its_records_and_a_certificate(tmp_path: Path) -> No
             await club.fill({"Password or key": "d3Jvbmc="})
             await club.button("Add domain").click()
 
-            await check_until(club, "button", "Change the DNS settings")
+            await club.button("Change the DNS settings").first.click()
             await club.wait_for_text("it does not accept the TSIG key")
             await club.fill({"Password or key": TSIG_KEY})
             await club.check_accessibility("dns-provider")
             await club.button("Add domain").click()
             await wait_for_provider(internet, "attic")
 
-            await check_until(club, "link", "Add an address for books")
+            await club.button(f"Use books.{DOMAIN}").wait_for()
+            await club.visit("service/books/domains")
             await club.fill({"Name": "library"})
             await club.button("Add address").click()
 

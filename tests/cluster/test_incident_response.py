@@ -5,34 +5,24 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import shutil
-import socket
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import psutil
 import pytest
-from msgspec.structs import replace
 from real_nodes import FAILURE, RealNode, deploy, everything, fetch_front_page
 from release_bundles import write_failing_bundle
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.client.client import Client
-from colla.host.bundle import get_local_platform
 from colla.model.findings import Finding
-from colla.version import build_version
 
-CADDY = Path(sys.prefix) / "caddy" / "bin" / "caddy"
-"""`.ci/common.sh` installs Caddy into the virtual environment."""
 NO_AUTHORITY = ("--acme-directory", "https://authority.invalid/directory")
 WEB_SERVER = ("sh", "-c", "exec python3 -m http.server --bind 127.0.0.1 $PORT")
 
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.nightly,
-    pytest.mark.skipif(not CADDY.exists(), reason="needs Caddy"),
 ]
 
 GUIDE = (Path(__file__).parents[2] / "SECURITY.md").read_text().split("## Responding to an incident")[1]
@@ -76,13 +66,6 @@ class Incident:
     async def has_node(self, name: str) -> bool:
         return name in [node.name for node in await self.attic.ask(Client.list_nodes)]
 
-    def runs_delivered_caddy(self) -> bool:
-        delivered = str(self.attic.directory / "releases")
-        commands = (process.info["cmdline"] or () for process in psutil.process_iter(["cmdline"]))
-        return any(
-            "--config" in words and any(delivered in argument for argument in words) for words in commands
-        )
-
     async def assert_locked_out(self, node: RealNode) -> None:
         async def knows() -> bool:
             return any(
@@ -98,11 +81,7 @@ class Incident:
 async def incident(tmp_path: Path) -> AsyncIterator[Incident]:
     found = Incident(tmp_path)
     try:
-        with socket.create_server(("", 0)) as plain, socket.create_server(("", 0)) as secure:
-            ports = plain.getsockname()[1], secure.getsockname()[1]
-        found.attic.create_group(
-            "circle", "hashing", replace(everything(("static", "process")), https=True, https_ports=ports)
-        )
+        found.attic.create_group("circle", "hashing", everything(("static", "process")))
         await found.attic.up()
         (site := tmp_path / "site").mkdir()
         (site / "index.html").write_text("private")
@@ -120,18 +99,20 @@ async def test_the_steps_end_all_access_of_an_administrator_and_a_thief(incident
     assert incident.followed == set(STEPS)
 
 
-async def deliver_caddy(incident: Incident, publisher: RealNode) -> None:
-    """Publish a Caddy for the running version, and let Anna accept it."""
-    caddy = shutil.copy(CADDY, incident.base / f"caddy-{get_local_platform()}")
-    bundle = write_failing_bundle(incident.base / "colla.sh", build_version())
-    await publisher.run_colla("upgrade", str(bundle), str(caddy))
+async def accept_release(incident: Incident, publisher: RealNode) -> None:
+    """Publish a release that fails to install, and let Anna accept it, which runs its code."""
+    await publisher.run_colla("upgrade", "--policy", "never")
+    bundle = write_failing_bundle(incident.base / "colla.sh", "9.1")
+    bundle.write_text(f"{bundle.read_text()}exit 1\n")
+    await publisher.ask(lambda client: client.publish_release([bundle]))
 
     async def is_offered() -> bool:
         return f"from the node {publisher.name}" in (await incident.attic.ask(Client.get_upgrade)).text
 
     await eventually(is_offered)
-    await incident.attic.run_colla("upgrade", "--accept")
-    await eventually(incident.runs_delivered_caddy, "the gateway runs the delivered Caddy")
+    offer = (await incident.attic.ask(Client.get_upgrade)).offer
+    await incident.attic.ask(lambda client: client.accept_upgrade(offer))
+    await eventually((incident.base / "colla.sh.ran").exists, "the release has run")
 
 
 async def add_node_for_anna(incident: Incident, eve: RealNode) -> None:
@@ -172,7 +153,7 @@ async def remove_administrator(incident: Incident) -> None:
     await eve.run_colla("domain", "add", "club.example", "--gateway", "attic", "--no-wait", *NO_AUTHORITY)
     assert "ben (recovered by eve)" in (await attic.run_colla("node", "ls")).text
     assert "eve added the node planted for ben" in (await attic.run_colla("status")).text
-    await deliver_caddy(incident, planted)
+    await accept_release(incident, planted)
     await planted.run_colla("upgrade", str(write_failing_bundle(incident.base / "evil.sh", "9.1", "a-b")))
     await planted.run_colla("alert", "add", "ntfy://ntfy.example/eve", "--name", "spy")
 
@@ -189,7 +170,6 @@ async def remove_administrator(incident: Incident) -> None:
     await incident.follow("member role NAME member", "ben")
     await incident.assert_locked_out(planted)
     assert not await attic.ask(Client.list_releases)
-    await eventually(lambda: not incident.runs_delivered_caddy(), "the gateway stops the delivered Caddy")
     assert "from the node planted" in await incident.follow("status")
     for node in (eve, planted):
         node.cut_power()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
 import sys
 from pathlib import Path
@@ -10,15 +9,12 @@ from pathlib import Path
 import psutil
 import pytest
 from cryptography import x509
-from internet import DOMAIN, SEARCH_PATH, SmallInternet, needs_internet
+from internet import DOMAIN, SmallInternet, needs_internet
 from real_nodes import RealNode, deploy, everything
 from waiting import eventually
 
 from colla.api.domains import DomainAddRequest
-from colla.host.bundle import get_local_platform
-from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.model.findings import Finding
-from colla.version import build_version
 
 pytestmark = [
     pytest.mark.cluster,
@@ -184,7 +180,7 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
         words = ("domain", "add", DOMAIN, "--gateway", "attic", "--acme-directory", internet.acme_url)
         assert "Only an administrator" in (await attic.run_colla(*words, code=None)).stderr
         added = await vps.run_colla(*words, code=None)
-        assert added.returncode == 0 and f"{DOMAIN} does not exist in DNS" in added.stderr
+        assert added.returncode == 0 and f"{DOMAIN} does not exist in DNS" in added.stdout
 
         internet.set_records()
         checked = await vps.run_colla("domain", "check", DOMAIN, code=None)
@@ -223,39 +219,6 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
         await eventually(is_gone, "the name leads nowhere")
         await attic.run_colla("node", "contribute", "--no-https")
         await wait_for_refusal(internet, "attic")
-
-
-async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path: Path) -> None:
-    platform = get_local_platform()
-    bundle = tmp_path / f"colla-{platform}.sh"
-    caddy = tmp_path / f"caddy-{platform}"
-    bundle.write_text(
-        f"#!/bin/sh\n{format_bundle_header(BundleHeader(build_version(), platform, 'Linux'))}\n"
-    )
-    shutil.copy(shutil.which("caddy", path=SEARCH_PATH), caddy)
-    with SmallInternet(tmp_path) as internet:
-        (admin,) = (await internet.start_group(["admin"], contribution=everything())).values()
-        (programs := tmp_path / "bin").mkdir()
-        for name in ("bwrap", "true", "git"):  # Without Git, a checkout would compute another version.
-            (programs / name).symlink_to(shutil.which(name))
-        internet.add_server("vps").append(f"PATH={programs}")
-        vps = await internet.add_node("vps")
-        internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
-        request = DomainAddRequest(DOMAIN, ("vps",), acme_directory=internet.acme_url)
-        await admin.ask(lambda client: client.add_domain(request))
-        await wait_for_finding(admin, "problem", "Caddy, which terminates TLS, is not installed")
-
-        await admin.ask(lambda client: client.publish_release([bundle, caddy]))
-        finding = await wait_for_finding(admin, "problem", "this node's owner has not accepted it")
-        assert "`colla upgrade --accept`" in finding.hint
-        accepted = await vps.run_colla("upgrade", "--accept", code=None)
-        assert accepted.returncode == 0, accepted.stderr
-        await wait_for_finding(admin, "warning", "No service has a name")
-
-        async def is_serving() -> bool:
-            return await list_statuses(admin) == {"vps": "serving"}
-
-        await eventually(is_serving, "the gateway's certificate is known on the other node")
 
 
 LAN_DEVICE = "192.168.77.1"

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from internet import DOMAIN, SEARCH_PATH, SmallInternet, needs_internet
+from internet import DOMAIN, NGINX_CONFIG, SEARCH_PATH, SmallInternet, needs_internet
 from real_nodes import everything
 from waiting import eventually
 
@@ -36,10 +36,6 @@ class Mirror(http.server.BaseHTTPRequestHandler):
         self.wfile.write(json.dumps({name: self.headers.get_all(name) for name in self.headers}).encode())
     do_POST = do_GET
 http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Mirror).serve_forever()
-"""
-NGINX_CONFIG = """daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {}
-http { access_log off; client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
-uwsgi_temp_path uwsgi; scgi_temp_path scgi; %s }
 """
 
 

@@ -41,6 +41,7 @@ SEARCH_PATH = os.pathsep.join(
     (str(Path(sys.prefix) / "caddy" / "bin"), os.environ.get("PATH", ""), "/usr/sbin", "/sbin")
 )
 """`.ci/common.sh` installs Caddy into the virtual environment."""
+CADDY_PACKAGE = Path(sys.prefix) / "caddy" / "caddy.conda"
 PROGRAMS = ("caddy", "unbound", "unbound-control", "pebble", "certutil", "chromium", "curl", "openssl")
 GATEWAY = msgspec.structs.replace(everything(), https=True)
 UNPRIVILEGED = ("unshare", "--user", "--map-user=1000", "--map-group=1000")
@@ -70,10 +71,15 @@ auth-zone:
     zonefile: root.zone
     for-downstream: no
 """
+NGINX_CONFIG = """daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {}
+http { access_log off; client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
+uwsgi_temp_path uwsgi; scgi_temp_path scgi; %s }
+"""
 HOSTED_ZONE = f'auth-zone:\n    name: "{DOMAIN}."\n    zonefile: hosted.zone\n    for-downstream: no\n'
 
 _MISSING = [name for name in PROGRAMS if shutil.which(name, path=SEARCH_PATH) is None]
 needs_internet = pytest.mark.skipif(bool(_MISSING), reason=f"the test Internet needs {', '.join(_MISSING)}")
+needs_nginx = pytest.mark.skipif(not shutil.which("nginx", path=SEARCH_PATH), reason="needs nginx")
 
 
 class SmallInternet:
@@ -84,6 +90,7 @@ class SmallInternet:
         prefixes: For each host, the words that run a command on it.
         nodes: The nodes that `start_group` and `add_node` have created.
         roots: A file with the CA's root and its own TLS certificate, which all hosts trust.
+        other_records: Zone file lines for names outside `DOMAIN`. The next `set_records` publishes them.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -93,6 +100,7 @@ class SmallInternet:
         self.prefixes: dict[str, list[str]] = {}
         self.nodes: dict[str, RealNode] = {}
         self.roots = self.directory / "roots.pem"
+        self.other_records: list[str] = []
         self._daemons: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> SmallInternet:
@@ -221,6 +229,18 @@ class SmallInternet:
                 stderr=log,
             )
 
+    def start_nginx(self, host: str, name: str, servers: str) -> None:
+        """Start nginx with these `server` blocks, and with a certificate for `name` that all hosts trust."""
+        request = "req -x509 -newkey rsa:2048 -nodes -CA ca.pem -CAkey ca.key -subj /CN=server"
+        extensions = f"-addext subjectAltName=DNS:{name} -addext basicConstraints=CA:FALSE"
+        words = f"openssl {request} {extensions} -keyout {host}.key -out {host}.pem".split()
+        subprocess.run(words, cwd=self.directory, check=True, capture_output=True)
+        certificate = f"ssl_certificate {host}.pem; ssl_certificate_key {host}.key;"
+        (self.directory / f"{host}.conf").write_text(NGINX_CONFIG % f"{certificate} {servers}")
+        options = ("-e", "stderr", "-p", str(self.directory), "-c", f"{host}.conf")
+        self.start_daemon(f"nginx-{host}", host, "nginx", *options)
+        self._retry(host, "curl", "-sSk", "https://127.0.0.1/")
+
     def stop_daemon(self, name: str) -> None:
         """Kill a program of `start_daemon`, such as `unbound` or `pebble`, if it runs."""
         if (daemon := self._daemons.pop(name, None)) is not None:
@@ -265,7 +285,7 @@ class SmallInternet:
             ". NS root.",
             f"root. A {self.addresses['infra']}",
         ]
-        (self.directory / "root.zone").write_text("\n".join([*head, *root_records, ""]))
+        (self.directory / "root.zone").write_text("\n".join([*head, *self.other_records, *root_records, ""]))
         config = self.directory / "unbound.conf"
         config.write_text(UNBOUND_CONFIG.format(directory=self.directory) + more_config)
         self.stop_daemon("unbound")
@@ -338,15 +358,20 @@ class SmallInternet:
             await eventually(lambda node=node: sees_nodes(node, len(self.nodes)), f"{node.name} sees all")
         return self.nodes
 
-    async def add_node(self, host: str, contribution: Contribution = GATEWAY) -> RealNode:
-        """Start a node on an existing host. The first node creates the group, and invites the others."""
+    async def add_node(
+        self, host: str, contribution: Contribution = GATEWAY, *, own_node: bool = False
+    ) -> RealNode:
+        """Start a node on an existing host. The first node creates the group, and invites the others.
+
+        With `own_node`, the node belongs to the founder, and otherwise to a new member.
+        """
         node = self.nodes[host] = RealNode(self.directory, host, self.prefixes[host])
         node.command_timeout_s = 300
         if len(self.nodes) == 1:
             node.create_group("club", "hashing", contribution)
         else:
             founder = next(iter(self.nodes.values()))
-            invite = await founder.ask(lambda client: client.create_invite(InviteRequest()))
+            invite = await founder.ask(lambda client: client.create_invite(InviteRequest(own_node=own_node)))
             node.prepare_to_join(invite.join_token, contribution, member=f"member-of-{host}")
         SettingsStore(node.directory).update(port_mapping=True)
         await node.up()
@@ -366,7 +391,8 @@ class SmallInternet:
         home = self.directory / "browser"
         if not (database := home / ".pki" / "nssdb").exists():
             database.mkdir(parents=True)
-            for action in (("-N", "--empty-password"), ("-A", "-t", "C,,", "-n", "pebble", "-i", "root.pem")):
+            trusted = (("-A", "-t", "C,,", "-n", file, "-i", file) for file in ("root.pem", "ca.pem"))
+            for action in (("-N", "--empty-password"), *trusted):
                 subprocess.run(["certutil", "-d", f"sql:{database}", *action], cwd=self.directory, check=True)
         options = (*CHROMIUM_OPTIONS, f"--user-data-dir={home / profile}")
         return [*self.prefixes["visitor"], "env", f"HOME={home}", "chromium", *options]

@@ -61,6 +61,7 @@ PARTS = {
     "dns": ("tests/cluster/test_dns_failover.py", "tests/cluster/test_public_ports.py"),
     "sign-in": (
         "tests/cluster/test_sign_in.py",
+        "tests/cluster/test_domain_setup.py",
         "tests/cluster/test_dashboard_phone.py",
         "tests/cluster/test_proxies_and_vpns.py",
     ),

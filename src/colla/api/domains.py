@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
+
+from colla.model.findings import Finding
+
+SetupStatus = Literal["done", "open", "waiting", "later"]
 
 
 class DomainGatewayInfo(msgspec.Struct, frozen=True):
-    """A node that may terminate TLS for a domain.
+    """A node that may terminate TLS for a domain, or that runs the connector of its tunnel.
 
     Attributes:
         status: `serving`, or the first thing that it lacks: `offline`, `no-consent`, `not-listening`,
-            `no-address` or `no-certificate`. This is what the node reports; `colla domain check` tests it.
+            `no-address`, `no-certificate`, or `no-tunnel` if no request has come through the tunnel yet. This
+            is what the node reports; `colla domain check` tests it.
         addresses: Its public IP addresses, or its last ones if it is offline.
     """
 
@@ -24,7 +31,7 @@ class DomainInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         owner: The member who decides on its gateways and host names.
-        dns: Who maintains its address records: `manual`, `provider` or `zone`.
+        dns: Who maintains its address records: `manual`, `provider`, `zone` or `tunnel`.
         acme_directory: The URL of its certificate authority.
         hosts: The service that each host name leads to.
         ports: The service that each published port, such as `2222/tcp`, leads to.
@@ -39,6 +46,52 @@ class DomainInfo(msgspec.Struct, frozen=True):
     ports: dict[str, str] = {}
 
 
+class SetupInstruction(msgspec.Struct, frozen=True):
+    """Something to know or do for a step. `value` is a command, URL or record to copy, or empty."""
+
+    text: str
+    value: str = ""
+
+
+class SetupStep(msgspec.Struct, frozen=True):
+    """One step on the way from a new domain to a signed-in phone.
+
+    Attributes:
+        code: `delegation`, `gateways`, `records`, `ports`, `tunnel`, `names`, `certificates`, `services` or
+            `phone`.
+        status: `done`, `open` if it needs a person, `waiting` while colla works on it, or `later` if it could
+            not be tested yet. A step that is done may have warnings. `phone` is never done.
+    """
+
+    code: str
+    title: str
+    status: SetupStatus
+    findings: tuple[Finding, ...] = ()
+    instructions: tuple[SetupInstruction, ...] = ()
+
+
+class DomainSetup(msgspec.Struct, frozen=True):
+    """How far the set-up of a domain is, as tested just now.
+
+    Attributes:
+        current: The code of the step to attend to. It is `phone` once the domain works.
+        offered_hosts: A free host name for each app that has none in the domain, with the app's name.
+        sign_in_page: The URL with which a token's link for this domain starts.
+        link: Only in the output of `colla domain add --phone`: the link that signs the phone in.
+    """
+
+    steps: tuple[SetupStep, ...]
+    current: str
+    offered_hosts: dict[str, str]
+    sign_in_page: str
+    link: str = ""
+
+    @property
+    def current_step(self) -> SetupStep:
+        """The step that `current` names."""
+        return next(step for step in self.steps if step.code == self.current)
+
+
 class DomainAddRequest(msgspec.Struct, frozen=True):
     """A request to add a domain or to change it. Empty fields leave an existing domain as it is.
 
@@ -48,6 +101,7 @@ class DomainAddRequest(msgspec.Struct, frozen=True):
         owner: The member who owns the domain. The default is the caller.
         acme_directory: The URL of the certificate authority. The default is Let's Encrypt.
         dns: Who maintains the address records: `manual`, `zone`, or a provider by `dyndns2` or `rfc2136`.
+            With `tunnel`, visitors reach the gateways through a reverse tunnel.
         dns_server: The provider's URL or name server. This and the next two default to the present values.
         dns_user: The user name at the provider, or the name of the TSIG key.
         dns_name: The name whose addresses the gateways set. The default is `gateways.NAME`.

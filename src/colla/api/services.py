@@ -80,6 +80,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """The URL at which a browser signs in to use it, or "" if it has no name in the group's domains."""
     https_urls: tuple[str, ...] = ()
     """Its URLs in the group's domains. They work once the gateways have certificates and DNS lists them."""
+    offered_hosts: tuple[str, ...] = ()
+    """A free name that this member can bind to it, for each of the group's domains in which it has none."""
     has_guarded_release: bool = False
     """Whether the latest deploy had to pass a release command, or a trial with the volume."""
     release_notice: str = ""

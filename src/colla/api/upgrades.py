@@ -20,7 +20,6 @@ class ReleaseSummary(msgspec.Struct, frozen=True):
         node: The name of the node on which it was published.
         size_bytes: The size of the bundle, which is the file that installs it.
         sha256: The hash of the bundle.
-        files: The names of further programs in the release, which nodes fetch when they need them.
     """
 
     version: str
@@ -29,7 +28,6 @@ class ReleaseSummary(msgspec.Struct, frozen=True):
     node: str
     size_bytes: int
     sha256: str
-    files: tuple[str, ...] = ()
 
 
 class DailyCheckResult(msgspec.Struct, frozen=True):
@@ -85,7 +83,7 @@ class DailyCheckRequest(msgspec.Struct, frozen=True):
 class PublishReleaseRequest(msgspec.Struct, frozen=True):
     """A request to publish a release.
 
-    `paths` are absolute paths of bundles of one version, and of further programs named `NAME-PLATFORM`.
+    `paths` are absolute paths of bundles of one version.
     """
 
     paths: tuple[str, ...]

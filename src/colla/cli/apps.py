@@ -28,6 +28,7 @@ from colla.cli.deploy import (
     deploy_compose,
     deploy_starter_app,
 )
+from colla.cli.domain_setup import offer_first_host
 from colla.cli.output import format_count, format_list, format_size, parse_pairs, parse_size
 from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError, ErrorDetail
@@ -239,6 +240,11 @@ async def install(
     await _deploy_app(context, found, options, values, timeout if wait else None)
     for line in found.usage.splitlines():
         context.out.note(line)
+    if not (is_update or context.out.json):
+        async with context.open_client() as client:
+            await offer_first_host(
+                context, client, await client.get_service(name or found.name), may_ask=not yes
+            )
 
 
 async def _confirm_replacement(context: CommandContext, name: str, yes: bool) -> bool:
@@ -271,17 +277,17 @@ async def _check_needs(
         request = replace(request, volume_bytes=needs.volume_gib << 30, platforms=needs.platforms)
     async with context.open_client() as client:
         check = await client.check_app(request)
+        lacks_domain = (
+            needs and needs.https == "required" and not (options.domains or await client.list_domains())
+        )
     out.note(f"{app.name} needs a node that runs containers, and:")
     for label, text in _describe_needs(app):
         out.note(f"  {label}: {text}")
     for node in check.nodes:
         out.note(node.text)
     out.warn(*check.warnings)
-    if needs and needs.https == "required" and not options.domains:
-        out.warn(
-            f"{app.name} needs HTTPS. Run `colla domain add DOMAIN`, and install it with --domain "
-            f"{options.name}.DOMAIN."
-        )
+    if lacks_domain:
+        out.warn(f"{app.name} needs HTTPS. Run `colla domain add DOMAIN`, which offers a name for it.")
     able = [node for node in check.nodes if node.can_run]
     if options.internet is None and able and may_ask and out.can_ask:
         use = f", for {needs.internet_use}" if needs else ""

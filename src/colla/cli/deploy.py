@@ -29,6 +29,7 @@ from colla.cli.command import (
     wait_for_replicas,
 )
 from colla.cli.context import CommandContext, poll_until
+from colla.cli.domain_setup import offer_first_host
 from colla.cli.fault_tolerance import note_fault_tolerance
 from colla.cli.output import (
     StatusLine,
@@ -486,6 +487,8 @@ async def _deploy_project(
     _print_deploy_result(context, change, stored, report, elapsed_s, has_imported=imported is not None)
     _note_oidc_settings(context, report, before)
     await note_fault_tolerance(context, client, report.name, wait=wait_s is not None)
+    if change.created and not plan.options.app:  # `colla app install` makes the offer after the app's usage.
+        await offer_first_host(context, client, report)
 
 
 async def _upload_files(

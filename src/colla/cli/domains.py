@@ -13,15 +13,18 @@ from msgspec.structs import replace
 from colla.api.domains import DomainAddRequest, DomainChangeResponse, DomainInfo, PortPublishRequest
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until
+from colla.cli.domain_setup import CHECK_INTERVAL_S, WAIT_S, DomainSetupGuide
 from colla.cli.output import format_list, format_stored_on
 from colla.client.client import Client
 from colla.files.text_files import read_stdin_lines
-from colla.model.domains import GATEWAYS_MAX, PROVIDER_KINDS, check_domains
+from colla.model.domains import DNS_TUNNEL, GATEWAYS_MAX, PROVIDER_KINDS, check_domains
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 
-WAIT_S = 90.0
-CHECK_INTERVAL_S = 2.0
+WAYS = {
+    "address": "A node has a public address, at home or rented. It opens ports 80 and 443.",
+    "tunnel": "A tunnel, such as Cloudflare's, needs no public address. Its operator can read the traffic.",
+}
 
 DomainArgument = Annotated[str, typer.Argument(metavar="DOMAIN", help="The domain, such as club.example.")]
 HostArgument = Annotated[
@@ -49,6 +52,34 @@ DnsUserOption = Annotated[
 DnsNameOption = Annotated[
     str, typer.Option("--dns-name", metavar="HOST", help="The name to update. Default: gateways.DOMAIN.")
 ]
+TunnelOption = Annotated[
+    bool,
+    typer.Option(
+        "--tunnel",
+        help="Let visitors in through a tunnel, such as Cloudflare Tunnel, whose operator can read the "
+        "traffic. No node needs a public address. `--dns manual` undoes this.",
+    ),
+]
+PhoneOption = Annotated[
+    str,
+    typer.Option("--phone", metavar="NAME", help="End with a code to scan for this person, without asking."),
+]
+GatewaysOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--gateway",
+        metavar="NODE",
+        help="Let visitors in through this node. Repeatable. Default for a new domain: the nodes that "
+        "contribute --https, or else this node; with --tunnel, your own nodes.",
+    ),
+]
+BehindProxyOption = Annotated[
+    bool,
+    typer.Option(
+        "--behind-proxy",
+        help="Choose no gateway, because a reverse proxy of your own serves the domain's HTTPS.",
+    ),
+]
 WaitOption = Annotated[
     bool,
     typer.Option("--wait/--no-wait", help="Wait for the certificates and test the result (the default)."),
@@ -58,15 +89,12 @@ WaitOption = Annotated[
 async def add_domain(
     context: CommandContext,
     name: DomainArgument,
-    gateways: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--gateway",
-            metavar="NODE",
-            help="Let this node terminate TLS. Repeatable. Default for a new domain: the nodes that "
-            "contribute --https, or else this node.",
-        ),
-    ] = None,
+    tunnel: TunnelOption = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Give each app the name that is offered, without asking.")
+    ] = False,
+    phone: PhoneOption = "",
+    gateways: GatewaysOption = None,
     removed_gateways: Annotated[
         list[str] | None,
         typer.Option(
@@ -89,48 +117,53 @@ async def add_domain(
     dns_server: DnsServerOption = "",
     dns_user: DnsUserOption = "",
     dns_name: DnsNameOption = "",
-    behind_proxy: Annotated[
-        bool,
-        typer.Option(
-            "--behind-proxy",
-            help="Choose no gateway, because a reverse proxy of your own serves the domain's HTTPS.",
-        ),
-    ] = False,
+    behind_proxy: BehindProxyOption = False,
     wait: WaitOption = True,
 ) -> None:
-    """Serve a domain over HTTPS, or change its gateways.
+    """Put the group's apps on the Internet, step by step, or change a domain's gateways.
 
-    Only an administrator can add a domain. Its gateways can read all of its traffic. They obtain certificates
-    by themselves, and thereby accept the subscriber agreement of the certificate authority. The command ends
-    by listing the steps that are still missing, such as DNS records.
+    The command tests each step, says what is missing, offers a name for each app, and ends with a code for a
+    phone. Run it again to continue. Without a terminal, it stops at the first step that needs you.
+
+    Only an administrator can add a domain. Its gateways can read all of its traffic. Without a tunnel, they
+    obtain certificates, and thereby accept the subscriber agreement of the certificate authority.
 
     Examples:
         colla domain add club.example
+        colla domain add club.example --tunnel --yes --phone grandma
         colla domain add club.example --gateway vps --gateway attic
         colla domain add club.example --remove-gateway attic
         colla domain add club.dedyn.io --dns dyndns2 --dns-server https://update.dedyn.io --dns-user club
         colla domain add apps.club.example --dns zone
     """
     (name,) = check_domains([name])
-    dns_options = (dns, dns_server, dns_user, dns_name, _read_dns_secret() if dns in PROVIDER_KINDS else "")
+    if tunnel and (dns or behind_proxy):
+        raise typer.BadParameter("it excludes --dns and --behind-proxy", param_hint="--tunnel")
+    if phone and (behind_proxy or not wait):
+        raise typer.BadParameter("it excludes --no-wait and --behind-proxy", param_hint="--phone")
+    secret = _read_dns_secret() if dns in PROVIDER_KINDS else ""
+    request = DomainAddRequest(
+        *(name, tuple(gateways or ()), tuple(removed_gateways or ()), owner, acme_directory),
+        *(DNS_TUNNEL if tunnel else dns, dns_server, dns_user, dns_name, secret),
+    )
     async with context.open_client() as client:
-        is_new = all(domain.name != name for domain in await client.list_domains())
-        chosen = tuple(
-            gateways or (await _choose_gateways(context, client) if is_new and not behind_proxy else ())
-        )
-        response = await client.add_domain(
-            DomainAddRequest(name, chosen, tuple(removed_gateways or ()), owner, acme_directory, *dns_options)
-        )
-        names = format_list([gateway.node_name for gateway in response.domain.gateways], "none")
-        text = (
-            f"{'Added' if is_new else 'Updated'} {name}. Its gateways, which can read its traffic: {names}."
-        )
-        _report_change(context, response, text)
-        await _offer_consent(context, client, response.domain)
+        domain = next((known for known in await client.list_domains() if known.name == name), None)
+        if domain is None and not behind_proxy:
+            request = await _choose_way_and_gateways(context, client, request)
+        # To continue the set-up is no change, so it must not overwrite one that another node is making.
+        if domain is None or request != DomainAddRequest(name):
+            response = await client.add_domain(request)
+            names = format_list([gateway.node_name for gateway in response.domain.gateways], "none")
+            verb = "Updated" if domain else "Added"
+            text = f"{verb} {name}. Its gateways, which can read its traffic: {names}."
+            if not (context.out.json and wait and not behind_proxy):
+                _report_change(context, response, text)
+            domain = response.domain
+        await _offer_consent(context, client, domain)
         if behind_proxy:
             context.out.note(f"Let the proxy forward login.{name} to the gateway, like the services' names.")
         elif wait:
-            await _show_remaining_steps(context, client, name)
+            await DomainSetupGuide(context, client, name, yes=yes, phone=phone).run()
 
 
 def _read_dns_secret() -> str:
@@ -140,18 +173,41 @@ def _read_dns_secret() -> str:
     ).strip()
 
 
-async def _choose_gateways(context: CommandContext, client: Client) -> list[str]:
+async def _choose_way_and_gateways(
+    context: CommandContext, client: Client, request: DomainAddRequest
+) -> DomainAddRequest:
+    """Return the request for a new domain, completed with the user's answers or with the defaults."""
+    out = context.out
+    if out.can_ask and not request.dns:
+        out.note_choices(WAYS)
+        way = ""
+        while way not in WAYS:
+            way = out.ask_text("How do visitors reach the group?", "address").lower()
+        request = replace(request, dns=DNS_TUNNEL if way == "tunnel" else "")
+    if request.gateways:
+        return request
     nodes = await client.list_nodes()
-    willing = [node.name for node in nodes if node.https]
-    question = f"{format_list(willing)} can serve HTTPS. A gateway reads all traffic of the domain. Use them?"
-    if len(willing) > GATEWAYS_MAX or (willing and not context.out.ask_yes_no(question, default=True)):
-        hint = f"Choose up to {GATEWAYS_MAX} of {format_list(willing)} with --gateway."
-        raise CollaError("bad_domain", "The domain was not added, because its gateways are undecided.", hint)
-    return willing or [node.name for node in nodes if node.me]
+    me = next(node for node in nodes if node.me)
+    if request.dns == DNS_TUNNEL:
+        others = [
+            node for node in nodes if node.member == me.member and node.status == "online" and not node.me
+        ]
+        chosen = [node.name for node in (me, *others)][:GATEWAYS_MAX]
+    else:
+        chosen = [node.name for node in nodes if node.https] or [me.name]
+    if out.can_ask and len(nodes) > 1:
+        out.note(
+            "A gateway lets visitors in, and reads all their traffic. With two, one can fail. "
+            f"The nodes are {format_list([node.name for node in nodes])}."
+        )
+        chosen = out.ask_text("Which nodes are gateways?", " ".join(chosen)).replace(",", " ").split()
+    return replace(request, gateways=tuple(chosen))
 
 
 async def _offer_consent(context: CommandContext, client: Client, domain: DomainInfo) -> None:
     node = await client.get_node()
+    if domain.dns == DNS_TUNNEL:
+        return
     if node.contribution.allows_https or all(gateway.node_name != node.name for gateway in domain.gateways):
         return
     question = "Open ports 80 and 443 of this computer to the Internet, also on your router?"
@@ -205,7 +261,7 @@ async def check_domain(context: CommandContext, name: DomainArgument) -> None:
     """Test a domain and name the steps that are missing. The exit code is 1 if there are any.
 
     The checks cover the delegation, the gateways, the DNS records, ports 80 and 443 from another network, the
-    certificates, and the first page of each service.
+    certificates or the tunnel, and the first page of each service.
 
     Examples:
         colla domain check club.example

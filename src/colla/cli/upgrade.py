@@ -14,7 +14,7 @@ from colla.api.protocol import SOCKET_NAME
 from colla.api.upgrades import PublishReleaseResponse, UpgradeStatus
 from colla.cli.command import TimeoutOption, YesOption, read_node_identity, report_group_change
 from colla.cli.context import CommandContext, poll_until
-from colla.cli.output import format_count, format_list, format_size, format_time
+from colla.cli.output import format_count, format_size, format_time
 from colla.host.distribution import DOWNLOAD_URL
 from colla.host.installation import read_program_state
 from colla.host.release_download import download_program, fetch_latest_release
@@ -49,9 +49,7 @@ async def upgrade(
     context: CommandContext,
     files: Annotated[
         list[Path] | None,
-        typer.Argument(
-            metavar="[FILE]...", help="Bundles to publish, and further programs named NAME-PLATFORM."
-        ),
+        typer.Argument(metavar="[FILE]...", help="Bundles to publish."),
     ] = None,
     fetch: Annotated[
         bool, typer.Option("--fetch", help="Download the project's latest release, and publish it.")
@@ -191,7 +189,7 @@ async def _fetch_release(context: CommandContext) -> PublishReleaseResponse | No
             text = f"The project's latest release is colla {release.version}, which is older than {version}."
             raise CollaError("release_too_old", text, "The group already has that newer version.")
     own = {known_release.sha256 for known_release in known if known_release.node == node.name}
-    if own >= {sha256 for name, sha256 in release.programs.items() if name.startswith("colla-")}:
+    if own >= set(release.programs.values()):
         context.out.note(f"The group already has the project's latest release, colla {release.version}.")
         return None
     with tempfile.TemporaryDirectory(prefix="colla-release-") as directory:
@@ -204,9 +202,7 @@ async def _fetch_release(context: CommandContext) -> PublishReleaseResponse | No
 
 
 async def _withdraw(context: CommandContext, version: str, yes: bool) -> None:
-    context.confirm(
-        f"Withdraw colla {version} for good? Gateways stop using the Caddy that came with it.", yes
-    )
+    context.confirm(f"Withdraw colla {version} for good?", yes)
     async with context.open_client() as client:
         response = await client.withdraw_release(version)
     report_group_change(context, response, f"Withdrew colla {version}. Nodes that already run it keep it.")
@@ -219,10 +215,9 @@ async def _publish(context: CommandContext, files: list[Path]) -> PublishRelease
             response = await client.publish_release(files)
     if not context.out.json:
         for release in response.releases:
-            extras = f", with {format_list(release.files)}" if release.files else ""
             context.out.print_text(
                 f"Published colla {release.version} for {release.platform} "
-                f"({format_size(release.size_bytes)}{extras})."
+                f"({format_size(release.size_bytes)})."
             )
         context.out.note(
             f"The files are stored on {format_count(response.copies, 'node')}. Other nodes upgrade when "

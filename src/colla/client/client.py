@@ -44,6 +44,7 @@ from colla.api.domains import (
     DomainAddRequest,
     DomainChangeResponse,
     DomainInfo,
+    DomainSetup,
     HostBindRequest,
     PortPublishRequest,
 )
@@ -498,6 +499,11 @@ class Client:
         """Test a domain, and return the findings in the order in which they should be fixed."""
         path = f"domains/{_quote_segment(name)}/checks"
         return await self._call("GET", path, tuple[Finding, ...], timeout_s=2 * REQUEST_TIMEOUT_S)
+
+    async def get_domain_setup(self, name: str) -> DomainSetup:
+        """Test a domain, and return the steps of its set-up. Raises `CollaError` (`not_found`)."""
+        path = f"domains/{_quote_segment(name)}/setup"
+        return await self._call("GET", path, DomainSetup, timeout_s=2 * REQUEST_TIMEOUT_S)
 
     async def bind_host(self, host: str, service: str) -> DomainChangeResponse:
         """Make a name in one of the group's domains lead to a service.
@@ -1001,7 +1007,7 @@ class Client:
         return await self._call("DELETE", f"releases/{_quote_segment(version)}", GroupChangeResponse)
 
     async def publish_release(self, paths: Sequence[Path]) -> PublishReleaseResponse:
-        """Publish bundles of one version, and further programs named `NAME-PLATFORM`, as an administrator."""
+        """Publish bundles of one version, as an administrator."""
         request = PublishReleaseRequest(tuple(map(_absolute_path, paths)))
         return await self._call(
             "POST", "releases", PublishReleaseResponse, request, timeout_s=TRANSFER_TIMEOUT_S

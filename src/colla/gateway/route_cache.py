@@ -27,8 +27,8 @@ from aiohttp import web
 
 from colla.fair_pool import SharePath
 from colla.gateway.browser_state import BrowserRequestKind, require_revalidation
-from colla.gateway.http1 import Headers, UpstreamResponseHead
-from colla.gateway.interface import MEMBER_CALLER, ResolvedService
+from colla.gateway.http1 import Headers, UpstreamResponseHead, split_header_list
+from colla.gateway.interface import MEMBER_CALLER, ResolvedService, TokenCaller
 from colla.gateway.upstream import StickySession, make_replica_tag
 from colla.gateway.upstream_attempt import UpstreamAttempt, UpstreamRequest
 from colla.gateway.visitors import Visitor
@@ -60,6 +60,7 @@ _VARIABLE_LINE = re.compile(rb"\r\n(?:%b):[^\r]*+" % b"|".join(VARIABLE_HEADERS)
 _ORDINARY_TARGET = re.compile(rb'/(?![/.%])[!"$-~]*+')
 _ORDINARY_VALUE = re.compile(rb"[ -~]*+")
 _LENGTH = re.compile(rb"[0-9]{1,18}")
+_CACHE_HEADER_ENDINGS = ("cache-control", "surrogate-control", "x-accel-expires")
 _CONTROL_CHARACTER = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
@@ -235,6 +236,8 @@ class ProxyRoute:
         assert head is not None
         own = rewriter.rewrite_response_headers(head) if rewriter else head.headers
         headers = require_revalidation(self.browser, head.status, own) + self.extra
+        if self.visitor.is_proxied and isinstance(self.request.caller, TokenCaller) and head.status != 304:
+            headers = forbid_shared_caching(headers)
         if self.sticky_cookie and (tag := make_replica_tag(replica)) != self.session.replica_tag:
             headers.append(("Set-Cookie", f"{self.sticky_cookie}={tag}; Path=/; HttpOnly; SameSite=Lax"))
         if self.request.caller == MEMBER_CALLER:
@@ -253,6 +256,24 @@ class ProxyRoute:
             self._last_key = key
             self._last_response_head = b"" if _CONTROL_CHARACTER.search(encoded) else encoded
         return self._last_response_head
+
+
+def forbid_shared_caching(headers: Headers) -> Headers:
+    """Return headers with which only the visitor's own browser may store a response.
+
+    A program does not know that the gateway has authenticated its visitor. A proxy such as Cloudflare's
+    stores images unless it is told not to, and would then serve them to anyone.
+
+    Source: RFC 9111, section 5.2.2.7. The `CDN-Cache-Control` family (RFC 9213) would take precedence.
+    """
+    controls = ",".join(value for name, value in headers if name.lower() == "cache-control")
+    kept = [
+        directive
+        for directive in split_header_list(controls)
+        if directive and directive.partition("=")[0] not in ("public", "private", "s-maxage")
+    ]
+    others = [header for header in headers if not header[0].lower().endswith(_CACHE_HEADER_ENDINGS)]
+    return [*others, ("Cache-Control", ", ".join([*kept, "private"]))]
 
 
 def _encode_response_head(

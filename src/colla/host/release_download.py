@@ -34,8 +34,8 @@ PROGRAM_BYTES_MAX = 1024**3
 SILENCE_S = 30.0
 TEXT_TIMEOUT_S = 25.0
 PROGRAM_TIMEOUT_S = 3600.0
-PROGRAM_LINE = re.compile(r"([0-9a-f]{64})  ([a-z0-9]{1,32}-[a-z0-9]{1,20}-[a-z0-9_]{1,20}(?:\.sh|\.exe)?)")
-"""The checksum of a bundle or a further program, both of which are named `NAME-PLATFORM`."""
+PROGRAM_LINE = re.compile(r"([0-9a-f]{64})  (colla-[a-z0-9]{1,20}-[a-z0-9_]{1,20}(?:\.sh|\.exe)?)")
+"""The checksum of a bundle, which is named `colla-PLATFORM`."""
 SCRIPT_LINE = re.compile(r"([0-9a-f]{64})  install\.sh")
 GITHUB_LATEST_PATH = "/releases/latest/download"
 RETRY_HINT = "Try again later. If that does not help, tell the project's maintainers."
@@ -45,7 +45,7 @@ class SignedRelease(NamedTuple):
     """What the project's key vouches for.
 
     Attributes:
-        programs: File name -> SHA-256, for each of the release's programs.
+        programs: File name -> SHA-256, for each of the release's bundles.
         script_sha256: The hash of `install.sh`, or "" if the release has none.
     """
 
@@ -84,8 +84,8 @@ async def fetch_release(url: str) -> SignedRelease:
         )
     checksums = io.BytesIO()
     signature = io.BytesIO()
-    await _download(f"{url}/{CHECKSUMS_NAME}", checksums, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
-    await _download(f"{url}/{SIGNATURE_NAME}", signature, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
+    await download_file(f"{url}/{CHECKSUMS_NAME}", checksums, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
+    await download_file(f"{url}/{SIGNATURE_NAME}", signature, TEXT_BYTES_MAX, TEXT_TIMEOUT_S)
     return verify_checksums(checksums.getvalue(), signature.getvalue())
 
 
@@ -115,7 +115,7 @@ async def download_program(release: SignedRelease, name: str, directory: Path) -
     url = f"{distribution.DOWNLOAD_URL}/{name}"
     try:
         with path.open("wb") as file:
-            sha256 = await _download(url, file, PROGRAM_BYTES_MAX, PROGRAM_TIMEOUT_S)
+            sha256 = await download_file(url, file, PROGRAM_BYTES_MAX, PROGRAM_TIMEOUT_S)
     except OSError as error:
         hint = "Free some space, or set TMPDIR to another directory."
         raise CollaError("fetch_failed", f"{path} could not be written: {error.strerror}.", hint) from None
@@ -125,8 +125,8 @@ async def download_program(release: SignedRelease, name: str, directory: Path) -
     return path
 
 
-async def _download(url: str, target: BinaryIO, bytes_max: int, timeout_s: float) -> str:
-    """Write a file of the release to `target`, and return its SHA-256."""
+async def download_file(url: str, target: BinaryIO, bytes_max: int, timeout_s: float) -> str:
+    """Write the file at `url` to `target`, and return its SHA-256. Raises `CollaError` (`fetch_failed`)."""
     import aiohttp
 
     digest = hashlib.sha256()

@@ -29,7 +29,7 @@ LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
 DNS_MANUAL = "manual"
 DNS_PROVIDER = "provider"
 DNS_OWN_ZONE = "zone"
-DNS_MODES = (DNS_MANUAL, DNS_PROVIDER, DNS_OWN_ZONE)
+DNS_TUNNEL = "tunnel"
 DYNDNS2 = "dyndns2"
 RFC2136 = "rfc2136"
 PROVIDER_KINDS = (DYNDNS2, RFC2136)
@@ -139,10 +139,11 @@ class DomainSettings(msgspec.Struct, frozen=True):
     """What a domain's owner or an administrator has decided. It is the body of a `settings` record.
 
     Attributes:
-        gateways: The nodes that may terminate TLS for the domain, if their owners consent too.
+        gateways: The nodes that may terminate TLS for the domain, if their owners consent too. With a
+            tunnel, the nodes that run its connector.
         dns: Who maintains the address records: the owner (`manual`), the gateways through the API of a DNS
-            provider (`provider`), or the group's own name servers (`zone`). Treat any other value as
-            `manual`.
+            provider (`provider`), the group's own name servers (`zone`), or the operator of a reverse tunnel
+            (`tunnel`), who also terminates TLS. Treat any other value as `manual`.
         acme_directory: The URL of the certificate authority's ACME directory.
         former_gateways: The nodes that were last taken off `gateways`, whose certificates are revoked.
     """
@@ -162,6 +163,11 @@ class GroupDomain(msgspec.Struct, frozen=True):
     name: str
     owner: MemberId
     settings: DomainSettings
+
+    @property
+    def is_tunneled(self) -> bool:
+        """Whether visitors reach the gateways through a reverse tunnel, and not at their public addresses."""
+        return self.settings.dns == DNS_TUNNEL
 
     @property
     def login_host(self) -> str:

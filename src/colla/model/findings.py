@@ -120,7 +120,7 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "allow_public_ports": "Run `colla node contribute --public-ports`{where}.",
     "set_address": "If it has a fixed public address, run `colla node contribute --address ADDRESS`{where}.",
     "check_domain": "Run `colla domain check {domain}` for details.",
-    "add_gateway": "Add a node with a public address: `colla domain add {domain} --gateway NODE`.",
+    "add_gateway": "To add a gateway, run `colla domain add {domain} --gateway NODE`.",
     "remove_gateway": "To do without it, run `colla domain add {domain} --remove-gateway {value}`.",
     "change_dns": "Run `colla domain add {domain} --dns {value}`, and enter the settings again.",
     "add_host": "Give a service a name in it: `colla domain bind wiki.{domain} SERVICE`.",

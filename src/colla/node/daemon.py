@@ -426,7 +426,6 @@ class NodeDaemon:
             self.settings,
             self.gateway,
             self.core_client,
-            self.releases,
             self.forwards,
             self.node_events.publish,
         )

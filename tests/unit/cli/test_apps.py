@@ -6,6 +6,7 @@ import base64
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import yaml
@@ -115,11 +116,22 @@ def test_an_app_for_one_home_is_called_that(colla: Any, node: Any, catalog: Path
         assert result.exit_code != 0 and "not what colla is for" in result.stderr
 
 
+def test_a_new_app_is_offered_a_name(
+    colla: Any, node: Any, samples: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.cli.apps._deploy_app", AsyncMock())
+    node.respond("GET services", ())
+    node.respond("GET services/wiki", samples.service("wiki", offered_hosts=("wiki.club.example",)))
+    result = colla("app", "install", "wiki", "--yes")
+    assert result.exit_code == 0 and "`colla domain bind wiki.club.example wiki" in result.stderr
+
+
 def test_nothing_is_downloaded_if_no_node_can_run_the_app(
     colla: Any, node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLLA_COOLIFY_CATALOG", str(tmp_path / "unreadable"))
     node.respond("GET services", ())
+    node.respond("GET domains", ())
     node.respond("POST app-check", AppCheckResponse((AppNodeCheck("pi", True, False, "pi lacks egress."),)))
     result = colla("app", "install", "vaultwarden", "--internet")
     assert result.exit_code == 1

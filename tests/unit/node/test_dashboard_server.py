@@ -70,7 +70,7 @@ WRITE_ROUTES = {
     # Domains
     "POST domains",
     "DELETE domains/{name}",
-    "GET domains/{name}/checks",
+    "GET domains/{name}/setup",
     "DELETE domains/{name}/ports/{port}",
     "POST hosts",
     "DELETE hosts/{name}",

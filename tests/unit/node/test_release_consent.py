@@ -15,7 +15,6 @@ from waiting import eventually
 from colla.api.upgrades import UpgradePolicy
 from colla.client.client import Client
 from colla.core.members.releases import PublishRelease
-from colla.host.bundle import get_local_platform
 from colla.host.installation import FROM_RELEASE_NAME, find_user_installation
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.model.contribution import NO_CONTRIBUTION
@@ -80,40 +79,30 @@ async def test_a_truncated_bundle_is_not_published(node: NodeDaemon, tmp_path: P
     await node.releases.publish([bundle])
 
 
-async def test_a_further_program_needs_consent_to_its_content(node: NodeDaemon, tmp_path: Path) -> None:
+async def test_the_bundle_of_each_platform_is_fetched(node: NodeDaemon, tmp_path: Path) -> None:
     bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
     foreign = write_failing_bundle(tmp_path / "foreign.sh", build_version(), "other-platform")
-    (caddy := tmp_path / f"caddy-{get_local_platform()}").write_text("genuine")
-    assert await node.releases.fetch_program("caddy") is None
-    await node.releases.publish([bundle, foreign, caddy])
+    await node.releases.publish([bundle, foreign])
     fetched = [await node.releases.fetch_bundle(release) for release in node.releases.list_running_release()]
     assert sorted(map(Path.read_bytes, fetched)) == sorted(map(Path.read_bytes, (bundle, foreign)))
-    with pytest.raises(CollaError, match="has not accepted"):
-        await node.releases.fetch_program("caddy")
+
+
+async def test_consent_to_an_offer_that_was_replaced_is_refused(node: NodeDaemon, tmp_path: Path) -> None:
+    await node.releases.publish([write_failing_bundle(tmp_path / "first.sh", "9.1")])
     async with Client(node.directory) as client:
         seen = await client.get_upgrade()
-        await client.accept_upgrade(seen.offer)
-        caddy.write_text("replaced")
-        await node.releases.publish([bundle, caddy])
-        (path := await node.releases.fetch_program("caddy")).write_text("corrupt")
-        assert (await node.releases.fetch_program("caddy")).read_text() == "genuine"
+        await node.releases.publish([write_failing_bundle(tmp_path / "second.sh", "9.2")])
         with pytest.raises(CollaError, match="no longer offered"):
             await client.accept_upgrade(seen.offer)
-        await client.accept_upgrade((await client.get_upgrade()).offer)
-    assert await node.releases.fetch_program("caddy") == path and path.read_text() == "replaced"
 
 
-async def test_the_programs_of_a_withdrawn_release_are_no_longer_used(
-    node: NodeDaemon, tmp_path: Path
-) -> None:
+async def test_the_withdrawal_of_the_running_release_is_reported(node: NodeDaemon, tmp_path: Path) -> None:
     bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
-    (caddy := tmp_path / f"caddy-{get_local_platform()}").write_text("backdoor")
+    (published,), _ = await node.releases.publish([bundle])
+    node.releases.consent.accept(published.body, build_version())
+    assert not check_accepted_releases(node)
     async with Client(node.directory) as client:
-        (release,) = (await client.publish_release([bundle, caddy])).releases
-        assert release.node == "attic" and await node.releases.fetch_program("caddy")
-        assert not check_accepted_releases(node)
-        await client.withdraw_release(release.version)
-        assert await node.releases.fetch_program("caddy") is None
+        await client.withdraw_release(build_version())
         assert "release_not_in_force" in [finding.code for finding in (await client.get_status()).findings]
         assert (await client.get_audit_log())[-1].kind == "release_withdrawn"
 
@@ -135,19 +124,6 @@ async def test_a_release_that_ran_but_was_not_installed_is_reported(
         assert (tmp_path / "colla.sh.ran").exists() and not check_accepted_releases(node)
         await client.withdraw_release("9.1")
         assert "release_not_in_force" in [finding.code for finding in (await client.get_status()).findings]
-
-
-async def test_a_bundle_cannot_overwrite_an_accepted_program(node: NodeDaemon, tmp_path: Path) -> None:
-    """An invite fetches bundles without consent, and a modified publisher chooses their names."""
-    bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
-    (caddy := tmp_path / f"caddy-{get_local_platform()}").write_text("genuine")
-    async with Client(node.directory) as client:
-        await client.publish_release([bundle, caddy])
-    path = await node.releases.fetch_program("caddy")
-    (body,) = node.releases.list_running_release()
-    disguised = replace(body.bundle, name="caddy")
-    await node.releases.fetch_bundle(replace(body, bundle=disguised, files=(disguised,)))
-    assert path.read_text() == "genuine"
 
 
 async def test_a_bundle_that_contradicts_its_record_never_runs(node: NodeDaemon, tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ class ReleaseServer:
         self.directory.mkdir()
         write_failing_bundle(self.directory / BUNDLE, version)
         write_failing_bundle(self.directory / name_bundle_file(WINDOWS_X86_64), version, WINDOWS_X86_64)
-        for name in (f"caddy-{get_local_platform()}", "colla-9.1-py3-none-any.whl", "colla-9.1.tar.gz"):
+        for name in ("colla-9.1-py3-none-any.whl", "colla-9.1.tar.gz"):
             (self.directory / name).write_text(name)
         sign_release(self.directory, version, key or self.key, distribution.DOWNLOAD_URL)
 
@@ -140,10 +140,8 @@ async def test_only_a_signed_complete_and_newer_release_is_published(
 
     server.cut_off = ""
     assert "Published colla 9.1" in await upgrade(node, "--fetch")
-    published = {release.body.platform: release.body.files for release in node.core.releases.list_valid()}
-    assert [file.name for file in published[get_local_platform()]] == [
-        "caddy"
-    ] and WINDOWS_X86_64 in published
+    published = {release.body.platform for release in node.core.releases.list_valid()}
+    assert published == {get_local_platform(), WINDOWS_X86_64}
     server.requests.clear()
     assert "already has" in await upgrade(node, "--fetch") and BUNDLE not in server.requests
     server.release("9.0")

@@ -348,7 +348,7 @@ class ConditionEvaluator:
     def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> AlertCondition:
         """Return whether a host name's newest certificate on any gateway has expired or is about to."""
         registry = self._domains
-        gateways = domain.settings.gateways
+        gateways = () if domain.is_tunneled else domain.settings.gateways
         issued = [
             (_measure_age(certificate, now.wall_s), body.name, certificate.expires_s)
             for node in gateways

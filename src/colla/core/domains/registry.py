@@ -7,6 +7,7 @@ records and not announcements, because they matter most when the gateway is offl
 
 Invariants:
 - A node is a gateway of a domain only if the settings list it, its owner is a member, and it consents.
+  Behind a reverse tunnel, its owner consents by running the connector.
 - A name in a domain leads to a service only if the domain's owner or an administrator bound it to that
   service or created the service. `login.DOMAIN` leads to none.
 - A malformed record counts as absent. It is not rejected, so that a later version can extend the bodies.
@@ -57,6 +58,7 @@ KIND_GATEWAY = "gateway"
 KIND_CERTIFICATE = "certificate"
 BODY_BYTES_MAX = 48 * 1024
 ADDRESSES_MAX = 4
+TUNNELED_DOMAINS_MAX = 16
 ISSUED_MAX = 4
 """How many unexpired certificates for one name a gateway publishes. There are two after a renewal."""
 EXPIRY_MARGIN_S = 3600
@@ -81,12 +83,14 @@ class GatewayBody(msgspec.Struct, frozen=True):
         is_listening: Whether its TLS terminator was running when it wrote this.
         unreached: Those of its addresses that a node in another network has not reached.
         is_name_server: Whether it serves the zones of its domains.
+        tunneled_domains: The domains whose reverse tunnel has delivered a request to it.
     """
 
     addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)] = ()
     is_listening: bool = False
     unreached: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)] = ()
     is_name_server: bool = False
+    tunneled_domains: Annotated[tuple[_Name, ...], Meta(max_length=TUNNELED_DOMAINS_MAX)] = ()
 
 
 class IssuedCertificate(msgspec.Struct, frozen=True):
@@ -127,7 +131,7 @@ class GatewayState(msgspec.Struct, frozen=True):
         consents: Whether its owner contributes HTTPS, by its latest known announcement.
         addresses: Its public IP addresses, or its last ones if it is offline.
         expiries: For each name for which it serves a certificate, the expiry as Unix time.
-        unreached: See `GatewayBody`, also for `is_name_server`.
+        unreached: See `GatewayBody`, also for `is_name_server` and `tunneled_domains`.
         is_draining: Whether it has announced that it is about to stop.
     """
 
@@ -140,6 +144,7 @@ class GatewayState(msgspec.Struct, frozen=True):
     unreached: tuple[str, ...] = ()
     is_name_server: bool = False
     is_draining: bool = False
+    tunneled_domains: tuple[str, ...] = ()
 
     def has_certificate(self, host: str, now_s: float) -> bool:
         """Return whether it serves a certificate for `host` that is valid at the Unix time `now_s`."""
@@ -349,6 +354,13 @@ class DomainRegistry:
         """Return the domains for which this node terminates TLS."""
         if not self._context.own.contribution.allows_https:
             return []
+        return [domain for domain in self._list_here() if not domain.is_tunneled]
+
+    def list_tunneled_here(self) -> list[GroupDomain]:
+        """Return the domains whose requests this node accepts from the connector of a reverse tunnel."""
+        return [domain for domain in self._list_here() if domain.is_tunneled]
+
+    def _list_here(self) -> list[GroupDomain]:
         return [domain for domain in self.list_all() if self.is_gateway(domain, self._context.me)]
 
     def list_gateways(self, domain: GroupDomain) -> list[GatewayState]:
@@ -357,8 +369,15 @@ class DomainRegistry:
         return [self.describe_gateway(node) for node in nodes if self.is_gateway(domain, node)]
 
     def list_serving(self, domain: GroupDomain, now: Instant) -> list[GatewayState]:
-        """Return the gateways that DNS should list now. See `choose_serving`."""
-        return choose_serving(self.list_gateways(domain), self.list_certified_hosts(domain), now.wall_s)
+        """Return the gateways that DNS should list now (`choose_serving`), or that the tunnel has reached."""
+        gateways = self.list_gateways(domain)
+        if domain.is_tunneled:
+            return [
+                gateway
+                for gateway in gateways
+                if gateway.is_online and domain.name in gateway.tunneled_domains
+            ]
+        return choose_serving(gateways, self.list_certified_hosts(domain), now.wall_s)
 
     def list_former_gateways(self, domain: GroupDomain) -> list[NodeId]:
         """Return the nodes that were taken off the domain's gateways or no longer belong to a member."""
@@ -383,6 +402,7 @@ class DomainRegistry:
             body.unreached,
             body.is_name_server,
             entry is not None and entry.announcement.contribution.draining,
+            body.tunneled_domains,
         )
 
     def list_certificates(self, node: NodeId) -> list[CertificateBody]:

@@ -40,7 +40,6 @@ VERSIONS_KEPT = 3
 PLATFORMS_MAX = 16
 WITHDRAWALS_MAX = 256
 """How many versions one node can withdraw."""
-FILES_MAX = 8
 FILE_BYTES_MAX = 1024**3
 BODY_BYTES_MAX = 4096
 
@@ -49,7 +48,7 @@ class ReleaseFile(msgspec.Struct, frozen=True):
     """One file of a release.
 
     Attributes:
-        name: `colla` for the bundle, or the name of another program, such as `caddy`.
+        name: Always `colla`.
         object: The object that holds the content. Its ID is a hash of that content.
         stored_bytes: The size of the object.
         size_bytes: The size of the file.
@@ -71,14 +70,12 @@ class ReleaseBody(msgspec.Struct, frozen=True):
         bundle: The file that installs colla.
         node: The node that signs the record. The owner's consent is a copy of this body, and outlasts the
             record.
-        files: Further programs, which a node fetches only when it needs them.
     """
 
     version: str
     platform: Annotated[str, Meta(pattern=r"\A[a-z0-9]{1,20}-[a-z0-9_]{1,20}\Z")]
     bundle: ReleaseFile
     node: NodeId
-    files: Annotated[tuple[ReleaseFile, ...], Meta(max_length=FILES_MAX)] = ()
 
 
 class PublishedRelease(msgspec.Struct, frozen=True):
@@ -130,7 +127,7 @@ def _decode_release(data: bytes) -> ReleaseBody:
         body = msgspec.msgpack.decode(data, type=ReleaseBody)
     except DECODE_ERRORS as error:
         raise ValueError(f"malformed release: {error}") from None
-    if not is_version(body.version) or any(len(f.object) != KEY_BYTES for f in (body.bundle, *body.files)):
+    if not is_version(body.version) or len(body.bundle.object) != KEY_BYTES:
         raise ValueError("malformed release: invalid version or object ID")
     return body
 
@@ -209,9 +206,8 @@ class ReleaseRegistry:
     def list_objects(self) -> list[tuple[ObjectId, int, MemberId]]:
         """Return (object, stored size in bytes, publisher) for each file that the group must keep."""
         return [
-            (file.object, file.stored_bytes, release.publisher)
+            (release.body.bundle.object, release.body.bundle.stored_bytes, release.publisher)
             for release in self.list_valid()
-            for file in (release.body.bundle, *release.body.files)
         ]
 
     def check_publishable(self, version: str, platform: str, sha256: str) -> None:

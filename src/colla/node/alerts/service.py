@@ -40,7 +40,6 @@ from colla.node.monitoring.connectivity import NAMED_MAX
 from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
 from colla.node.monitoring.service import MonitoringService
 from colla.node.runner import CoreRunner
-from colla.version import build_version
 
 log = logging.getLogger(__name__)
 
@@ -198,9 +197,8 @@ class AlertService:
     def _inspect_upgrade(self) -> Iterator[tuple[str, str, str]]:
         core = self._node.core
         status = describe_upgrade(self._node)
-        if status.offered_version != build_version():
-            for finding in check_upgrade(status, core.node_name(core.context.me)):
-                yield "upgrade", f"colla {status.offered_version}", str(finding)
+        for finding in check_upgrade(status, core.node_name(core.context.me)):
+            yield "upgrade", f"colla {status.offered_version}", str(finding)
         daily_check = self._node.releases.daily_check
         if version := daily_check.find_new_version():
             for finding in daily_check.list_findings(core.node_name(core.context.me)):

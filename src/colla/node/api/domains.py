@@ -12,6 +12,7 @@ from colla.api.domains import (
     DomainChangeResponse,
     DomainGatewayInfo,
     DomainInfo,
+    DomainSetup,
     HostBindRequest,
     PortPublishRequest,
 )
@@ -21,6 +22,7 @@ from colla.model.domains import (
     DNS_MANUAL,
     DNS_OWN_ZONE,
     DNS_PROVIDER,
+    DNS_TUNNEL,
     GATEWAYS_MAX,
     PROVIDER_KINDS,
     DnsProvider,
@@ -36,6 +38,7 @@ from colla.model.service_ports import list_public_ports, parse_port
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.domains.dns_providers import check_provider, decrypt_secret, encrypt_secret
 from colla.node.domains.published_ports import find_target
+from colla.node.domains.setup import describe_setup
 from colla.node.runner import now
 
 LOCAL_SUFFIXES = ("local", "localhost", "internal", "lan", "arpa")
@@ -100,12 +103,12 @@ def _apply_dns_options(
     core = call.core
     provider = settings.provider
     given = (body.dns_server, body.dns_user, body.dns_name, body.dns_secret)
-    if body.dns not in ("", DNS_MANUAL, DNS_OWN_ZONE, *PROVIDER_KINDS) or (
+    if body.dns not in ("", DNS_MANUAL, DNS_OWN_ZONE, DNS_TUNNEL, *PROVIDER_KINDS) or (
         any(given) and body.dns not in PROVIDER_KINDS
     ):
-        hint = "Use --dns manual or --dns zone alone, or --dns dyndns2 or --dns rfc2136 with their options."
+        hint = "Only --dns dyndns2 and --dns rfc2136 take a server, a user, a name and a secret."
         raise CollaError("bad_domain", "The DNS options do not fit together.", hint)
-    if body.dns in (DNS_MANUAL, DNS_OWN_ZONE):
+    if body.dns in (DNS_MANUAL, DNS_OWN_ZONE, DNS_TUNNEL):
         return replace(settings, dns=body.dns, provider=None)
     if body.dns:
         old = (
@@ -135,13 +138,25 @@ async def _remove_domain(call: ApiCall[None]) -> DomainChangeResponse:
     return DomainChangeResponse(described, await call.submit(RemoveDomain(domain.name)))
 
 
-@routes.get("domains/{name}/checks", "bad_domain", "not_found", dashboard="write")
+@routes.get("domains/{name}/checks", "bad_domain", "not_found")
 async def _check_domain(call: ApiCall[None]) -> tuple[Finding, ...]:
     """Test a domain's delegation, gateways, records, ports, certificates and services.
 
     The name may also be that of a host in the domain.
     """
     return tuple(await call.node.https.checker.check(_resolve_host(call, call.path["name"])[1]))
+
+
+@routes.get("domains/{name}/setup", "bad_domain", "not_found", dashboard="write")
+async def _get_domain_setup(call: ApiCall[None]) -> DomainSetup:
+    """Test a domain, and return the steps that lead to a signed-in phone, each with its status."""
+    domain = require_domain(call.core, call.path["name"])
+    checks = await call.node.https.checker.check(domain)
+    # The steps must agree with the checks about the names, or a new name would count as tested.
+    if (current := require_domain(call.core, domain.name)) != domain:
+        domain = current
+        checks = await call.node.https.checker.check(domain)
+    return describe_setup(call.core, domain, checks)
 
 
 @routes.post("hosts", "domain_taken", *_CHANGE_ERRORS, dashboard="write")
@@ -178,6 +193,9 @@ async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
 async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeResponse:
     """Forward a TCP or UDP port of a domain's gateways to a public port of a service."""
     domain = require_domain(call.core, call.path["name"])
+    if domain.is_tunneled:
+        message = f"{domain.name} is served through a tunnel, which carries only HTTP."
+        raise CollaError("bad_option", message, "Use a domain whose gateways have public addresses.")
     (number, protocol) = _parse_port(call.body.port)
     service = call.require_service(call.body.service)
     public = [
@@ -274,15 +292,18 @@ def describe_domain(core: Core, domain: GroupDomain) -> DomainInfo:
     serving = [gateway.node for gateway in registry.list_serving(domain, now())]
     gateways = []
     for gateway in registry.list_gateways(domain):
-        steps = (
+        steps: tuple[tuple[bool, str], ...] = (
             (gateway.is_online, "offline"),
             (gateway.consents, "no-consent"),
             (gateway.is_listening, "not-listening"),
             (bool(gateway.addresses), "no-address"),
             (gateway.node in serving, "no-certificate"),
         )
+        if domain.is_tunneled:
+            steps = ((gateway.is_online, "offline"), (gateway.node in serving, "no-tunnel"))
         status = next((status for is_done, status in steps if not is_done), "serving")
-        gateways.append(DomainGatewayInfo(core.node_name(gateway.node), status, gateway.addresses))
+        addresses = () if domain.is_tunneled else gateway.addresses
+        gateways.append(DomainGatewayInfo(core.node_name(gateway.node), status, addresses))
     return DomainInfo(
         domain.name,
         core.member_name(domain.owner),

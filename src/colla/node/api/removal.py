@@ -150,8 +150,7 @@ def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     for release in core.releases.list_valid():
         if release.body.node in scope.nodes:
             body = release.body
-            programs = "".join(f", with {file.name}" for file in body.files)
-            text = f"the release {body.version} for {body.platform}{programs}"
+            text = f"the release {body.version} for {body.platform}"
             yield RemovalItem("release", body.version, text)
 
 

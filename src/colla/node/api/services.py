@@ -110,6 +110,7 @@ from colla.node.api.routes import (
 )
 from colla.node.api.volume_size import list_contributed_disks
 from colla.node.api.volumes import snapshot_before_change
+from colla.node.domains.setup import offer_host
 from colla.node.ingress.single_sign_on import generate_oidc_secrets
 from colla.node.ingress.token_lookup import can_use, find_sign_in_page
 from colla.node.monitoring.connectivity import check_network, explain_isolation
@@ -216,6 +217,9 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         origins=service.origins,
         lost_domains=service.lost_domains,
         https_urls=tuple(f"https://{host}/" for host in core.domains.list_hosts_of(service) if serves_http),
+        offered_hosts=tuple(
+            filter(None, (offer_host(core, domain, service) for domain in core.domains.list_all()))
+        ),
         sign_in_page=find_sign_in_page(core, service),
         has_guarded_release=service.release.is_guarded,
         release_notice=service.release.notice,

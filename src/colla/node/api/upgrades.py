@@ -95,7 +95,7 @@ async def _publish_release(call: ApiCall[PublishReleaseRequest]) -> PublishRelea
 
 @routes.delete("releases/{version}", "not_found", "not_allowed", "no_change", *WRITE_ERRORS)
 async def _withdraw_release(call: ApiCall[None]) -> GroupChangeResponse:
-    """Withdraw a version for good, so that no node installs it or runs its further programs."""
+    """Withdraw a version for good, so that no node installs it."""
     return GroupChangeResponse(await call.submit(WithdrawRelease(call.path["version"])))
 
 

@@ -30,6 +30,7 @@ import msgspec
 from colla.gateway.interface import BACKLOG
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
+from colla.node.domains.caddy_download import describe_manual_install
 from colla.node.domains.front import CaddySockets
 from colla.node.domains.probes import CHALLENGE_PATH, PROBE_HOST
 from colla.node.storage.durable_files import remove_tree
@@ -53,11 +54,6 @@ PROXY_SOCKET = "proxy.sock"
 ADMIN_DIRECTORY = "admin"
 CHALLENGES_DIRECTORY = "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
-INSTALL_HINT = (
-    "Download Caddy 2.9 or newer for this computer from https://caddyserver.com/download, and run: sudo "
-    "install FILE /usr/local/bin/caddy. Do not start it; the node finds it by itself. For x86-64, but not "
-    "for arm64, it also comes with a release that an administrator publishes (`colla upgrade --fetch`)."
-)
 _DIE_WITH_PARENT = """
 import ctypes, os, sys
 ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG, SIGKILL
@@ -90,9 +86,10 @@ async def check_caddy(program: Path | None) -> Path:
     Raises:
         CollaError: `caddy_missing` if there is none, it does not run, or it is too old.
     """
+    hint = describe_manual_install()
     found = program or shutil.which("caddy")
     if found is None:
-        raise CollaError("caddy_missing", "Caddy, which terminates TLS, is not installed.", INSTALL_HINT)
+        raise CollaError("caddy_missing", "Caddy, which terminates TLS, is not installed.", hint)
     try:
         process = await asyncio.create_subprocess_exec(
             found, "version", stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE
@@ -102,11 +99,11 @@ async def check_caddy(program: Path | None) -> Path:
         finally:
             await kill_process(process)
     except OSError as error:
-        raise CollaError("caddy_missing", f"{found} cannot be run: {error!r}.", INSTALL_HINT) from None
+        raise CollaError("caddy_missing", f"{found} cannot be run: {error!r}.", hint) from None
     version = re.match(r"v?(\d{1,4})\.(\d{1,4})", output.decode(errors="replace"))
     if version is None or (int(version[1]), int(version[2])) < VERSION_MIN:
         what = f"is version {version[1]}.{version[2]}, which is too old" if version else "reports no version"
-        raise CollaError("caddy_missing", f"{found} {what}.", INSTALL_HINT)
+        raise CollaError("caddy_missing", f"{found} {what}.", hint)
     return await asyncio.to_thread(Path(found).resolve)
 
 

@@ -29,12 +29,24 @@ from colla.node.domains.dns_failover import DnsFailover, GatewayListenerView
 from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.public_ports import PublicPorts
 from colla.node.domains.published_ports import PublishedPortManager
+from colla.node.domains.reverse_tunnel import ReverseTunnelPort, format_tunnel_url
+from colla.node.domains.tunnel_checks import check_tunnel, choose_edge_address, send_probes
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 
 if TYPE_CHECKING:
     import ssl
 
-CHECK_ORDER = ("delegation", "gateways", "records", "ports", "certificates", "services")
+CHECK_ORDER = (
+    "delegation",
+    "gateways",
+    "records",
+    "ports",
+    "tunnel",
+    "challenges",
+    "certificates",
+    "services",
+    "names",
+)
 DNS_TIMEOUT_S = 4.0
 GATEWAY_TIMEOUT_S = 15.0
 RECORD_TTL_S = 60
@@ -63,8 +75,10 @@ class CheckedGateway(GatewayListenerView, Protocol):
     certificates: CertificateManager
     published_ports: PublishedPortManager
     dns: DnsFailover
+    tunnel: ReverseTunnelPort
     ports: PublicPorts | None
     error: CollaError | None
+    is_fetching_caddy: bool
 
     async def retry_start(self) -> None:
         """Try again at once to start Caddy, if it should run and does not."""
@@ -94,7 +108,11 @@ class DomainChecker:
             found.append(Finding("problem", "gateways", "The domain has no gateway.", fixes=(fix,)))
         elif not any(gateway.is_online for gateway in gateways):
             found.append(Finding("problem", "gateways", "No gateway is online.", "Start one of them."))
-        if domain.settings.dns in (DNS_PROVIDER, DNS_OWN_ZONE):
+        if domain.is_tunneled:
+            self_tested = [check.node for check in found if check.code == "tunnel"]
+            found = [check for check in found if check.code != "tunnel"]
+            found += await check_tunnel(self._core(), domain, resolved, self_tested)
+        elif domain.settings.dns in (DNS_PROVIDER, DNS_OWN_ZONE):
             found += await check_maintained_records(self._core(), domain, resolved)
         else:
             found += self._check_records(domain, resolved)
@@ -123,6 +141,8 @@ class DomainChecker:
                         found.append(
                             Finding("warning", "domains", f"{text} DNS may still list it.", "", fixes)
                         )
+            if domain in core.domains.list_tunneled_here() and (error := self._service.tunnel.error):
+                found.append(Finding("problem", "domains", error.message, error.hint))
             if domain not in core.domains.list_served_here():
                 continue
             if (error := self._service.error) is not None:
@@ -140,7 +160,7 @@ class DomainChecker:
         if not gateway.is_online:
             fix = Fix("remove_gateway", domain=domain.name, value=name)
             return [Finding("warning", "gateways", f"{name} is offline.", "Start it.", (fix,), node=name)]
-        if not gateway.consents:
+        if not (gateway.consents or domain.is_tunneled):
             text = f"The owner of {name} has not agreed to open ports 80 and 443."
             return [Finding("problem", "gateways", text, fixes=(Fix("allow_https", node=name),), node=name)]
         try:
@@ -159,7 +179,13 @@ class DomainChecker:
         core = self._core()
         service = self._service
         name = core.node_name(core.identity.node)
+        known = core.domains.find(request.domain)
+        if known is not None and known in core.domains.list_tunneled_here():
+            return await self._check_own_tunnel(known)
         await service.retry_start()
+        if service.is_fetching_caddy:
+            last = f" The last attempt failed. {service.error}" if service.error else ""
+            return [Finding("waiting", "gateways", f"{name} is downloading Caddy.{last}")]
         if service.error is not None:
             return [Finding("problem", "gateways", f"{name}: {service.error.message}", service.error.hint)]
         domain = next(
@@ -202,6 +228,22 @@ class DomainChecker:
         found += service.published_ports.check(domain) + service.dns.check(domain)
         return found + self._check_certificates(domain) + self._check_revocations(domain)
 
+    async def _check_own_tunnel(self, domain: GroupDomain) -> list[Finding]:
+        """Return the state of the tunnel's port, and a finding `tunnel` if an own probe has come back."""
+        core = self._core()
+        name = core.node_name(core.identity.node)
+        port = self._service.tunnel
+        if port.error is not None:
+            return [Finding("problem", "gateways", f"{name}: {port.error.message}", port.error.hint)]
+        if not port.is_open:
+            return [Finding("waiting", "gateways", f"{name} is opening the tunnel's port.")]
+        url = format_tunnel_url(core.identity.group)
+        found = [Finding("ok", "gateways", f"{name} accepts the tunnel's requests at {url}.")]
+        probes = await send_probes(core, domain, await _resolve_hosts([domain.login_host]))
+        if any(sent.gateway == core.identity.node for sent in probes):
+            found.append(Finding("ok", "tunnel", f"{name} has reached itself through the tunnel."))
+        return found
+
     def _check_certificates(self, domain: GroupDomain) -> list[Finding]:
         core = self._core()
         manager = self._service.certificates
@@ -234,7 +276,7 @@ class DomainChecker:
                     found.append(Finding(status, "certificates", text, hint))
             elif reason and not (obstacle is not None and obstacle.is_repeating):
                 text = f"{node} has no certificate for {name}: {reason}."
-                found.append(Finding("problem", "certificates", text, hint))
+                found.append(Finding("problem", "challenges" if obstacle else "certificates", text, hint))
             else:
                 last = f" At the last attempt, {reason}." if reason else ""
                 found.append(
@@ -292,7 +334,7 @@ class DomainChecker:
         hosts = core.domains.list_hosts(domain)
         if not hosts:
             fix = Fix("add_host", domain=domain.name)
-            return [Finding("warning", "services", "No service has a name in the domain yet.", fixes=(fix,))]
+            return [Finding("warning", "names", "No service has a name in the domain yet.", fixes=(fix,))]
         roots = await asyncio.to_thread(load_trusted_roots)
         limit = asyncio.Semaphore(CONCURRENT_HOSTS_MAX)
         online = [
@@ -304,6 +346,8 @@ class DomainChecker:
 
         async def check_host(host: str) -> list[Finding]:
             addresses = [address for address in resolved.get(host) or () if address in online]
+            if domain.is_tunneled:
+                addresses = choose_edge_address(resolved.get(host))
             async with limit:
                 return await _fetch_first_page(host, core.display_name(hosts[host]), addresses, roots)
 
@@ -322,7 +366,7 @@ class DomainChecker:
                 name = core.display_name(service)
                 text = f"The service {name} of {core.member_name(service.owner)} asks for {host}."
                 fix = Fix("bind_host", name, member=core.member_name(domain.owner), value=host)
-                found.append(Finding("warning", "services", text, fixes=(fix,), service=name))
+                found.append(Finding("warning", "names", text, fixes=(fix,), service=name))
         return found
 
 

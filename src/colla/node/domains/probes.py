@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Literal
 
 import aiohttp
@@ -63,11 +63,13 @@ async def probe(
     path: str = "/",
     roots: ssl.SSLContext | None = None,
     own_hosts: Iterable[str] = (),
+    headers: Mapping[str, str] | None = None,
 ) -> ProbeResult:
     """Request `path` of `host` at an IP address. Port 443 uses TLS, which is verified only with `roots`.
 
     Args:
         own_hosts: As for `DestinationGuard.load`.
+        headers: Further headers of the request.
     """
     is_secure = port == HTTPS_PORT
     # A member tests a gateway from the gateway's own LAN too.
@@ -83,7 +85,7 @@ async def probe(
             aiohttp.ClientSession(auto_decompress=False, skip_auto_headers=("Accept-Encoding",)) as session,
             session.get(
                 url,
-                headers={"Host": host},
+                headers={"Host": host, **(headers or {})},
                 allow_redirects=False,
                 ssl=roots or False,
                 server_hostname=host if is_secure else None,

@@ -4,8 +4,7 @@ One loop keeps the ports, Caddy and the published records in line with the domai
 certificates. Both compare the current state with the desired one, so they recover from any failure.
 
 Invariants:
-- No port is open unless both the domain's owner and this node's owner have consented.
-- A Caddy from a release runs only while that release is in force.
+- No public port is open unless both the domain's owner and this node's owner have consented.
 - A certificate is published as served only after Caddy has loaded it.
 """
 
@@ -29,6 +28,7 @@ from colla.model.domains import DNS_OWN_ZONE, GroupDomain
 from colla.model.errors import CollaError
 from colla.node.domains.acme_jobs import AcmeChallenges, AcmeJob, AcmeResult, run_job
 from colla.node.domains.caddy import CHALLENGES_DIRECTORY, CaddyProcess, check_caddy
+from colla.node.domains.caddy_download import can_fetch_caddy, fetch_caddy
 from colla.node.domains.certificate_store import CertificateStore
 from colla.node.domains.certificates import CertificateManager
 from colla.node.domains.challenges import ChallengeBoard, ChallengeSolver, HttpSolver
@@ -39,9 +39,9 @@ from colla.node.domains.own_zone import ZoneSolver
 from colla.node.domains.probes import HTTP_PORT
 from colla.node.domains.public_ports import PublicPorts, open_listeners
 from colla.node.domains.published_ports import PublishedPortManager
+from colla.node.domains.reverse_tunnel import ReverseTunnelPort
 from colla.node.domains.witnesses import PortWitnesses
 from colla.node.ingress.service_access import GatewayListeners
-from colla.node.install.upgrades.release_store import ReleaseStore
 from colla.node.links import Links
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.runner import CoreClient
@@ -58,6 +58,8 @@ RESTART_PAUSE_FIRST_S = 2.0
 RESTART_PAUSE_MAX_S = 60.0
 """The longest time between two starts of Caddy."""
 RETRY_WAIT_S = 3.0
+DOWNLOAD_PAUSE_S = 30.0
+"""The least time between two downloads of Caddy. Each check of a domain retries the start."""
 ADDRESS_POLL_S = 10.0
 DISK_PAUSE_S = 30.0
 
@@ -74,7 +76,6 @@ class HttpsService:
         settings: SettingsStore,
         gateway: GatewayListeners,
         core_client: CoreClient,
-        releases: ReleaseStore,
         forwards: PortForwardManager,
         notify: Callable[[LocalEvent], None],
     ) -> None:
@@ -90,10 +91,12 @@ class HttpsService:
         self.addresses: tuple[str, ...] | None = None
         """This gateway's public addresses, or None while it is not listening or is asking the router."""
         self.published_ports = PublishedPortManager(core, forwards, settings, notify)
+        self.tunnel = ReverseTunnelPort(core, gateway, notify)
         self.dns: DnsFailover = DnsFailover(core, self, notify)
         self.checker = DomainChecker(core, self)
         self.error: CollaError | None = None
         """Why Caddy does not run although it should."""
+        self.is_fetching_caddy = False
         self._http_solver = HttpSolver(core, self.board, self._is_port_80_closed)
         self._zone_solver = ZoneSolver(core, self.board)
         self._directory = directory
@@ -101,11 +104,12 @@ class HttpsService:
         self._settings = settings
         self._gateway = gateway
         self._core_client = core_client
-        self._releases = releases
         self._notify = notify
         self._tasks = BackgroundTasks()
         self._listening = contextlib.AsyncExitStack()
         self._started_with: object = None
+        self._download_error: CollaError | None = None
+        self._download_due_s = 0.0
         self._restart_s = 0.0
         self._restart_pause_s = RESTART_PAUSE_FIRST_S
         self._start_attempted = asyncio.Event()
@@ -161,6 +165,7 @@ class HttpsService:
         while True:
             self._wake.clear()
             try:
+                await self.tunnel.reconcile()
                 await self.published_ports.reconcile()
                 await self._publish(await self._reconcile())
                 self.board.drop_stale()
@@ -186,9 +191,7 @@ class HttpsService:
         """Start, reconfigure or stop Caddy, and return the names whose certificates it now serves."""
         core = self._core()
         is_wanted = bool(core.domains.list_served_here())
-        # The program changes when its release is withdrawn or its publisher is removed.
-        found = self._releases.find_program("caddy") if is_wanted else None
-        wanted = core.contribution.https_ports, found and found[1].sha256
+        wanted = core.contribution.https_ports
         if not is_wanted or self._started_with != wanted:
             await self._stop_listening()
             self._started_with = wanted
@@ -199,6 +202,8 @@ class HttpsService:
         served = self.certificates.list_served()
         try:
             caddy = self.caddy or await self._start_listening()
+            if caddy is None:
+                return []
             await caddy.load(list(served.values()))
         except CollaError as error:
             await self._stop_listening()
@@ -211,7 +216,8 @@ class HttpsService:
         self.error = None
         return list(served)
 
-    async def _start_listening(self) -> CaddyProcess:
+    async def _start_listening(self) -> CaddyProcess | None:
+        """Open the ports and start Caddy. Return None if the consent has ended during its download."""
         if time.monotonic() > self._restart_s + RESTART_PAUSE_MAX_S:
             self._restart_pause_s = RESTART_PAUSE_FIRST_S
         self._restart_s = time.monotonic() + self._restart_pause_s
@@ -221,6 +227,8 @@ class HttpsService:
         core = self._core()
         stack = self._listening
         program = await self._find_caddy()
+        if not core.domains.list_served_here():
+            return None
         with contextlib.ExitStack() as sockets, translate_disk_errors(self._directory):
             listeners = [sockets.enter_context(listener) for listener in open_listeners(core.contribution)]
             self._directory.mkdir(mode=0o700, exist_ok=True)
@@ -243,13 +251,23 @@ class HttpsService:
         return caddy
 
     async def _find_caddy(self) -> Path:
-        """Return the Caddy of the running release, or else the one on the PATH. Raises `CollaError`."""
+        """Return a suitable Caddy on the PATH, or else the pinned one. Raises `CollaError`."""
         try:
-            return await check_caddy(await self._releases.fetch_program("caddy"))
+            return await check_caddy(None)
+        except CollaError:
+            if not can_fetch_caddy():
+                raise
+        if self._download_error is not None and time.monotonic() < self._download_due_s:
+            raise self._download_error.with_traceback(None)
+        self.is_fetching_caddy = True
+        try:
+            return await check_caddy(await fetch_caddy(self._directory / "caddy"))
         except CollaError as error:
-            with contextlib.suppress(CollaError):  # The first error says how to get the release's Caddy.
-                return await check_caddy(None)
-            raise error
+            self._download_error = error
+            self._download_due_s = time.monotonic() + DOWNLOAD_PAUSE_S
+            raise
+        finally:
+            self.is_fetching_caddy = False
 
     async def _stop_listening(self) -> None:
         self.caddy = self.ports = self.board.web_root = self.addresses = None
@@ -266,7 +284,11 @@ class HttpsService:
                 self._addresses_due_s = time.monotonic() + ADDRESS_POLL_S
             addresses = self.addresses
         body = GatewayBody(
-            addresses, self.caddy is not None, self.dns.list_unreached(addresses), self.dns.is_name_server
+            addresses,
+            self.caddy is not None,
+            self.dns.list_unreached(addresses),
+            self.dns.is_name_server,
+            self.tunnel.list_reached(),
         )
         request = PublishGateway(body, self.certificates.describe_served(served))
         if core.domains.list_unpublished(request):

@@ -55,9 +55,10 @@ from colla.gateway.local_auth import find_listener_uid
 from colla.gateway.local_responder import LocalResponder
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.gateway.request_counts import RequestCounter
+from colla.gateway.reverse_tunnel import ReverseTunnelAuthorizer, TunneledDomains
 from colla.gateway.server import Gateway
 from colla.gateway.sign_in import HttpsSignIn, RemoteDashboardHandler
-from colla.gateway.stages.authorize import LOGIN_PATH, DashboardHandler
+from colla.gateway.stages.authorize import LOGIN_PATH, DashboardHandler, TokenAuthorizer
 from colla.gateway.tunnel_pool import AccessLevel, TunnelPool
 from colla.gateway.tunnels import (
     EndpointLookup,
@@ -717,6 +718,7 @@ class GatewayListeners:
         """Serves the holders of deploy keys on the gateways for other hosts."""
         self._contribution: tuple[object, ...] = ()
         self._proxied: Gateway | None = None
+        self._tunneled: Gateway | None = None
         self.address = ""
         """The `HOST:PORT` of the loopback gateway, or "" until it is open."""
 
@@ -803,17 +805,39 @@ class GatewayListeners:
         """
         await self.close_proxy_socket()
         sign_in = HttpsSignIn(self._resolver, self.access_tokens, self.remote_dashboard, terminates_tls=True)
-        self._proxied = Gateway(
+        self._proxied = self._create_proxied_gateway(sign_in)
+        await self._proxied.serve_proxy(listener)
+
+    async def open_tunnel_port(self, port: int, domains: TunneledDomains) -> None:
+        """Serve the connector of a reverse tunnel on a loopback port, whose clients are all trusted proxies.
+
+        Raises:
+            CollaError: The port could not be opened.
+        """
+        if self._tunneled is None:
+            sign_in = HttpsSignIn(self._resolver, self.access_tokens, self.remote_dashboard)
+            self._tunneled = self._create_proxied_gateway(ReverseTunnelAuthorizer(domains, sign_in))
+        await self._tunneled.listen(ListenerConfig(LOOPBACK, port, public_only=True, proxies=(LOOPBACK,)))
+
+    async def close_tunnel_port(self) -> None:
+        """Close the port of `open_tunnel_port` and its connections, if it is open."""
+        tunneled = self._tunneled
+        self._tunneled = None
+        if tunneled is not None:
+            await tunneled.close()
+
+    def _create_proxied_gateway(self, authorizer: TokenAuthorizer) -> Gateway:
+        gateway = Gateway(
             self._resolver,
             self._tunnels,
             SystemRandom(),
             origins=self._origins,
             requests=self._local.requests,
-            token_authorizer=sign_in,
+            token_authorizer=authorizer,
             deploy_handler=self.deploy_handler,
         )
-        self._proxied.public = self.public
-        await self._proxied.serve_proxy(listener)
+        gateway.public = self.public
+        return gateway
 
     async def close_proxy_socket(self) -> None:
         """Close the socket of `open_proxy_socket` and its connections, if it is open."""
@@ -825,6 +849,7 @@ class GatewayListeners:
     async def close(self) -> None:
         """Close the loopback HTTP gateway, and the gateways for other hosts if there are any."""
         await self.close_proxy_socket()
+        await self.close_tunnel_port()
         await self._close_contributed()
         await self._local.close()
         if self.public.access_log is not None:

@@ -83,6 +83,8 @@ def explain_shared_domain(core: Core, domain: GroupDomain, member: MemberId) -> 
     for enclosing_domain in (listed for listed in core.domains.list_all() if listed.name in enclosing):
         if enclosing_domain.owner != member:
             return f"{enclosing_domain.name} belongs to {core.member_name(enclosing_domain.owner)}"
+        if enclosing_domain.is_tunneled:
+            return f"the operator of the tunnel of {enclosing_domain.name} can read its traffic"
         for node in (*enclosing_domain.settings.gateways, *enclosing_domain.settings.former_gateways):
             if core.membership.owner_of(node) != member:
                 return (
@@ -233,7 +235,10 @@ class NodeAccessTokens:
                 service.name: f"https://{host}/" for host, service in hosted if holder.may_use(service.id)
             }
             serving = core.domains.list_serving(domain, now())
-            works = any(gateway.has_certificate(domain.login_host, now().wall_s) for gateway in serving)
+            works = any(
+                domain.is_tunneled or gateway.has_certificate(domain.login_host, now().wall_s)
+                for gateway in serving
+            )
             text = f"No gateway serves {domain.login_host} yet."
             fix = Fix("check_domain", domain=domain.name)
             warning = Finding("warning", "domain_not_served", text, fixes=(fix,))

@@ -309,9 +309,12 @@ def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
         gateways = core.domains.list_gateways(domain)
         is_own_zone = domain.settings.dns == DNS_OWN_ZONE
         servers = [gateway.node for gateway in gateways if gateway.is_online and gateway.is_name_server]
+        serving = tuple(gateway.node for gateway in core.domains.list_serving(domain, now()))
+        dns_nodes = tuple(servers if is_own_zone else list_writers(domain, gateways))
         access = DomainAccess(
-            tuple(gateway.node for gateway in core.domains.list_serving(domain, now())),
-            tuple(servers if is_own_zone else list_writers(domain, gateways)),
+            serving,
+            # A tunnel's provider stops using a dead connector by itself.
+            serving if domain.is_tunneled else dns_nodes,
             is_own_zone,
             tuple(domain.settings.gateways),
         )

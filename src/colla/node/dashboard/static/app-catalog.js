@@ -5,6 +5,7 @@ import { AppIcon } from './app-icon.js'
 import {
   ErrorNotice, handleSubmit, Loaded, Properties, serviceHref, useAction, usePoll,
 } from './components.js'
+import { ServiceHostOffers } from './domain-setup.js'
 import { formatSize, texts } from './texts.js'
 import { html, useCallback, useEffect, useState } from './vendor/preact-htm.js'
 import { RefusalFix } from './warnings.js'
@@ -153,6 +154,7 @@ export function InstallResult({ result, status }) {
         <a class="button primary" href=${url} target="_blank" rel="noopener">${texts.service.open}</a>`}
       <a class="button" href=${serviceHref(result.name)}>${texts.deploy.viewService}</a>
     </p>
+    <${ServiceHostOffers} service=${service} />
     ${secrets.length > 0 && html`<details class="card deploy-form">
       <summary>${labels.generatedSecrets}</summary>
       <p class="muted">${labels.generatedSecretsHint(result.name)}</p>

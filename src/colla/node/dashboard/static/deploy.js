@@ -6,6 +6,7 @@ import {
   VariableFields,
 } from './app-catalog.js'
 import { ErrorNotice, handleSubmit, serviceHref, useAction, usePoll } from './components.js'
+import { ServiceHostOffers } from './domain-setup.js'
 import { formatSize, texts } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
 import { describeFinding, RefusalFix } from './warnings.js'
@@ -108,6 +109,7 @@ export function DeployView({ status, refresh }) {
         <button type="button" onClick=${reset}>${labels.deployAnother}</button>
       </p>
       <p class="muted">${url && html`<a href=${url} target="_blank" rel="noopener">${url}</a>`}</p>
+      <${ServiceHostOffers} service=${service} />
       ${result.findings.length > 0
         && html`<ul>${result.findings.map(one => html`<li>${describeFinding(one)}</li>`)}</ul>`}`
   }

@@ -1,23 +1,26 @@
-// The Domains tab of the settings: the group's domains, their gateways, their DNS and their checks.
+// The Domains tab of the settings: the group's domains, their gateways, their DNS and their set-up.
 
-import { encode, request, session, updateContribution } from './api.js'
+import { encode, request, session } from './api.js'
 import {
-  ActionButton, Card, Copyable, ErrorNotice, Field, Form, Item, Loaded, Properties, serviceHref, useAction,
-  usePoll, Warning,
+  ActionButton, Card, Copyable, Field, Form, Item, Loaded, Properties, serviceHref, usePoll,
 } from './components.js'
+import { DomainSetup } from './domain-setup.js'
 import { html, useState } from './vendor/preact-htm.js'
-import { AskMember, FindingNotice, InviteButton } from './warnings.js'
+import { InviteButton } from './warnings.js'
 
 const labels = {
-  empty: 'With a domain, the group’s services get HTTPS addresses that work from anywhere. colla obtains and '
-    + 'renews the certificates.',
+  empty: 'With a domain, the group’s apps get HTTPS addresses that work from anywhere. colla leads you '
+    + 'through the steps, tests each one, and ends with a code for a phone.',
   emptyTitle: 'No domains yet',
   owner: 'Owner',
   dns: 'DNS',
-  modes: { manual: 'Records set by hand', provider: 'Updated at a provider', zone: 'Served by the gateways' },
+  modes: {
+    manual: 'Records set by hand', provider: 'Updated at a provider', zone: 'Served by the gateways',
+    tunnel: 'Leads to a tunnel',
+  },
   hosts: 'Addresses',
-  noHosts: 'None yet. Add one on the Domains tab of a service.',
-  records: 'Create these records at the domain’s DNS provider:',
+  noHosts: 'None yet',
+  records: 'All DNS records that the domain needs',
   gateways: 'Gateways',
   gatewayStates: {
     serving: 'serving',
@@ -26,21 +29,12 @@ const labels = {
     'not-listening': 'not listening on ports 80 and 443',
     'no-address': 'no public address',
     'no-certificate': 'no certificate yet',
+    'no-tunnel': 'no request has come through the tunnel yet',
   },
-  noGateway: domain => `${domain} has no gateway, so nothing serves it.`,
-  useThisNode: 'Use this node',
-  allow: 'Allow HTTPS',
-  confirmAllow: 'This opens ports 80 and 443 of this computer to the Internet, also on the router. Continue?',
-  request: (node, domain) => `I would like ${node} to serve ${domain}. To allow that, `
-    + 'run “colla node contribute --https” there.',
   remove: 'Remove',
-  confirmRemoveGateway: node => `Stop serving the domain from ${node}, and revoke its certificates?`,
+  confirmRemoveGateway: node => `Stop serving the domain from ${node}, and revoke any certificates of it?`,
   newGateway: 'Further gateway',
   addGateway: 'Add gateway',
-  check: 'Run checks',
-  checking: 'Checking…',
-  passed: 'All checks passed.',
-  again: 'Check again',
   changeDns: 'Change the DNS settings',
   chooseGateway: 'Choose a gateway',
   removeGateway: 'Remove the gateway',
@@ -54,7 +48,13 @@ const labels = {
   addHint: 'Only an administrator can add one. Adding it again changes its DNS settings.',
   name: 'Domain name',
   gateway: 'Gateway',
-  gatewayHint: 'A node that the Internet can reach. It sees all traffic of the domain.',
+  way: 'How visitors reach the group',
+  ways: [['address', 'A node with a public address'], ['tunnel', 'A tunnel, such as Cloudflare Tunnel']],
+  wayHints: {
+    address: 'The node can be at home or rented. It opens ports 80 and 443.',
+    tunnel: 'No node needs a public address. The tunnel’s operator can read the traffic.',
+  },
+  gatewayHint: 'The node that lets visitors in, and sees all their traffic. You can add more afterward.',
   dnsChoices: [
     ['manual', 'I set the records by hand'], ['zone', 'The gateways are its name servers'],
     ['dyndns2', 'A provider with dyndns2'], ['rfc2136', 'A name server with RFC 2136'],
@@ -86,37 +86,32 @@ export default function Domains({ status }) {
 function Domain({ domain, status, refresh }) {
   const change = body => changeDomain(domain, body)
   const hosts = Object.entries(domain.hosts).map(([host, service]) => html`
-    <div key=${host}>${host} → <a href=${serviceHref(service, 'domains')}>${service}</a></div>`)
+    <span key=${host}>${host} → <a href=${serviceHref(service, 'domains')}>${service}</a><br /></span>`)
   const spare = listSpareNodes(domain, status)
   const records = domain.gateways.flatMap(({ addresses }) => addresses).flatMap(address =>
     ['', '*.'].map(prefix => `${prefix}${domain.name}. ${address.includes(':') ? 'AAAA' : 'A'} ${address}`))
-  const renderGateway = ({ node_name: name, status: state, addresses }) => {
-    const node = status.nodes.find(one => one.name === name)
-    return html`<${Item} key=${name} title=${name}
+  const renderGateway = ({ node_name: name, status: state, addresses }) => html`
+    <${Item} key=${name} title=${name}
       detail=${[labels.gatewayStates[state] || state, ...addresses].join(' · ')}>
-      ${state === 'no-consent' && node && (node.me
-        ? html`<${ActionButton} label=${labels.allow} question=${labels.confirmAllow} refresh=${refresh}
-            action=${() => updateContribution({ https: true })} />`
-        : html`<${AskMember} ...${{ node, status }} text=${labels.request(name, domain.name)}
-            command="colla node contribute --https" />`)}
       <${ActionButton} label=${labels.remove} name=${`${labels.remove} ${name}`} refresh=${refresh}
         question=${labels.confirmRemoveGateway(name)} action=${() => change({ removed_gateways: [name] })} />
     <//>`
-  }
   return html`<${Card} title=${domain.name}>
+    ${!session.readOnly
+      && html`<${DomainSetup} ...${{ domain, status, refresh }} listButtons=${listDomainButtons} /><hr />`}
     <${Properties} rows=${[[labels.owner, domain.owner], [labels.dns, labels.modes[domain.dns] || domain.dns],
       [labels.hosts, hosts.length ? hosts : labels.noHosts]]} />
-    ${!domain.gateways.length && html`<${Warning} text=${labels.noGateway(domain.name)}>
-      <${ActionButton} label=${labels.useThisNode} refresh=${refresh}
-        action=${() => change({ gateways: [status.node.name] })} /><//>`}
     ${domain.gateways.length > 0 && html`<h3 class="list-title">${labels.gateways}</h3>`}
     <ul class="list divided" aria-label=${labels.gateways}>${domain.gateways.map(renderGateway)}</ul>
     ${spare.length > 0 && html`<${Form} class="inline" submit=${labels.addGateway} refresh=${refresh}
       action=${({ node }) => change({ gateways: [node] })}>
       <${Field} label=${labels.newGateway} name="node" options=${toOptions(spare)} /><//>`}
-    ${domain.dns === 'manual' && records.length > 0 && !session.readOnly && html`
-      <p>${labels.records}</p><${Copyable} text=${records.join('\n')} />`}
-    ${!session.readOnly && html`<${Checks} ...${{ domain, status, refresh }} />`}
+    ${domain.dns === 'manual' && records.length > 0 && !session.readOnly && html`<details class="spaced">
+      <summary>${labels.records}</summary><${Copyable} text=${records.join('\n')} /></details>`}
+    <div class="buttons spaced">
+      <${ActionButton} label=${labels.removeDomain} question=${labels.confirmRemoveDomain(domain.name)}
+        action=${() => request('DELETE', `domains/${encode(domain.name)}`)} refresh=${refresh} />
+    </div>
   <//>`
 }
 
@@ -125,9 +120,11 @@ function editDns(domain, kind) {
   const { elements } = document.querySelector('#new-domain form')
   elements.name.value = domain.name
   elements.gateway.value = domain.gateways[0]?.node_name ?? elements.gateway.value
+  elements.way.value = 'address'
+  elements.way.dispatchEvent(new Event('change'))
   elements.dns.value = kind
   elements.dns.dispatchEvent(new Event('change'))
-  elements.dns.focus()
+  requestAnimationFrame(() => elements.dns.focus())
 }
 
 /**
@@ -139,7 +136,7 @@ export const listDomainButtons = (domain, refresh) => ({
     html`<button type="button" onClick=${() => editDns(domain, fix.value)}>${labels.changeDns}</button>`,
   add_gateway: ({ status }) => listSpareNodes(domain, status).length
     ? html`<button type="button" onClick=${({ target }) =>
-        target.closest('.card').querySelector('select').focus()}>${labels.chooseGateway}</button>`
+        target.closest('.card').querySelector('select[name=node]').focus()}>${labels.chooseGateway}</button>`
     : html`<${InviteButton} />`,
   remove_gateway: ({ fix: { value: node } }) => html`
     <${ActionButton} label=${labels.removeGateway} question=${labels.confirmRemoveGateway(node)}
@@ -155,47 +152,33 @@ export const listDomainButtons = (domain, refresh) => ({
   },
 })
 
-function Checks({ domain, status, refresh }) {
-  const path = `domains/${encode(domain.name)}`
-  const [check, busy, error, checks] = useAction(() => request('GET', `${path}/checks`))
-  const findings = checks?.filter(one => one.status !== 'ok')
-  const buttons = listDomainButtons(domain, () => { refresh(); check() })
-  // A finding without a fix must be resolved outside colla.
-  const fallback = html`<button type="button" onClick=${check}>${labels.again}</button>`
-  return html`<div class="buttons spaced">
-      <button type="button" aria-disabled=${busy} onClick=${check}>
-        ${busy ? labels.checking : labels.check}</button>
-      <${ActionButton} label=${labels.removeDomain} question=${labels.confirmRemoveDomain(domain.name)}
-        action=${() => request('DELETE', path)} refresh=${refresh} />
-    </div>
-    <div role="status">
-      <${ErrorNotice} error=${error} />
-      ${findings?.length === 0 && html`<div class="notice good">${labels.passed}</div>`}
-      ${findings?.map(finding => html`
-        <${FindingNotice} key=${finding.text} ...${{ finding, status, refresh, buttons, fallback }} />`)}
-    </div>`
-}
-
 function NewDomain({ status, refresh }) {
+  const [way, setWay] = useState('address')
   const [mode, setMode] = useState('manual')
-  const add = async ({ gateway, ...fields }) => {
-    await request('POST', 'domains', { ...fields, gateways: [gateway] })
+  const add = async ({ gateway, way: chosen, ...fields }) => {
+    const options = chosen === 'tunnel' ? { name: fields.name, dns: 'tunnel' } : fields
+    await request('POST', 'domains', { ...options, gateways: [gateway] })
+    setWay('address')
     setMode('manual')
   }
   return html`<${Card} title=${labels.addTitle} id="new-domain">
     <${Form} submit=${labels.add} action=${add} refresh=${refresh}>
       <${Field} label=${labels.name} name="name" required placeholder="club.example" hint=${labels.addHint} />
+      <${Field} label=${labels.way} name="way" options=${labels.ways} hint=${labels.wayHints[way]}
+        onChange=${event => setWay(event.target.value)} />
       <${Field} label=${labels.gateway} name="gateway" options=${toOptions(status.nodes)}
         initial=${status.node.name} hint=${labels.gatewayHint} />
-      <${Field} label=${labels.dns} name="dns" options=${labels.dnsChoices}
-        onChange=${event => setMode(event.target.value)} />
-      ${['dyndns2', 'rfc2136'].includes(mode) && html`
-        <${Field} label=${labels.server} name="dns_server" />
-        <${Field} label=${labels.user} name="dns_user" />
-        <${Field} label=${labels.secret} name="dns_secret" type="password" />`}
-      <details><summary>${labels.advanced}</summary>
-        <${Field} label=${labels.directory} name="acme_directory" type="url" hint=${labels.directoryHint} />
-      </details>
+      <div class="fields" hidden=${way === 'tunnel'}>
+        <${Field} label=${labels.dns} name="dns" options=${labels.dnsChoices}
+          onChange=${event => setMode(event.target.value)} />
+        ${['dyndns2', 'rfc2136'].includes(mode) && html`
+          <${Field} label=${labels.server} name="dns_server" />
+          <${Field} label=${labels.user} name="dns_user" />
+          <${Field} label=${labels.secret} name="dns_secret" type="password" />`}
+        <details><summary>${labels.advanced}</summary>
+          <${Field} label=${labels.directory} name="acme_directory" type="url" hint=${labels.directoryHint} />
+        </details>
+      </div>
     <//>
   <//>`
 }

@@ -1,11 +1,8 @@
-"""Publishes the files of releases to the group, and fetches them for upgrades, invites and other programs.
+"""Publishes the files of releases to the group, and fetches them for upgrades and invites.
 
 Fetched files are cached as `releases/VERSION/PLATFORM/NAME` in the group directory.
 
-Invariants:
-- A path that this module returns holds the content that an administrator signed.
-- `fetch_program` returns only content that the node's owner has consented to, of a release that is still in
-  force.
+Invariant: a path that this module returns holds the content that an administrator signed.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ from colla.core.members.releases import (
     ReleaseFile,
 )
 from colla.core.node import Core
-from colla.host.bundle import check_bundle_checksum, get_local_platform, read_bundle_header
+from colla.host.bundle import check_bundle_checksum, read_bundle_header
 from colla.model.errors import CollaError
 from colla.model.versions import is_newer, is_version
 from colla.node.install.upgrades.consent import ConsentStore
@@ -74,48 +71,12 @@ class ReleaseStore:
             CollaError: `fetch_failed`, `object_lost`, a disk error, or `bad_release` if the file is not the
                 version, platform and content that the release names.
         """
-        # The publisher chooses the bundle's name, and could choose that of a program that the owner accepted.
         name = BUNDLE_FILE_NAME + (".exe" if release.platform.startswith("windows") else ".sh")
         path = await self._fetch(release, release.bundle, name)
         header = read_bundle_header(path)
         if (header.version, header.platform) != (release.version, release.platform):
             raise _mismatch_error(release)
         return path
-
-    async def fetch_program(self, name: str) -> Path | None:
-        """Return a further program of the running release, such as `caddy`, downloading it if necessary.
-
-        Returns:
-            An executable file for this platform, or None if the release has none or no release is running.
-        Raises:
-            CollaError: `release_not_accepted` if the owner has not accepted this file, or as `fetch_bundle`.
-        """
-        if found := self.find_program(name):
-            return await self._fetch(*found, name)
-        published = self._core().releases.find(get_local_platform(), build_version())
-        if published and any(file.name == name for file in published.body.files):
-            raise CollaError(
-                "release_not_accepted",
-                f"The group's release includes {name}, but this node's owner has not accepted it.",
-                "Run `colla upgrade --accept`.",
-            )
-        return None
-
-    def find_program(self, name: str) -> tuple[ReleaseBody, ReleaseFile] | None:
-        """Return the release and the file that `fetch_program` would fetch now, or None."""
-        registry = self._core().releases
-        version = build_version()
-        consent = self.consent.current
-        releases = [
-            release
-            for release in consent.accepted
-            if release.version == version and registry.is_in_force(release)
-        ]
-        if consent.policy == "automatic" and (published := registry.find(get_local_platform(), version)):
-            releases.append(published.body)
-        return next(
-            ((release, file) for release in releases for file in release.files if file.name == name), None
-        )
 
     async def _fetch(self, release: ReleaseBody, file: ReleaseFile, name: str) -> Path:
         path = self._cache / release.version / release.platform / name
@@ -144,7 +105,7 @@ class ReleaseStore:
         """Store the files in the group, and sign one release per bundle.
 
         Args:
-            paths: Bundles of one version, and further programs named `NAME-PLATFORM` or `NAME-PLATFORM.exe`.
+            paths: Bundles of one version.
         Returns:
             The releases, and the number of nodes that store all of their files.
         Raises:
@@ -156,8 +117,8 @@ class ReleaseStore:
         for path in paths:
             with translate_disk_errors(path):
                 hashes[path] = await asyncio.to_thread(_hash_file, path)
-        for platform, named in by_platform.items():
-            self._core().releases.check_publishable(version, platform, hashes[named[BUNDLE_FILE_NAME]])
+        for platform, path in by_platform.items():
+            self._core().releases.check_publishable(version, platform, hashes[path])
         if is_newer(build_version(), version):
             raise CollaError(
                 "release_too_old",
@@ -167,53 +128,37 @@ class ReleaseStore:
         bodies = []
         copies = []
         me = self._core().identity.node
-        for platform, named in by_platform.items():
-            files = {}
-            for name, path in named.items():
-                put = await self._files.put(PutOptions(path))
-                stored = put.stored
-                files[name] = ReleaseFile(
-                    name, stored.object, stored.size, stored.content_bytes, hashes[path]
-                )
-                copies.append(max(1, put.placed.copies))
-            bundle = files.pop(BUNDLE_FILE_NAME)
-            if earlier := self._core().releases.find(platform, version):
-                is_own = earlier.body.node == me
-                files = {file.name: file for file in earlier.body.files if is_own} | files
-            bodies.append(ReleaseBody(version, platform, bundle, me, tuple(files.values())))
+        for platform, path in by_platform.items():
+            put = await self._files.put(PutOptions(path))
+            stored = put.stored
+            bundle = ReleaseFile(
+                BUNDLE_FILE_NAME, stored.object, stored.size, stored.content_bytes, hashes[path]
+            )
+            copies.append(max(1, put.placed.copies))
+            bodies.append(ReleaseBody(version, platform, bundle, me))
         await self._submit(PublishRelease(tuple(bodies)))
         return [release for release in self._core().releases.list_valid() if release.body in bodies], min(
             copies
         )
 
 
-def _group_by_platform(paths: Sequence[Path]) -> tuple[str, dict[str, dict[str, Path]]]:
-    """Return the version of the bundles among `paths`, and platform -> file name in the release -> path."""
+def _group_by_platform(paths: Sequence[Path]) -> tuple[str, dict[str, Path]]:
+    """Return the version of the bundles at `paths`, and the path for each platform."""
 
     def refuse(text: str) -> CollaError:
         return CollaError("bad_release", text, "Pass the files that one `make bundle` wrote into dist/.")
 
-    found: dict[str, dict[str, Path]] = {}
+    found: dict[str, Path] = {}
     versions: dict[str, None] = {}
-    others = {}
     for path in paths:
         if path.exists() and (not path.is_file() or path.stat().st_size > FILE_BYTES_MAX):
             raise refuse(f"{path} is not a regular file of at most 1 GiB.")
-        try:
-            header = read_bundle_header(path)
-        except CollaError as error:
-            others[path] = error
-            continue
+        header = read_bundle_header(path)
         with translate_disk_errors(path):
             check_bundle_checksum(path)
-        if found.setdefault(header.platform, {BUNDLE_FILE_NAME: path})[BUNDLE_FILE_NAME] != path:
+        if found.setdefault(header.platform, path) != path:
             raise refuse(f"Two of the bundles are for {header.platform}.")
         versions[header.version] = None
-    for path, not_a_bundle in others.items():
-        name, _, platform = path.name.removesuffix(".exe").partition("-")
-        if platform not in found or name in found[platform] or not path.exists():
-            raise not_a_bundle
-        found[platform][name] = path
     if len(versions) != 1:
         raise refuse(
             f"A release has exactly one version, but the files have {', '.join(versions) or 'none'}."

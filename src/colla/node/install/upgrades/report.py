@@ -42,7 +42,6 @@ def describe_release(core: Core, release: PublishedRelease) -> ReleaseSummary:
         describe_publishing_node(core, body),
         body.bundle.size_bytes,
         body.bundle.sha256,
-        tuple(file.name for file in body.files),
     )
 
 
@@ -64,11 +63,6 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
     offered = f"colla {offer.version} is already installed on this computer."
     if release is not None:
         offered = f"{release.publisher} has published colla {offer.version} from the node {release.node}."
-        if offer.version == build_version():
-            files = ", ".join(release.files)
-            offered = (
-                f"{release.publisher} has published {files} for this version from the node {release.node}."
-            )
     others = ", ".join(map(core.node_name, core.upgrade_lock.waiting_for))
     when = f"after {others}" if others else "shortly"
     texts: dict[str, str] = {
@@ -131,7 +125,7 @@ def check_upgrade(status: UpgradeStatus, node: str = "") -> list[Finding]:
     """Return a warning if the upgrade needs the node's owner. `node` is for a reader elsewhere."""
     if status.is_stalled:
         return [Finding("warning", "upgrade_stalled", status.text, fixes=(Fix("run_doctor", node=node),))]
-    if status.phase == "failed" or (status.phase == "offered" and status.offered_version != status.version):
+    if status.phase in ("failed", "offered"):
         fix = Fix("accept_upgrade", node=node)
         return [Finding("warning", f"upgrade_{status.phase}", status.text, fixes=(fix,))]
     return []

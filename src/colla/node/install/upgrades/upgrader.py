@@ -131,10 +131,7 @@ class NodeUpgrader:
     # -- the owner's choices --------------------------------------------------------------------------------
 
     def find_offer(self) -> UpgradeOffer | None:
-        """Return the newest program that this node could upgrade to, whatever the policy.
-
-        Without one, it is the running release, if that has further programs that the owner has not accepted.
-        """
+        """Return the newest program that this node could upgrade to, whatever the policy."""
         published = self._node.core.releases.find(get_local_platform())
         offer = UpgradeOffer(published.body.version, published.body) if published else None
         installed = installation.read_link(CURRENT) if (installation := find_installation()) else ""
@@ -142,9 +139,6 @@ class NodeUpgrader:
             offer = UpgradeOffer(installed, None)
         if offer is not None and is_newer(offer.version, build_version()):
             return offer
-        running = self._node.core.releases.find(get_local_platform(), build_version())
-        if running and running.body.files and not self._is_accepted(running.body):
-            return UpgradeOffer(running.body.version, running.body)
         return None
 
     def get_phase(self) -> tuple[UpgradePhase, UpgradeOffer | None]:
@@ -170,7 +164,7 @@ class NodeUpgrader:
             self._consent.accept(offer.release, build_version())
         else:
             self._accepted_installed = offer.version
-        if self.state.failed and is_newer(offer.version, build_version()):
+        if self.state.failed:
             self._update_state(failed="", failure="")
         self._changed.set()
 
