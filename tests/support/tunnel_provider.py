@@ -68,9 +68,9 @@ async def _run_edge() -> None:
         while connectors:
             connectors.rotate()
             connector = connectors[0]
-            ticket = f"{secrets.token_hex()}\n".encode()
-            dialed = expected[ticket] = asyncio.Future()
-            connector.write(ticket)
+            nonce = f"{secrets.token_hex()}\n".encode()
+            dialed = expected[nonce] = asyncio.Future()
+            connector.write(nonce)
             if (await asyncio.wait([dialed], timeout=DIAL_BACK_S))[0]:
                 await _relay((reader, writer), dialed.result())
                 return
@@ -86,9 +86,9 @@ async def _run_edge() -> None:
 async def _run_connector(edge: str, url: str) -> None:
     origin = urlsplit(url)
 
-    async def dial_back(ticket: bytes) -> None:
+    async def dial_back(nonce: bytes) -> None:
         outer = await asyncio.open_connection(edge, CONNECTOR_PORT)
-        outer[1].write(ticket)
+        outer[1].write(nonce)
         try:
             inner = await asyncio.open_connection(origin.hostname, origin.port)
         except ConnectionError:  # The visitor gets status 502, as with cloudflared.
@@ -100,8 +100,8 @@ async def _run_connector(edge: str, url: str) -> None:
         while True:
             reader, writer = await asyncio.open_connection(edge, CONNECTOR_PORT)
             writer.write(b"connector\n")
-            while ticket := await reader.readline():
-                tasks.create_task(dial_back(ticket))
+            while nonce := await reader.readline():
+                tasks.create_task(dial_back(nonce))
 
 
 if __name__ == "__main__":
