@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -74,10 +74,16 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
 
 
 class BackupEnableResponse(msgspec.Struct, frozen=True):
-    """The new schedule, and the key without which the repository cannot be read."""
+    """The new schedule, and the password of its repository.
+
+    Attributes:
+        has_recovery_file: Whether the caller's recovery file opens the repository, so that the caller need
+            not keep `backup_key`.
+    """
 
     schedule: BackupScheduleInfo
     backup_key: str
+    has_recovery_file: bool = False
 
     def __repr__(self) -> str:
         return f"BackupEnableResponse({self.schedule})"
@@ -133,26 +139,64 @@ class BackupInfo(msgspec.Struct, frozen=True):
     verified_s: float = 0.0
 
 
+class BackupHistory(msgspec.Struct, frozen=True):
+    """The backups of one service in one repository. A service that was installed again is another one.
+
+    Attributes:
+        service: The name in the newest backup.
+        state: `exists`, `lost` if the service was removed or is of another group, or `restored` if it is lost
+            and another service continues its backups.
+        backups: Newest first.
+        offered: The ID of the backup to restore by default. During a recovery, it is from before that began.
+    """
+
+    service: str
+    repository: str
+    state: Literal["lost", "exists", "restored"]
+    backups: tuple[BackupInfo, ...]
+    offered: str
+
+
+class BackupSearchRequest(msgspec.Struct, frozen=True):
+    """A request to find backups in `repository`, or by default in every repository that this node knows."""
+
+    repository: BackupRepository | None = None
+
+
+class BackupSearchResponse(msgspec.Struct, frozen=True):
+    """The backups of each service, lost ones first. `findings` names the repositories that did not open."""
+
+    histories: tuple[BackupHistory, ...]
+    findings: tuple[Finding, ...] = ()
+
+
 class BackupRestoreRequest(msgspec.Struct, frozen=True):
     """A request to create a service from a backup.
 
     Attributes:
         id: The start of the backup's ID. Defaults to the newest backup in `source` that is not damaged.
         name: The new service's name. Defaults to the name in the backup.
+        replace: If a service of the caller has that name, rename it and move it to the trash.
     """
 
     source: BackupListRequest
     id: str = ""
     name: str = ""
+    replace: bool = False
 
 
 class BackupRestoreResponse(msgspec.Struct, frozen=True):
-    """A service that was created from `backup`. `findings` says what differs from what one may expect."""
+    """A service that was created from `backup`. `findings` says what differs from what one may expect.
+
+    Attributes:
+        repository: Where its backups go on, or "" if it has none until they are enabled.
+    """
 
     service: str
     backup: BackupInfo
     durable_nodes: int
     findings: tuple[Finding, ...] = ()
+    repository: str = ""
 
 
 class HostedRepositoryInfo(msgspec.Struct, frozen=True):

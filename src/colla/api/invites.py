@@ -16,9 +16,6 @@ class InviteRequest(msgspec.Struct, frozen=True):
         role: The role that new members get: `administrator`, `member` or `guest`.
         uses: How many times the invite can be used.
         member: Invite a node for the member of this name, for example one who lost their only node.
-        recovery: Create the lasting token of a recovery file instead, and ignore the first five fields.
-            The token is not valid until a second request passes it as `saved_token`.
-        saved_token: With `recovery`, the token from the first request, once it has been saved in a file.
     """
 
     own_node: bool = False
@@ -26,8 +23,6 @@ class InviteRequest(msgspec.Struct, frozen=True):
     role: str = "member"
     uses: int = 1
     member: str = ""
-    recovery: bool = False
-    saved_token: str = ""
 
 
 class InstallerInfo(msgspec.Struct, frozen=True):

@@ -110,12 +110,12 @@ async def enable_backups(
     ] = "1d",
     key_file: KeyFileOption = "",
 ) -> None:
-    """Schedule encrypted backups of a service, and print the backup key.
+    """Schedule encrypted backups of a service.
 
     Each backup holds the volume, the program, the settings and the secrets. Your own nodes make them with
     restic. With member:NAME, a node of that member stores them, and cannot read them. For S3, set
-    AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The repository is created if it does not exist; pass the key
-    of an existing one with --key-file. Repeat the command to change the settings or to see the key again.
+    AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The repository is created if it does not exist. Your recovery
+    file opens it; if you have none, the command prints the backup key. Repeat it to change the settings.
 
     Examples:
         colla backup enable photos --to member:ben
@@ -132,10 +132,15 @@ async def enable_backups(
         context.out.print_json(enabled)
         return
     first = "" if enabled.schedule.last_backup_s else " The first backup starts now."
+    text = f"{name} will be backed up to {enabled.schedule.repository} every {format_duration(interval_s)}."
+    if enabled.has_recovery_file:
+        context.out.note(f"{text}{first} Your recovery file opens the backups.")
+        if not address.startswith(("member:", "node:")):
+            context.out.note("If the whole group is lost, you also need this address and any credentials.")
+        return
     context.out.note(
-        f"{name} will be backed up to {enabled.schedule.repository} every {format_duration(interval_s)}."
-        f"{first} Keep this backup key outside the group. If your nodes are lost, nobody can read the "
-        "backups without it:"
+        f"{text}{first} Save a recovery file with `colla group recovery export FILE`. Until then, only this "
+        "backup key opens the backups after the loss of your nodes:"
     )
     context.out.print_verbatim(enabled.backup_key)
 
@@ -265,9 +270,9 @@ async def restore_backup(
 ) -> None:
     """Create a service from a backup, in any group. No existing service is changed.
 
-    With --from, you need only the repository's address, its credentials and the backup key. SERVICE is
-    needed if the repository holds several services. Your nodes keep every backup key that they have had, also
-    after the service was purged.
+    SERVICE is needed if the repository holds several services. This node tries every backup key that it has
+    had, including those from `colla group recovery restore`. If such a key opens the repository and the
+    original service is gone, the new one continues its backups.
 
     Examples:
         colla backup restore --from member:ben
@@ -283,10 +288,14 @@ async def restore_backup(
             service = await client.get_service(restored.service)
             await wait_until_serving(context, client, service, require_new=False)
     context.out.warn(*restored.findings)
+    backups = (
+        f"It has no backups of its own until you run `colla backup enable {service.name} --to REPOSITORY`."
+    )
+    if restored.repository:
+        backups = f"Its backups go on to {restored.repository}."
     context.out.note(
         f"Restored {service.name} from backup {restored.backup.id[:ID_CHARS]} "
-        f"({format_time(restored.backup.at_s)}). It has no backups of its own until you run "
-        f"`colla backup enable {service.name} --to REPOSITORY`."
+        f"({format_time(restored.backup.at_s)}). {backups}"
     )
     context.out.print_result(restored, service.url or service.name)
 

@@ -14,7 +14,7 @@ COMMAND_GROUPS = {
     "job": "Manage the scheduled jobs of a service.",
     "app": "Browse, install and upgrade apps.",
     "group": "Create, leave and list groups.",
-    "group recovery": "Write and restore the file with which an administrator survives a lost computer.",
+    "group recovery": "Save and use the file that brings back your membership, secrets and backups.",
     "member": "Manage the members of the group.",
     "invite": "Manage invites. `colla invite` is short for `colla invite create`.",
     "domain": "Serve the group's services on the Internet, with HTTPS.",

@@ -6,16 +6,19 @@ before it deletes the file. So even after a crash, the group does not count on a
 
 from __future__ import annotations
 
+import contextlib
 import os
+import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from colla.api.invites import InviteRequest
+from colla.api.paths import list_group_directories
+from colla.api.recovery import FILE_BYTES_MAX, FILE_HINT, RecoveryFile, decode_recovery_file
 from colla.cli.context import CommandContext
 from colla.cli.contribution import InitialOptions
-from colla.cli.recovery_file import RecoveryFile, read_recovery_file
 from colla.cli.up import (
     GatewayPortOption,
     JoinTimeoutOption,
@@ -24,9 +27,11 @@ from colla.cli.up import (
     NodeRelaysOption,
     PortOption,
     join_with_token,
+    read_group_status,
     read_join_token,
 )
 from colla.client.client import Client
+from colla.files.text_files import decode_text
 from colla.model.errors import CollaError
 from colla.platforms import quote_argument
 from colla.platforms.files import create_private_file, is_private_file, sync_directory, sync_file
@@ -36,37 +41,39 @@ RESTORE_TIMEOUT_S = 120.0
 FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The recovery file.")]
 
 
-async def export_recovery_file(context: CommandContext, file: FileArgument) -> None:
-    """Write a file with which you can administer the group again if this computer is lost.
+def read_recovery_file(path: Path) -> RecoveryFile:
+    """Read a recovery file. Raises `CollaError` as `decode_recovery_file` does."""
+    try:
+        with path.open("rb") as stream:
+            text = decode_text(stream.read(FILE_BYTES_MAX), "replace")
+    except OSError as error:
+        message = f"{path} cannot be read: {error.strerror}."
+        raise CollaError("bad_recovery_file", message, FILE_HINT) from None
+    return decode_recovery_file(text, path)
 
-    Anyone who has the file can act as you, so store it like a password, and not on this computer. It works
-    until you revoke it with `colla invite revoke` or this node is removed. No file is overwritten.
+
+async def export_recovery_file(context: CommandContext, file: FileArgument) -> None:
+    """Save the file that brings back your membership, secrets and backups if your computers are lost.
+
+    It also opens the secrets and backups that you set up later. Anyone who has the file can act as you, so
+    store it like a password, and not on this computer. It works until you revoke it with `colla invite
+    revoke` or this node is removed. No file is overwritten.
 
     Examples:
         colla group recovery export /media/stick/club.recovery
     """
     async with context.open_client() as client:
-        node = await client.get_node()
-        others = len(await client.list_nodes()) - 1
         descriptor = _create_private_file(file)
         is_submitted = False
         try:
-            invite = await client.create_invite(InviteRequest(recovery=True))
-            content = RecoveryFile(
-                group=node.group_name, member=node.member_name, id=invite.id, join_token=invite.join_token
-            )
-            _write_durably(descriptor, file, content.encode())
+            content = decode_recovery_file(text := await client.draft_recovery_file())
+            _write_durably(descriptor, file, text.encode())
             is_private = is_private_file(file)
             if read_recovery_file(file) != content:
                 raise CollaError("disk_failed", f"{file} differs from what was written.", "Use another disk.")
             is_submitted = True
-            invite = await client.create_invite(InviteRequest(recovery=True, saved_token=content.join_token))
-            if others and invite.durable_nodes < 2:
-                raise CollaError(
-                    "unreachable",
-                    "No other node has confirmed the recovery file, so the group might not accept it.",
-                    "Try again when another node is online.",
-                )
+            with context.out.show_progress("giving the file access to your secrets and backups"):
+                status = await client.activate_recovery_file(text)
         except BaseException:
             if is_submitted:
                 await _revoke_if_recorded(client, content.id)
@@ -75,21 +82,20 @@ async def export_recovery_file(context: CommandContext, file: FileArgument) -> N
         finally:
             os.close(descriptor)
     context.out.print_result({"file": str(file), "id": content.id}, f"Wrote and verified {file}.")
+    context.out.warn(*status.findings)
     if not is_private:
         context.out.warn("This file system ignores permissions, so other users may be able to read the file.")
     context.out.note(
-        f"Store it away from this computer. Anyone who has it can act as {node.member_name}; if it is lost "
-        f"or stolen, run `colla invite revoke {content.id}`. It holds no data of services."
+        f"Store it away from this computer. Anyone who has it can act as {content.member}, and read your "
+        f"secrets and backups. If it is lost or stolen, run `colla invite revoke {content.id}`."
     )
-    if not others:
-        context.out.note("The file is of use only once another node has joined the group.")
 
 
 async def _revoke_if_recorded(client: Client, token_id: str) -> None:
     try:
         await client.revoke_invite(token_id)
     except CollaError as error:
-        if error.code != "not_found":
+        if error.code not in ("not_found", "no_change"):
             raise
 
 
@@ -134,45 +140,74 @@ async def restore_recovery_file(
     timeout: JoinTimeoutOption = RESTORE_TIMEOUT_S,
     public_relays: NodeRelaysOption = None,
 ) -> None:
-    """Add this computer to the group as a new node of the member who exported a recovery file.
+    """Join the group again with a recovery file, and get back your secrets and backups.
 
     Another node of the group must be online. If the addresses in the file are outdated, ask any member for an
-    invite and use --with-invite.
+    invite and use --with-invite. If no node is left, first create a group with the same name. A computer
+    that is already in the group only takes the secrets and backups from the file.
 
     Examples:
         colla group recovery restore club.recovery --node-name laptop --contribute all
         colla group recovery restore club.recovery --with-invite < invite.txt
     """
     content = read_recovery_file(file)
-    invite = read_join_token(context) if with_invite else content.join_token
+    directory = await _find_joined_directory(context, content.group)
+    if directory is None:
+        invite = read_join_token(context) if with_invite else content.join_token
+        with _explain_failed_join(file, content):
+            directory = await join_with_token(
+                context,
+                content.join_token,
+                options,
+                content.member,
+                node_name,
+                port,
+                gateway_port,
+                lan,
+                timeout,
+                public_relays,
+                contacts_from=invite,
+                next_step="",
+            )
+    async with Client(directory) as client:
+        await client.start_recovery(content.encode())
+    if shutil.which("restic") is None:
+        context.out.warn("Backups need restic, so install it if you have any: `sudo apt install restic`.")
+    context.out.note(
+        "This node now fetches the keys of your secrets and backups. Run `colla dashboard`, which leads you "
+        "through the rest: restore lost apps, remove the lost nodes, and save a new recovery file."
+    )
+
+
+async def _find_joined_directory(context: CommandContext, group: str) -> Path | None:
+    """Return the directory of this computer's running node in the group that is selected or named `group`."""
+    for directory in list_group_directories(context.home):
+        if directory.name == (context.group or group) and (await read_group_status(directory)).running:
+            async with Client(directory) as client:
+                return directory if (await client.get_node()).joined else None
+    return None
+
+
+@contextlib.contextmanager
+def _explain_failed_join(file: Path, content: RecoveryFile) -> Iterator[None]:
     try:
-        await join_with_token(
-            context,
-            content.join_token,
-            options,
-            content.member,
-            node_name,
-            port,
-            gateway_port,
-            lan,
-            timeout,
-            public_relays,
-            contacts_from=invite,
-        )
+        yield
     except CollaError as error:
         if error.code.startswith("invite_"):
             raise CollaError("bad_recovery_file", f"{file} is damaged.", "Use another copy of it.") from None
         if error.code == "timeout":
             hint = (
                 "Another node must be online. If its address has changed, ask any member to run `colla "
-                f"invite`, and run `colla group recovery restore {quote_argument(str(file))} --with-invite`."
+                f"invite`, and run `colla group recovery restore {quote_argument(str(file))} --with-invite`. "
+                f"If no node is left, run `colla group create {quote_argument(content.group)}`, and then "
+                "this command again."
             )
             raise CollaError(error.code, error.message, hint) from None
         if error.code == "join_refused":
-            hint = "A recovery file stops working when it is revoked or the node that wrote it is removed."
+            hint = (
+                "A recovery file admits no node once it is revoked or its node is removed. Ask an "
+                f"administrator to run `colla invite --member {quote_argument(content.member)}`, join with "
+                "that invite, and repeat this command to get your secrets and backups."
+            )
             raise CollaError(error.code, f"The group refused {file}: {error.message}", hint) from None
         raise
-    context.out.note(
-        "Remove the lost node with `colla node rm NAME`. That also revokes this file, so then write a new "
-        "one with `colla group recovery export FILE`."
-    )

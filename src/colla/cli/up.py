@@ -298,10 +298,12 @@ async def join_with_token(
     public_relays: bool | None,
     contacts_from: str = "",
     autostart: bool | None = None,
-) -> None:
-    """Join a group with the join token `text`, and start this node. Most arguments are as for `join`.
+    next_step: str = "`colla status` to see the group's apps",
+) -> Path:
+    """Join a group with the join token `text`, start this node, and return its directory. See also `join`.
 
     Args:
+        next_step: What to advise running next, or nothing.
         contacts_from: A join token whose addresses are used instead of those in `text`.
     """
     from colla.node.storage.group_directory import prepare_join, read_valid_join_token, use_contacts_of_invite
@@ -338,10 +340,11 @@ async def join_with_token(
         if directory not in before:
             _discard_node(directory)
         raise
-    _print_node_ready(context, directory, node, contribution, "`colla status` to see the group's apps")
+    _print_node_ready(context, directory, node, contribution, next_step)
     async with Client(directory) as client:
         await warn_about_environments(context.out, client, contribution)
         await report_setup(context.out, client, may_ask=may_ask)
+    return directory
 
 
 def _attach_terminal() -> bool:
@@ -494,7 +497,8 @@ def _print_node_ready(
         out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
     else:
         out.note("`colla dashboard` shows how to open the dashboard on your own computer.")
-    out.note(f"Next, run {next_step}.")
+    if next_step:
+        out.note(f"Next, run {next_step}.")
 
 
 async def up(

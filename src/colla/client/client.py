@@ -35,6 +35,8 @@ from colla.api.backups import (
     BackupRestoreResponse,
     BackupRunResponse,
     BackupScheduleInfo,
+    BackupSearchRequest,
+    BackupSearchResponse,
     HostedRepositoryChange,
     HostedRepositoryInfo,
 )
@@ -122,6 +124,7 @@ from colla.api.protocol import (
     OperationCancelResponse,
 )
 from colla.api.public_relays import PublicRelaysInfo, PublicRelaysRequest
+from colla.api.recovery import RecoveryFileText, RecoveryStatus
 from colla.api.release_phase import ReleasePhaseInfo
 from colla.api.secrets import SecretInfo, SecretValuesResponse, SetSecretsRequest
 from colla.api.services import (
@@ -1380,6 +1383,37 @@ class Client:
         """
         kind = BackupRestoreResponse
         return await self._call("POST", "backups/restore", kind, request, timeout_s=BACKUP_TIMEOUT_S)
+
+    async def search_backups(self, request: BackupSearchRequest) -> BackupSearchResponse:
+        """Return the backups of each service in one repository, or in all that the node knows."""
+        kind = BackupSearchResponse
+        return await self._call("POST", "backups/search", kind, request, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def get_recovery(self) -> RecoveryStatus:
+        """Return the local member's valid recovery files, and the recovery on this node, if there is one."""
+        return await self._call("GET", "recovery", RecoveryStatus)
+
+    async def draft_recovery_file(self) -> str:
+        """Return the text of a new recovery file. It opens nothing before `activate_recovery_file`."""
+        return (await self._call("POST", "recovery/draft", RecoveryFileText)).text
+
+    async def activate_recovery_file(self, text: str) -> RecoveryStatus:
+        """Make a draft valid, once it has been saved. `text` should be read back from the saved file.
+
+        Raises:
+            CollaError: `bad_recovery_file`, or `unreachable` if no other node has confirmed it.
+        """
+        body = RecoveryFileText(text)
+        return await self._call("POST", "recovery/files", RecoveryStatus, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def start_recovery(self, text: str) -> RecoveryStatus:
+        """Recover the secrets and backups that the recovery file with this text opens.
+
+        Raises:
+            CollaError: `bad_recovery_file`, among others.
+        """
+        body = RecoveryFileText(text)
+        return await self._call("POST", "recovery/start", RecoveryStatus, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def list_hosted_repositories(self) -> tuple[HostedRepositoryInfo, ...]:
         """Return the backup repositories that this node stores for other members."""

@@ -42,6 +42,8 @@ FixAction = Literal[
     "invite_own_node",
     "add_administrator",
     "export_recovery",
+    "use_recovery_file",
+    "finish_recovery",
     "show_nodes",
     "confirm_node",
     "remove_node",
@@ -101,6 +103,9 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "invite_own_node": "To add a node of your own, run `colla invite --my-node`{where}.",
     "add_administrator": "To add an administrator, run `colla member role NAME administrator`{where}.",
     "export_recovery": "To save a recovery file, run `colla group recovery export FILE`{where}.",
+    "use_recovery_file": "If they are lost, run `colla group recovery restore FILE`.",
+    "finish_recovery": "Restore lost apps in the dashboard, under Recovery. Then run `colla node rm NODE` "
+    "for each lost node, and `colla group recovery export FILE`.",
     "confirm_node": "If it does, run `colla invite confirm {value}`.",
     "remove_node": "To remove a node for good, run `colla node rm NODE`.",
     "archive_node": "Run `colla group leave --force` to archive this node's directory.",

@@ -58,6 +58,7 @@ from colla.node.api.terminals import serve_terminals
 from colla.node.backups.committed_state import CommittedStateReader
 from colla.node.backups.host import BackupHost
 from colla.node.backups.hosted_store import HostedRepositoryStore
+from colla.node.backups.recovery import RecoveryService
 from colla.node.backups.service import BackupService
 from colla.node.dashboard.server import DashboardServer
 from colla.node.domains.service import HttpsService
@@ -392,6 +393,9 @@ class NodeDaemon:
             self.runner.post,
         )
         stack.push_async_callback(self.backups.close)
+        self.recovery = RecoveryService(
+            self.directory / "backups", core, self.backups, self.files, self.core_client
+        )
         with translate_disk_errors(directory := self.directory / HOSTED_BACKUPS_NAME):
             store = await asyncio.to_thread(HostedRepositoryStore, directory)
         self.backup_host = BackupHost(store, core, self.rpc, self.runner.post)
@@ -565,6 +569,8 @@ class NodeDaemon:
         spawn(self.restore_points.fetch_values)
         spawn(self.backups.run)
         spawn(self.backup_host.run)
+        spawn(self.recovery.run_escrow)
+        spawn(self.recovery.run_repositories)
         spawn(self.jobs.run)
         spawn(self._watch_disk_space)
         spawn(partial(hand_over_on_sleep, self._has_votes, self._hand_over))

@@ -6,17 +6,52 @@ the group needs a recovery file, which holds a join token for a new node of the 
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo
 from colla.core.members.facts import JoinTokenBody
 from colla.core.members.join_tokens import join_token_state
 from colla.core.members.membership import Membership
 from colla.core.members.resolution import JoinTokenStatus
+from colla.model.ids import MemberId, NodeId
+
+
+class RecoveryToken(NamedTuple):
+    """The join token of a recovery file.
+
+    Attributes:
+        key: Its Ed25519 public key.
+        node: The node that saved the file.
+        saved_s: When it was recorded, as Unix time.
+        is_valid: Whether it still admits nodes.
+    """
+
+    key: bytes
+    member: MemberId
+    node: NodeId
+    saved_s: float
+    is_valid: bool
 
 
 def is_recovery_token(status: JoinTokenStatus) -> bool:
     """Return whether the join token was created for a recovery file."""
     return any(isinstance(fact.body, JoinTokenBody) and fact.body.recovery for fact in status.token_facts)
+
+
+def list_recovery_tokens(membership: Membership, wall_s: float) -> list[RecoveryToken]:
+    """Return the token of each member's own recovery files, with its state at the Unix time `wall_s`."""
+    return [
+        RecoveryToken(
+            key,
+            status.offer.inviter,
+            author,
+            status.token_facts[0].record.stamp.wall_ms / 1000,
+            join_token_state(membership, author, status, wall_s) == "open",
+        )
+        for author, key, status in membership.join_tokens()
+        if is_recovery_token(status) and status.offer.own_node and not status.offer.is_for_other_member
+    ]
 
 
 def find_irreplaceable_node(membership: Membership, wall_s: float) -> NodeInfo | None:
@@ -30,10 +65,6 @@ def find_irreplaceable_node(membership: Membership, wall_s: float) -> NodeInfo |
     nodes = [node for node in membership.nodes() if membership.role(node.member) is Role.ADMINISTRATOR]
     if len(nodes) != 1 or len(membership.nodes()) == 1:
         return None
-    is_recoverable = any(
-        author == nodes[0].id
-        and is_recovery_token(status)
-        and join_token_state(membership, author, status, wall_s) == "open"
-        for author, _, status in membership.join_tokens()
-    )
+    tokens = list_recovery_tokens(membership, wall_s)
+    is_recoverable = any(token.is_valid and token.node == nodes[0].id for token in tokens)
     return None if is_recoverable else nodes[0]

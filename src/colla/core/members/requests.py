@@ -330,17 +330,10 @@ class MemberRequests:
         """Create a lasting join token for new nodes of this node's owner, and respond with its text.
 
         Raises:
-            CollaError: `not_allowed` if the owner is not an administrator, or an error of `make_invitation`.
+            CollaError: An error of `make_invitation`.
         """
         context = self._context
         presence = self._presence
-        if self._membership.role(context.require_member()) is not Role.ADMINISTRATOR:
-            raise CollaError(
-                "not_allowed",
-                "Only an administrator can write a recovery file.",
-                "If you lose your nodes, an administrator can invite a new one with "
-                "`colla invite --member NAME`.",
-            )
         # This node will be gone when the token is used, so it comes last.
         contacts = list_contacts(context.me, self._membership, presence)
         contacts.append(JoinContact(context.me, presence.addresses(context.me)))

@@ -12,8 +12,8 @@ import msgspec
 
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
-from colla.core.contract.effects import RequestRefusal
-from colla.core.contract.events import WriteRequest
+from colla.core.contract.effects import RequestRefusal, Respond
+from colla.core.contract.events import CoreRequest, WriteRequest
 from colla.core.contract.time import Instant
 from colla.core.records.gossip import RecordWriter
 from colla.core.services.catalog_editor import CatalogEditor
@@ -25,6 +25,7 @@ from colla.core.services.catalog_records import (
     SpecificationBody,
     decode_spec,
 )
+from colla.core.services.messages import KeysResponse
 from colla.core.services.secrets import SecretKeyring, SecretWriter
 from colla.core.volumes import placement, quorum
 from colla.core.volumes.requests import ForceFailover
@@ -142,6 +143,13 @@ class SetSecrets(WriteRequest, frozen=True):
     """Whether the user set them directly, and not as part of a deploy."""
 
 
+class ImportSecretKeys(CoreRequest, frozen=True):
+    """A request to store keys of a service's secrets, from `seal_keys` for this node. Response: None."""
+
+    service: ServiceId
+    sealed: bytes
+
+
 class RemoveSecrets(WriteRequest, frozen=True):
     """A request to remove the named secrets from a service. Response: `ServiceWritten`."""
 
@@ -255,6 +263,12 @@ class ServiceRequests:
             encrypt=self._keyring.encrypt_variables,
         )
         self._write(request_id, service, _origin_items(service, origin) + items, now)
+
+    @handles(ImportSecretKeys)
+    def on_import_keys(self, request_id: int, request: ImportSecretKeys, now: Instant) -> None:
+        """Accept keys as if another node had sent them, so that a replica that waits for them starts."""
+        self._context.outbox.send(self._context.me, KeysResponse(request.service, request.sealed))
+        self._context.outbox.put(Respond(request_id, None))
 
     @handles(*get_args(ServiceChangeRequest))
     def on_change(self, request_id: int, request: ServiceChangeRequest, now: Instant) -> None:

@@ -131,7 +131,8 @@ class SecretKeyring:
 
     Invariants: only keys that decrypt a current secret of the service are kept. Plaintext values are produced
     on demand and never stored. Received keys are deleted `kept_s` after the service's last local replica was
-    seen, or at once when the service is removed.
+    seen, or at once when the service is removed. The nodes of the service's owner keep them, because they may
+    have them from a recovery file.
     """
 
     def __init__(self, context: Context) -> None:
@@ -232,6 +233,11 @@ class SecretKeyring:
             self._store_keys(service, kept | keys)
         return bool(keys)
 
+    def list_content_keys(self, service: ServiceId) -> dict[bytes, bytes]:
+        """Return the keys that this node has for the service's secrets and variables, by their ids."""
+        secrets = (*self._secrets(service), *self._list_variables(service))
+        return {secret.id: key for secret in secrets if (key := self._key_of(service, secret))}
+
     def export_keys(self, service: Service, wanted: Sequence[bytes], node: NodeId) -> bytes | None:
         """Return the decryption keys of some of a service's secrets, encrypted for `node` alone.
 
@@ -264,6 +270,8 @@ class SecretKeyring:
                 known = self._catalog.service(service)
                 may_read = known and may_read_variables(self._membership, known, self._identity.node)
                 staying = [secret.id for secret in self._list_variables(service)] if may_read else []
+                if known and known.owner == self._membership.owner_of(self._identity.node):
+                    staying += [secret.id for secret in known.secrets]
                 received = self._received[service]
                 self._store_keys(service, {name: key for name, key in received.items() if name in staying})
 
@@ -545,6 +553,9 @@ def relay_keys_query(context: Context, mastership: Mastership | None, peer: Node
     holders = [node for node in dict.fromkeys(possible_holders) if node != peer and present(node)]
     if not holders:
         context.outbox.send(peer, KeysResponse(query.service, b""))
+        # A node of the owner may have the keys from a recovery file.
+        owned = [node.id for node in context.membership.nodes() if node.member == service.owner]
+        holders = [node for node in owned if node != peer and present(node)]
     count = min(context.config.secrets.holders_asked_max, len(holders))
     first = (query.attempt - 1) * count
     order = KeyDeliveryOrder(query.service, query.secrets, peer)

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import AsyncIterator, Iterator
+from typing import Any, Literal
 
 from msgspec.structs import replace
 
 from colla.api.backups import (
     BackupEnableRequest,
     BackupEnableResponse,
+    BackupHistory,
     BackupInfo,
     BackupListRequest,
     BackupRepository,
@@ -20,12 +21,21 @@ from colla.api.backups import (
     BackupRestoreResponse,
     BackupRunResponse,
     BackupScheduleInfo,
+    BackupSearchRequest,
+    BackupSearchResponse,
     HostedRepositoryChange,
     HostedRepositoryInfo,
 )
 from colla.api.protocol import EmptyResponse
 from colla.core.contract.roles import Permission
-from colla.core.services.requests import CreateService, RemoveService, ServiceWritten, SetActive, SetSecrets
+from colla.core.services.requests import (
+    CreateService,
+    ModifyService,
+    RemoveService,
+    ServiceWritten,
+    SetActive,
+    SetSecrets,
+)
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
@@ -54,6 +64,7 @@ from colla.node.volumes.snapshots.rpc import SnapshotRequest
 from colla.node.volumes.snapshots.tree_stream import TreeStream
 
 ID_CHARS_MIN = 8
+DEFAULT_INTERVAL_S = 86400.0
 
 routes = RouteTable()
 _RESTIC_ERRORS = (
@@ -151,6 +162,7 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
     backups = call.node.backups
     target = await _make_target(call, call.body.repository, create=True)
     plan = await backups.enable(service, target, call.body.interval_s)
+    has_file = await _open_to_recovery_files(call, target.repository)
     info = backups.describe_schedule(service)
     info = replace(info, findings=(*info.findings, *await _check_backup_site(call, service)))
     if found := HOSTED_ADDRESS.fullmatch(target.repository):
@@ -163,7 +175,17 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
             hint = f"To keep them on your own nodes, run `colla service runs-on {info.service} mine`."
             warning = warn_about_service(info.service, "backup_host_allowed", text, hint=hint)
             info = replace(info, findings=(*info.findings, warning))
-    return BackupEnableResponse(info, plan.target.backup_key)
+    return BackupEnableResponse(info, plan.target.backup_key, has_file)
+
+
+async def _open_to_recovery_files(call: ApiContext, repository: str) -> bool:
+    """Give the member's recovery files a new plan. Return whether one of them now opens `repository`."""
+    recovery = call.node.recovery
+    if not recovery.list_valid_files():
+        return False
+    await recovery.exchange_escrows()
+    await recovery.update_repository(repository)
+    return repository not in recovery.repository_errors
 
 
 @routes.delete("services/{name}/backup-schedule", "not_found", "no_backup", *WRITE_ERRORS, dashboard="write")
@@ -227,7 +249,64 @@ async def _list_backups(call: ApiCall[BackupListRequest]) -> tuple[BackupInfo, .
     return tuple((await _find_backups(call, call.body))[1])
 
 
-def _select_backup(backups: list[BackupInfo], prefix: str) -> tuple[BackupInfo, list[Finding]]:
+@routes.post("backups/search", *_RESTIC_ERRORS, dashboard="write")
+async def _search_backups(call: ApiCall[BackupSearchRequest]) -> BackupSearchResponse:
+    """List the backups of each service, including the services that no longer exist."""
+    backups = call.node.backups
+    if (chosen := call.body.repository) is not None:
+        histories = await _list_histories(call, await _make_target(call, chosen))
+        return BackupSearchResponse(tuple(sorted(histories, key=_order_history)))
+    histories = []
+    findings = []
+    for address in backups.store.list_repositories():
+        try:
+            histories += await _list_histories(call, BackupTarget(address, ""))
+        except CollaError as error:
+            text = f"The backups in {backups.format_address(address)} cannot be listed. {error.message}"
+            findings.append(Finding("warning", error.code, text, error.hint))
+    return BackupSearchResponse(tuple(sorted(histories, key=_order_history)), tuple(findings))
+
+
+def _order_history(history: BackupHistory) -> tuple[int, str, float]:
+    return ("lost", "exists", "restored").index(history.state), history.service, -history.backups[0].at_s
+
+
+async def _list_histories(call: ApiContext, target: BackupTarget) -> list[BackupHistory]:
+    backups = call.node.backups
+    by_service: dict[str, list[BackupInfo]] = {}
+    for snapshot in await (await backups.unlock_repository(target)).list_snapshots():
+        by_service.setdefault(snapshot.backup.service_id, []).append(snapshot.backup)
+    states: dict[str, Literal["exists", "restored"]] = {
+        service.id.hex(): "exists" for service in call.core.catalog.services() if not service.trashed_ms
+    }
+    for plan in backups.store.plans.values():
+        states.setdefault(plan.restored_from, "restored")
+    return [
+        BackupHistory(
+            found[0].service,
+            backups.format_address(target.repository),
+            states.get(service, "lost"),
+            tuple(found),
+            _choose_default(found, call.node.recovery.started_s).id,
+        )
+        for service, found in by_service.items()
+    ]
+
+
+def _choose_default(backups: list[BackupInfo], recovery_s: float) -> BackupInfo:
+    """Return the newest intact one of `backups`, which are sorted newest first.
+
+    Args:
+        recovery_s: When the current recovery began, or 0. A later backup may be that of an empty app.
+    """
+    # A damaged backup is tried if there is no other, because its data may be back. restic fails otherwise.
+    intact = [backup for backup in backups if not backup.is_damaged] or backups
+    return next((backup for backup in intact if backup.at_s < recovery_s), intact[0])
+
+
+def _select_backup(
+    backups: list[BackupInfo], prefix: str, recovery_s: float = 0.0
+) -> tuple[BackupInfo, list[Finding]]:
     """Return the backup to restore, and a warning for each other backup that may have been expected."""
     found = [candidate for candidate in backups if candidate.id.startswith(prefix)]
     hint = "Run `colla backup ls` to list the backups."
@@ -238,10 +317,12 @@ def _select_backup(backups: list[BackupInfo], prefix: str) -> tuple[BackupInfo, 
     if len(names := sorted({candidate.service for candidate in found})) > 1:
         text = f"The repository has backups of several services: {', '.join(names)}."
         raise CollaError("bad_option", text, "Name the service, or select a backup with `--id`.")
-    # A damaged backup is tried if there is no other, because its data may be back. restic fails otherwise.
-    backup = next((candidate for candidate in found if not candidate.is_damaged), found[0])
+    backup = _choose_default(found, recovery_s)
     warnings = []
-    if backup != found[0]:
+    if backup != found[0] and not found[0].is_damaged:
+        text = f"The newest backup, {found[0].id[:8]}, is from after the loss, so an older one was restored."
+        warnings.append(Finding("warning", "backup_after_loss", text))
+    elif backup != found[0]:
         text = f"The newest backup, {found[0].id[:8]}, is damaged, so an older one was restored."
         warnings.append(Finding("warning", "backup_damaged", text))
     if later := [
@@ -288,9 +369,12 @@ def _apply_later_restrictions(
 
 
 def adapt_specification(
-    call: ApiCall[Any], manifest: BackupManifest, name: str, size_bytes: int
+    call: ApiCall[Any], manifest: BackupManifest, name: str, size_bytes: int, *, succeeds: bool = False
 ) -> tuple[SignedSpecification, list[Finding]]:
-    """Return the restored service's specification, and a warning for each setting that had to change."""
+    """Return the restored service's specification, and a warning for each setting that had to change.
+
+    With `succeeds`, the service takes the place of the original, and is no copy beside it.
+    """
     core = call.core
     specification = replace(manifest.specification, name=name)
     warnings: list[Finding] = []
@@ -332,7 +416,7 @@ def adapt_specification(
         text = "Not all services in its `used_by` are in this group. Deploy it again to name them."
         warnings.append(warn_about_service(name, "used_by_changed", text))
     is_public = specification.public or specification.public_ports or specification.domains
-    if original and (is_public or specification.uses):
+    if original and not succeeds and (is_public or specification.uses):
         # As with a clone, a copy must not resend old mail or take the original's domain.
         specification = replace(make_ports_private(specification), public=False, domains=(), uses=())
         text = "The original still exists, so this copy is private and has no outbound access."
@@ -360,31 +444,80 @@ def adapt_specification(
 async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreResponse:
     """Create and start a service from a backup, with its program, settings, secrets and volume."""
     repository, backups = await _find_backups(call, call.body.source)
-    backup, notes = _select_backup(list(backups), call.body.id)
+    backup, notes = _select_backup(list(backups), call.body.id, call.node.recovery.started_s)
     with _explain_unreadable(backup):
         manifest = decode_manifest(await repository.read_file(backups[backup], MANIFEST))
     name = check_name("service", call.body.name or manifest.specification.name)
-    if call.core.catalog.by_name(name) is not None:
+    taken = call.core.catalog.by_name(name)
+    if taken and not (call.body.replace and taken.owner == call.core.context.require_member()):
         text = f"The group already has a service named {name}, possibly in the trash."
         hint = (
             "Choose another name for the restored service with `--name`. If that service has lost all its "
             f"data, remove it first with `colla rm {name} --purge`."
         )
         raise CollaError("name_taken", text, hint)
+    original = next((one for one in call.core.catalog.services() if one.id.hex() == manifest.service), None)
+    succeeds = original is None or (call.body.replace and (original == taken or original.trashed_ms > 0))
     async with call.node.backups.make_restore_directory() as files:
         with _explain_unreadable(backup):
             await call.operation.wait_unless_canceled(repository.restore(backups[backup], files))
         entries = await read_restored_entries(files)
         specification, warnings = adapt_specification(
-            call, manifest, name, sum(entry.size for entry in entries)
+            call, manifest, name, sum(entry.size for entry in entries), succeeds=succeeds
         )
         program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
         specification = replace(specification, object=program.object)
         # A volume that was never written must stay so, because it then starts with the program's own files.
         tree = read_restored_volume(files, entries) if entries else None
-        service = await create_restored_service(call, specification, manifest, tree)
+        async with _setting_aside(call, taken) as moved:
+            service = await create_restored_service(call, specification, manifest, tree)
     written: ServiceWritten = await call.submit(SetActive(service, True))
-    return BackupRestoreResponse(name, backup, written.copies, (*notes, *warnings))
+    response = BackupRestoreResponse(name, backup, written.copies, (*notes, *moved, *warnings))
+    # Whoever types a key may only be trying out a repository that is in use elsewhere.
+    is_key_given = call.body.source.repository is not None and call.body.source.repository.backup_key
+    if succeeds and not is_key_given and specification.volume:
+        return await _continue_backups(call, service, repository.target, response)
+    return response
+
+
+@contextlib.asynccontextmanager
+async def _setting_aside(call: ApiContext, service: Service | None) -> AsyncIterator[list[Finding]]:
+    """Free the name and the domains of a service by moving it to the trash. A failure brings it back."""
+    if service is None:
+        yield []
+        return
+    name = f"{service.name[:40].rstrip('-')}-replaced-{service.id.hex()[:4]}"
+    await call.submit(ModifyService(service.id, replace(service.specification, name=name, domains=())))
+    try:
+        await call.submit(SetActive(service.id, False, now().wall_ms))
+        text = f"The service that had this name is now {name}, in the trash."
+        yield [Finding("ok", "service_replaced", text)]
+    except CollaError:
+        await call.submit(ModifyService(service.id, service.specification))
+        await call.submit(SetActive(service.id, service.active, service.trashed_ms))
+        raise
+
+
+async def _continue_backups(
+    call: ApiContext, service: ServiceId, target: BackupTarget, restored: BackupRestoreResponse
+) -> BackupRestoreResponse:
+    """Back up a restored service as its lost original was. Return `restored` with the outcome."""
+    backups = call.node.backups
+    origin = restored.backup.service_id
+    before = next((plan for known, plan in backups.store.plans.items() if known.hex() == origin), None)
+    interval_s = before.interval_s if before else DEFAULT_INTERVAL_S
+    if not interval_s or (current := call.core.catalog.service(service)) is None:
+        return restored
+    if before and before.target.repository != target.repository:
+        target = before.target  # The backup came from a copy of the repository, or from an earlier one.
+    try:
+        await backups.enable(current, replace(target, backup_key=""), interval_s, origin)
+    except CollaError as error:
+        text = f"Its backups could not be continued. {error}"
+        warning = warn_about_service(restored.service, "backups_stopped", text, Fix("enable_backups"))
+        return replace(restored, findings=(*restored.findings, warning))
+    await _open_to_recovery_files(call, target.repository)
+    return replace(restored, repository=backups.format_address(target.repository))
 
 
 async def create_restored_service(

@@ -26,11 +26,11 @@ from colla.api.services import ServiceInfo
 from colla.core.contract.events import CoreRequest
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo, PresencePhase
+from colla.core.members.administrators import list_recovery_tokens
 from colla.core.members.join_tokens import decode_join_token, join_token_state, list_unconfirmed
 from colla.core.members.requests import (
     ConfirmNode,
     CreateJoinToken,
-    CreateRecoveryToken,
     GroupChanged,
     JoinTokenIssued,
     RenameMember,
@@ -62,6 +62,7 @@ from colla.node.api.local_node import (
 )
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
+from colla.node.api.recovery import describe_ended_file, list_recovery_warnings
 from colla.node.api.restore_points import (
     list_purge_warnings,
     list_restore_point_warnings,
@@ -106,6 +107,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
     core = call.core
     findings = [
         *_check_membership(node),
+        *list_recovery_warnings(node),
         *list_purge_warnings(core, now()),
         *list_takeover_warnings(core, now()),
         *_list_confirmation_requests(core),
@@ -309,13 +311,11 @@ async def _create_invite(call: ApiCall[InviteRequest]) -> InviteResponse:
     await sign_initial_relays(call)
     await prepare_invite(call.node)
     issued: JoinTokenIssued = await call.submit(
-        CreateRecoveryToken(body.saved_token)
-        if body.recovery
-        else CreateJoinToken(body.own_node, body.expiry_s, body.role, body.uses, member)
+        CreateJoinToken(body.own_node, body.expiry_s, body.role, body.uses, member)
     )
     issued = msgspec.structs.replace(issued, text=add_reachability(call.node, issued.text))
     join_token = decode_join_token(issued.text)
-    install = None if body.recovery else await call.node.installer_server.build_install_command(issued.text)
+    install = await call.node.installer_server.build_install_command(issued.text)
     return InviteResponse(
         issued.text,
         join_token.group_name,
@@ -432,7 +432,10 @@ async def _revoke_invite(call: ApiCall[None]) -> GroupChangeResponse:
         raise CollaError(
             "not_found", f"{text} an id that starts with {prefix!r}.", "Run `colla invite ls` to list them."
         )
-    return await _submit_group_change(call, RevokeJoinToken(*found[0]))
+    tokens = list_recovery_tokens(call.core.membership, time.time())
+    changed: GroupChanged = await call.submit(RevokeJoinToken(*found[0]))
+    ended = [token for token in tokens if (token.node, token.key) == found[0]]
+    return GroupChangeResponse(changed.copies, tuple(describe_ended_file(call.core, one) for one in ended))
 
 
 @routes.post(

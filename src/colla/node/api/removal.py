@@ -11,6 +11,7 @@ from typing import Any
 from colla.api.members import NodeRemovalRequest, RemovalItem, RemovalPlan, RemovalRequest, RemovalResponse
 from colla.core.alerts.subscriptions import KIND_SUBSCRIPTION
 from colla.core.domains.registry import KIND_OWNER, KIND_SETTINGS
+from colla.core.members.administrators import list_recovery_tokens
 from colla.core.members.facts import RoleChangeBody, iter_indexes
 from colla.core.members.removal import RemovalScope
 from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode
@@ -24,8 +25,10 @@ from colla.model.record import TOPIC_ALERTS, TOPIC_CATALOG, TOPIC_DOMAINS
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.exclusion import warn_about_removal
 from colla.node.api.members import REMOVAL_ERRORS, describe_invite
+from colla.node.api.recovery import warn_about_removed_files
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.backups.plan_store import BACKUP_NAMES
+from colla.node.backups.recovery import format_file_id
 from colla.node.runner import now
 
 SERVICE_CHANGE_KINDS = (
@@ -114,7 +117,10 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
     if not (isinstance(request, RemoveNode) and request.retire):
         removed += _list_credentials(core, scope)
         to_review = tuple(dict.fromkeys((*_list_people(core, scope), *_list_settings(core, scope))))
-    return RemovalPlan(tuple(removed), to_review, await warn_about_removal(call, scope.nodes))
+    findings = await warn_about_removal(call, scope.nodes)
+    if isinstance(request, RemoveNode):
+        findings = (*findings, *warn_about_removed_files(core, scope.nodes))
+    return RemovalPlan(tuple(removed), to_review, findings)
 
 
 def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
@@ -218,6 +224,10 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
         for member in affected:
             if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{member.hex()}/plan"):
                 yield RemovalItem("backup", name, f"the backup plan of {core.member_name(member)} for {name}")
+    for token in list_recovery_tokens(core.membership, now().wall_s):
+        if token.is_valid and token.member in affected and token.node not in scope.nodes:
+            file = format_file_id(token.key)
+            yield RemovalItem("invite", file, f"the recovery file {file}, whose backup key it knew")
     changed = list_written(TOPIC_DOMAINS, KIND_OWNER, KIND_SETTINGS)
     for domain in core.domains.list_all():
         if hash_name(domain.name) in changed or any(

@@ -50,6 +50,7 @@ from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.service import Service
 from colla.node.api.diagnostics import CorruptionMonitor
 from colla.node.backups.host import BackupHost
+from colla.node.backups.recovery import RecoveryService
 from colla.node.backups.service import BackupService
 from colla.node.domains.service import HttpsService
 from colla.node.ingress.service_access import GatewayListeners
@@ -155,6 +156,7 @@ class NodeComponents(Protocol):
     volumes: VolumeManager
     backups: BackupService
     backup_host: BackupHost
+    recovery: RecoveryService
     forwards: PortForwardManager
     gateway: GatewayListeners
     https: HttpsService

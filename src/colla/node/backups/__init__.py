@@ -9,6 +9,7 @@
 | `restic.py` | running restic |
 | `verification.py` | checking and repairing a repository, and finding the damaged backups |
 | `service.py` | `BackupService`: enabling, scheduling and running backups |
+| `recovery.py` | `RecoveryService`: the keys that a recovery file opens, and the use of such a file |
 | `hosted_store.py` | the repositories that this node stores for other members, with their deleted files |
 | `host.py` | `BackupHost`: serving those repositories by RPC, within this node's contribution |
 | `host_client.py` | finding the member's repository on another node, and restic's way to it |

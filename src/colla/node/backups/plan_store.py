@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -40,6 +40,8 @@ log = logging.getLogger(__name__)
 BACKUP_NAMES: Final = ".backups/"
 PLAN_FILE: Final = "plan.json"
 FORMER_KEYS_FILE: Final = "former-keys.json"
+RECOVERED_KEYS_FILE: Final = "recovered-keys.json"
+RECOVERED_REPOSITORIES_FILE: Final = "recovered-repositories.json"
 FORMER_KEYS_MAX: Final = 256
 """A node that has this many for one service accepts no plan with a further key."""
 PLAN_BYTES_MAX: Final = 64 << 10
@@ -60,6 +62,7 @@ class BackupPlanStore:
         self.plans: dict[ServiceId, BackupPlan] = {}
         self._published: dict[ServiceId, tuple[ObjectId, BackupPlan]] = {}
         self._own_runs: dict[ServiceId, tuple[bytes, BackupRunStatus]] = {}
+        self._key_files: dict[Path, list[BackupTarget]] = {}
         self._lock = asyncio.Lock()
         for path in directory.glob(f"*/{PLAN_FILE}"):
             try:
@@ -102,28 +105,70 @@ class BackupPlanStore:
     async def _keep_key(self, service: ServiceId, old: BackupTarget, new: BackupTarget) -> None:
         """Store the address and the key of `old`, without its credentials, unless `new` has the same."""
         old = replace(old, credentials={})
-        if old == replace(new, credentials={}) or old in (former := self._read_former_keys(service)):
-            return
         path = self._directory / service.hex() / FORMER_KEYS_FILE
+        if old == replace(new, credentials={}) or old in (former := self._read_keys(path)):
+            return
         if len(former) >= FORMER_KEYS_MAX:
             text = f"The backup key or the repository of this service has changed {FORMER_KEYS_MAX} times."
             raise CollaError("bad_backup", text, f"Move {path} to a safe place.")
-        await asyncio.to_thread(replace_file, path, msgspec.json.encode([old, *former]))
+        await self._write_keys(path, [old, *former])
 
-    def _read_former_keys(self, service: ServiceId) -> list[BackupTarget]:
-        path = self._directory / service.hex() / FORMER_KEYS_FILE
-        try:
-            with translate_disk_errors(path):
-                text = path.read_bytes() if path.exists() else b"[]"
-            return msgspec.json.decode(text, type=list[BackupTarget])
-        except DECODE_ERRORS:
-            raise CollaError("bad_backup", f"{path} is damaged.", "Move it to a safe place.") from None
+    async def keep_recovered_keys(self, targets: Sequence[BackupTarget]) -> None:
+        """Store the keys of a lost node. A key whose repository is empty is tried on every repository."""
+        await self._add_keys(self._directory / RECOVERED_KEYS_FILE, targets)
+
+    async def keep_recovered_repositories(self, targets: Sequence[BackupTarget]) -> None:
+        """Store the repositories that a recovery file names, so that `list_repositories` includes them."""
+        await self._add_keys(self._directory / RECOVERED_REPOSITORIES_FILE, targets)
+
+    async def _add_keys(self, path: Path, targets: Sequence[BackupTarget]) -> None:
+        async with self._lock:
+            known = self._read_keys(path)
+            if added := [target for target in targets if target not in known]:
+                with translate_disk_errors(path):
+                    self._directory.mkdir(mode=0o700, exist_ok=True)
+                await self._write_keys(path, [*added, *known])
+
+    async def _write_keys(self, path: Path, targets: list[BackupTarget]) -> None:
+        await asyncio.to_thread(replace_file, path, msgspec.json.encode(targets))
+        self._key_files[path] = targets
+
+    def _read_keys(self, path: Path) -> list[BackupTarget]:
+        # The owner may move a full file away.
+        if path not in self._key_files or len(self._key_files[path]) >= FORMER_KEYS_MAX:
+            try:
+                with translate_disk_errors(path):
+                    text = path.read_bytes() if path.exists() else b"[]"
+                self._key_files[path] = msgspec.json.decode(text, type=list[BackupTarget])
+            except DECODE_ERRORS:
+                raise CollaError("bad_backup", f"{path} is damaged.", "Move it to a safe place.") from None
+        return self._key_files[path]
+
+    def _list_plan_targets(self) -> list[BackupTarget]:
+        return [plan.target for plan in sorted(self.plans.values(), key=_order_plan, reverse=True)]
+
+    def list_targets(self) -> list[BackupTarget]:
+        """Return every backup key that this node has had, with its repository. Current plans come first."""
+        paths = [self._directory / service.hex() / FORMER_KEYS_FILE for service in self.plans]
+        paths += [self._directory / RECOVERED_KEYS_FILE, self._directory / RECOVERED_REPOSITORIES_FILE]
+        return [*self._list_plan_targets(), *(target for path in paths for target in self._read_keys(path))]
 
     def list_keys(self, repository: str) -> list[str]:
-        """Return every backup key that this node has had for a repository, those of current plans first."""
-        targets = [plan.target for plan in sorted(self.plans.values(), key=_order_plan, reverse=True)]
-        targets += [target for service in self.plans for target in self._read_former_keys(service)]
-        return list(dict.fromkeys(target.backup_key for target in targets if target.repository == repository))
+        """Return every backup key that may open a repository, those of current plans first."""
+        targets = self.list_targets()
+        found = (one for address in (repository, "") for one in targets if one.repository == address)
+        return list(dict.fromkeys(target.backup_key for target in found))
+
+    def list_repositories(self) -> list[str]:
+        """Return the repositories of all plans, also of disabled ones, and those from a recovery file."""
+        planned = [plan.target.repository for plan in self.plans.values() if plan.changed_ms]
+        recovered = self._read_keys(self._directory / RECOVERED_REPOSITORIES_FILE)
+        return sorted({*planned, *(target.repository for target in recovered)})
+
+    def find_credentials(self, repository: str) -> dict[str, str]:
+        """Return the newest credentials that this node has for the storage of a repository, or none."""
+        found = (target.credentials for target in self.list_targets() if target.repository == repository)
+        return next(filter(None, found), {})
 
     async def synchronize(self, service: ServiceId) -> None:
         """Adopt the group's plan if it is newer, and publish this node's if another node would lack it."""

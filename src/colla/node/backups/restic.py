@@ -1,7 +1,7 @@
 """Runs restic, version 0.14 or newer, on one repository.
 
-Invariants: the backup key and the credentials reach restic only through its environment, and never appear
-in an error. restic does not outlive the call that started it, unless the node is killed.
+Invariants: the backup key and the credentials reach restic only through its environment or a pipe, and never
+appear in an error. restic does not outlive the call that started it, unless the node is killed.
 
 Source: https://restic.readthedocs.io/en/stable/075_scripting.html
 """
@@ -43,6 +43,8 @@ NAME_TAG = "service="
 SEQUENCE_TAG = "sequence="
 DAMAGED_TAG = "damaged"
 CORRUPT_PACK_TAG = "corrupt-pack="
+RECOVERY_USER = "recovery-file-"
+"""The user name of a recovery file's key in a repository starts with this, and ends with the file's ID."""
 REPAIR_VERSION: Final = (0, 17)
 """The first version of restic that can remove a corrupt pack, with `restic repair packs`."""
 CORRUPT_PACKS_MAX: Final = 100
@@ -102,6 +104,19 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
         )
 
 
+class ResticKey(msgspec.Struct, frozen=True, rename="camel"):
+    """An entry of `restic key list --json`: one password of a repository. `current` has opened it."""
+
+    id: str
+    current: bool = False
+    user_name: str = ""
+
+    @property
+    def recovery_file(self) -> str:
+        """The ID of the recovery file that has the password, or ""."""
+        return self.user_name.removeprefix(RECOVERY_USER) if self.user_name.startswith(RECOVERY_USER) else ""
+
+
 def generate_backup_key() -> str:
     """Return a new repository password of 160 random bits, in groups that are easy to copy by hand."""
     return "-".join("".join(secrets.choice(KEY_ALPHABET) for _ in range(4)) for _ in range(8))
@@ -135,7 +150,7 @@ class ResticRepository:
             cache: The directory for restic's temporary copies of the repository's metadata.
             hosted: The way to the repository, if it is on another member's node.
         """
-        self._target = target
+        self.target = target
         self._cache = cache
         self._hosted = hosted
         self._address = hosted.address if hosted else target.repository
@@ -164,6 +179,30 @@ class ResticRepository:
                 return False
         except TimeoutError:
             raise self._make_error("it does not respond") from None
+
+    async def list_keys(self) -> list[ResticKey]:
+        """Return the keys of the repository."""
+        try:
+            output = await self._run("key", "list", "--json", "--no-lock")
+            return msgspec.json.decode(output, type=list[ResticKey])
+        except DECODE_ERRORS:
+            raise self._make_error("restic did not list its keys") from None
+
+    async def add_key(self, password: str, recovery_file: str = "") -> None:
+        """Let a further password open the repository, and mark it with the ID of the file that has it."""
+        user = f"{RECOVERY_USER}{recovery_file}" if recovery_file else "colla"
+        reader, writer = os.pipe()
+        try:
+            with os.fdopen(writer, "wb") as stream:
+                stream.write(password.encode())
+            options = (f"--new-password-file=/dev/fd/{reader}", f"--user={user}", "--host=colla")
+            await self._run("key", "add", *options, inherited=(reader,))
+        finally:
+            os.close(reader)
+
+    async def remove_key(self, key: ResticKey) -> None:
+        """Remove a key other than the current one. This fails while another process uses the repository."""
+        await self._run("key", "remove", "--", key.id)
 
     async def back_up(
         self, service: ServiceId, name: str, directory: Path, members: Sequence[str], lock: int
@@ -236,7 +275,7 @@ class ResticRepository:
                 with self._make_scratch() as directory:  # restic leaves a copy of each pack there.
                     await self._run("repair", "packs", *corrupt_packs, directory=directory)
             return
-        root = Path(self._target.repository)
+        root = Path(self.target.repository)
         for pack in corrupt_packs if root.is_absolute() else ():
             with translate_disk_errors(root):
                 await asyncio.to_thread(os.renames, root / "data" / pack[:2] / pack, root / "corrupt" / pack)
@@ -306,9 +345,9 @@ class ResticRepository:
             return output
         address = self._address
         if "wrong password" in errors:
-            hint = "Pass the key that was printed when its backups were enabled, with `--key-file`."
+            hint = "Run `colla group recovery restore FILE` first, or pass its backup key with `--key-file`."
             raise CollaError("wrong_key", f"The backup key does not open the repository {address}.", hint)
-        for secret in filter(None, (self._target.backup_key, *self._target.credentials.values())):
+        for secret in filter(None, (self.target.backup_key, *self.target.credentials.values())):
             errors = errors.replace(secret, "…") if len(secret) >= 8 else errors
         lines = [line.strip() for line in errors.splitlines() if line.strip()]
         fatal = [line.removeprefix("Fatal: ") for line in lines if line.startswith("Fatal: ")]
@@ -340,7 +379,7 @@ class ResticRepository:
         with self._make_scratch() as cache:
             run = partial(self._execute_at, arguments, directory, inherited, cache)
             if self._hosted is None:
-                return await run(self._target.repository)
+                return await run(self.target.repository)
             async with self._hosted.serve() as server:
                 result = await run(server.url)
                 # A check that could not reach the repository says nothing about its content.
@@ -360,9 +399,9 @@ class ResticRepository:
             hint = "Install restic 0.14 or newer, as with `apt install restic`, in the node's PATH."
             raise CollaError("restic_missing", "Backups need restic, which this node cannot find.", hint)
         environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ} | {
-            **self._target.credentials,
+            **self.target.credentials,
             "RESTIC_REPOSITORY": url,
-            "RESTIC_PASSWORD": self._target.backup_key,
+            "RESTIC_PASSWORD": self.target.backup_key,
             "RESTIC_CACHE_DIR": str(cache),
         }
         try:

@@ -64,6 +64,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
         node: The node on which it was set, which makes the first backup.
         status_key: The random key that encrypts the statuses of runs. It changes with the repository.
         service_name: The name that the service had then, by which the plan is found after a purge.
+        restored_from: The hexadecimal ID of the lost service whose backups this one continues, if any.
     """
 
     target: BackupTarget
@@ -73,6 +74,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
     status_key: Annotated[bytes, msgspec.Meta(min_length=CONTENT_KEY_BYTES, max_length=CONTENT_KEY_BYTES)]
     format_version: int = PLAN_VERSION
     service_name: str = ""
+    restored_from: str = ""
 
 
 class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):

@@ -109,13 +109,13 @@ class BackupService:
         self._notify = notify
         self._report = report
         self._rpc = rpc
-        self._store = BackupPlanStore(self._directory, core, files, requests)
+        self.store = BackupPlanStore(self._directory, core, files, requests)
         self._background = BackgroundTasks()
         self._running: dict[ServiceId, tuple[BackupPlan, asyncio.Task[RunOutcome]]] = {}
-        self._repository_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self.repository_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._ticks: Counter[ServiceId] = Counter()
         self._due_ticks: Counter[ServiceId] = Counter()
-        self._sharing_errors: dict[ServiceId, str] = {}
+        self._sharing_errors: dict[ServiceId, CollaError] = {}
         self._abandoned = [*self._directory.glob(f"{RESTORE_PREFIX}*"), *self._directory.glob("cache/*/")]
 
     async def close(self) -> None:
@@ -132,8 +132,12 @@ class BackupService:
         Raises:
             CollaError: `wrong_key` if no key opens it, or another error of `ResticRepository`.
         """
-        failure = CollaError("wrong_key", "The backup key is missing.", "Pass it with `--key-file FILE`.")
-        for key in [target.backup_key] if target.backup_key else self._store.list_keys(target.repository):
+        hint = "Run `colla group recovery restore FILE` first, or pass the backup key with `--key-file FILE`."
+        failure = CollaError("wrong_key", "This node has no key for that repository.", hint)
+        target = replace(
+            target, credentials=target.credentials or self.store.find_credentials(target.repository)
+        )
+        for key in [target.backup_key] if target.backup_key else self.store.list_keys(target.repository):
             repository = self.open_repository(replace(target, backup_key=key))
             try:
                 await repository.open()
@@ -149,13 +153,14 @@ class BackupService:
         found = HOSTED_ADDRESS.fullmatch(target.repository)
         return HostedRepository(NodeId(bytes.fromhex(found[1])), self._core, self._rpc) if found else None
 
-    def _format_address(self, target: BackupTarget) -> str:
-        return hosted.address if (hosted := self._find_hosted(target)) else target.repository
+    def format_address(self, repository: str) -> str:
+        """Return the address of a repository as users write it."""
+        return hosted.address if (hosted := self._find_hosted(BackupTarget(repository, ""))) else repository
 
     async def find_host(self, member: MemberId, *, create: bool) -> NodeId:
         """Return the node of `member` that is in use for backups, even if offline, or see `choose_host`."""
         is_removed = self._core().catalog.is_removed
-        plans = [plan for service, plan in self._store.plans.items() if not is_removed(service)]
+        plans = [plan for service, plan in self.store.plans.items() if not is_removed(service)]
         plans.sort(key=lambda plan: -plan.changed_ms)
         for hosted in (self._find_hosted(plan.target) for plan in plans if plan.interval_s):
             if hosted and self._core().membership.owner_of(hosted.node) == member:
@@ -178,37 +183,62 @@ class BackupService:
     async def load_plan(self, service: Service) -> BackupPlan:
         """Return the local member's newest plan for the service that this node can get, even if disabled."""
         await self._synchronize(service.id)
-        if (plan := self._store.plans.get(service.id)) and plan.changed_ms:
+        if (plan := self.store.plans.get(service.id)) and plan.changed_ms:
             return plan
-        text = self._sharing_errors.get(service.id) or f"You have not enabled backups of {service.name}."
+        unshared = self._describe_sharing_error(service)
+        text = str(unshared[0]) if unshared else f"You have not enabled backups of {service.name}."
         raise CollaError("no_backup", text, f"Run `colla backup enable {service.name} --to REPOSITORY`.")
 
     def find_purged_plan(self, name: str) -> tuple[ServiceId, BackupPlan] | None:
         """Return the ID and the plan of the purged service with this name whose plan was set last."""
         found = [
             (service, plan)
-            for service, plan in self._store.plans.items()
+            for service, plan in self.store.plans.items()
             if plan.service_name == name and plan.changed_ms and self._core().catalog.is_removed(service)
         ]
         return max(found, key=lambda pair: pair[1].changed_ms, default=None)
 
-    async def enable(self, service: Service, target: BackupTarget, interval_s: float) -> BackupPlan:
+    async def adopt_plan(self, service: ServiceId, plan: BackupPlan) -> None:
+        """Continue the plan of a lost node, unless this node has or can fetch a plan for the service."""
+        if self.has_plan(service):
+            return
+        await self._synchronize(service)
+        if not self.has_plan(service):
+            # Only a newer plan replaces the published one, which this node cannot read.
+            changed_ms = max(int(time.time() * 1000), plan.changed_ms + 1)
+            await self._set_plan(
+                service, replace(plan, changed_ms=changed_ms, node=self._core().identity.node)
+            )
+
+    async def _choose_key(self, target: BackupTarget, before: BackupPlan | None) -> str:
+        same = [plan for plan in self.store.plans.values() if plan.target.repository == target.repository]
+        if planned := [plan for plan in same if plan.changed_ms]:
+            return max(planned, key=lambda plan: plan.changed_ms).target.backup_key
+        try:
+            return (await self.unlock_repository(target)).target.backup_key
+        except CollaError as error:
+            if error.code not in ("wrong_key", "no_repository", "repository_lost"):
+                raise
+            known = next(iter(same), before)
+            return known.target.backup_key if known else generate_backup_key()
+
+    async def enable(
+        self, service: Service, target: BackupTarget, interval_s: float, restored_from: str = ""
+    ) -> BackupPlan:
         """Open or create the repository, and schedule backups to it.
 
         Args:
             target: If its backup key is empty, the key that another plan has for the repository is used, or
-                else the service's previous key or a new one. If it has no credentials and the repository is
-                unchanged, the previous ones are used.
+                else a recovered one, the service's previous key or a new one. If it has no credentials and
+                the repository is unchanged, the previous ones are used.
+            restored_from: As in `BackupPlan`.
         """
         self._require_owner(service)
         await self._synchronize(service.id)
-        before = self._store.plans.get(service.id)
-        same = [plan for plan in self._store.plans.values() if plan.target.repository == target.repository]
-        known = max(same, key=lambda plan: plan.changed_ms, default=before)
-        key = target.backup_key or (known.target.backup_key if known else generate_backup_key())
-        target = replace(target, backup_key=key)
+        before = self.store.plans.get(service.id)
         if before and before.target.repository == target.repository and not target.credentials:
             target = replace(target, credentials=before.target.credentials)
+        target = replace(target, backup_key=target.backup_key or await self._choose_key(target, before))
         repository = self.open_repository(target)
         if _is_inside(target.repository, self._directory.parent):
             text = f"{target.repository} is inside this node's data directory, and would be lost with it."
@@ -216,15 +246,20 @@ class BackupService:
         if before is None:
             # The key is stored first, so that no failure leaves a repository that nobody can open.
             draft = self._make_plan(service.id, replace(target, credentials={}), 0.0)
-            await self._store.save(service.id, replace(draft, changed_ms=0))
+            await self.store.save(service.id, replace(draft, changed_ms=0))
         is_new = await repository.open(create=True)
+        if not is_new and any(key.current and key.recovery_file for key in await repository.list_keys()):
+            # A plan needs a key of its own, because that of a recovery file is removed when the file ends.
+            target = replace(target, backup_key=generate_backup_key())
+            await repository.add_key(target.backup_key)
         plan = self._make_plan(service.id, target, interval_s)
         # Earlier runs count only if their backups are still there, and were not followed by a pause.
-        before = self._store.plans[service.id]
-        runs = self._store.list_runs(service.id)
+        before = self.store.plans[service.id]
+        runs = self.store.list_runs(service.id)
         is_lost = is_new or schedule.is_repository_lost(runs) or schedule.has_recent_loss(runs, time.time())
         if not is_lost and before.interval_s and before.target.repository == target.repository:
             plan = replace(plan, status_key=before.status_key)
+        plan = replace(plan, restored_from=restored_from or plan.restored_from)
         await self._set_plan(service.id, plan)
         return plan
 
@@ -234,7 +269,7 @@ class BackupService:
         For an owner without a plan, this ends the warning that the service has no backups.
         """
         await self._synchronize(service.id)
-        plan = self._store.plans.get(service.id)
+        plan = self.store.plans.get(service.id)
         if (
             self._is_owned(service)
             and not (plan and plan.changed_ms)
@@ -249,32 +284,35 @@ class BackupService:
 
     def _needs_new_plan(self, service: Service) -> bool:
         """Return whether the local member has received a service that its former owner backed up."""
-        plan = self._store.plans.get(service.id)
+        plan = self.store.plans.get(service.id)
         if not self._is_owned(service) or (plan and plan.changed_ms):
             return False
         return self._core().problems.find_stopped_backups(service, now()) is not None
 
     def _make_plan(self, service: ServiceId, target: BackupTarget, interval_s: float) -> BackupPlan:
-        before = self._store.plans.get(service)
+        before = self.store.plans.get(service)
         status_key = os.urandom(CONTENT_KEY_BYTES)
         changed_ms = max(int(time.time() * 1000), before.changed_ms + 1 if before else 0)
         known = self._core().catalog.service(service)
         name = known.name if known else ""
         me = self._core().identity.node
-        return BackupPlan(target, interval_s, changed_ms, me, status_key, service_name=name)
+        origin = before.restored_from if before else ""
+        return BackupPlan(
+            target, interval_s, changed_ms, me, status_key, service_name=name, restored_from=origin
+        )
 
     async def _set_plan(self, service: ServiceId, plan: BackupPlan) -> None:
-        await self._store.save(service, plan)
+        await self.store.save(service, plan)
         await self._stop_outdated_run(service)
         await self._synchronize(service)
 
     async def _synchronize(self, service: ServiceId) -> None:
         """Exchange the plan and the status with the group. After a failure, this node's plan still holds."""
         try:
-            await self._store.synchronize(service)
-            await self._store.publish_own_run(service)
+            await self.store.synchronize(service)
+            await self.store.publish_own_run(service)
         except CollaError as error:
-            self._sharing_errors[service] = f"Your nodes cannot share the backup settings. {error}"
+            self._sharing_errors[service] = error
         else:
             self._sharing_errors.pop(service, None)
         self._report_schedule(service)
@@ -282,14 +320,14 @@ class BackupService:
     def _report_schedule(self, service: ServiceId) -> None:
         """Tell the core when the next backup is due, so that other nodes notice if it is not made."""
         core = self._core()
-        plan = self._store.plans.get(service)
+        plan = self.store.plans.get(service)
         if plan is None or not plan.changed_ms:
             return
-        entries = filter(None, map(core.presence.entry, self._store.list_own_nodes()))
+        entries = filter(None, map(core.presence.entry, self.store.list_own_nodes()))
         grace_s = schedule.find_grace_s(
             plan, has_stable_node=any(entry.announcement.stable for entry in entries)
         )
-        due_s = schedule.find_due_s(plan, self._store.list_runs(service), time.time())
+        due_s = schedule.find_due_s(plan, self.store.list_runs(service), time.time())
         self._report(
             BackupScheduled(service, plan.changed_ms, int(due_s), int(plan.interval_s), int(grace_s))
         )
@@ -316,7 +354,7 @@ class BackupService:
             await asyncio.sleep(TICK_S)
             core = self._core()
             planned = [service.id for service in self._list_planned_services()]
-            for service in dict.fromkeys([*planned, *self._store.plans]) if core.joined else ():
+            for service in dict.fromkeys([*planned, *self.store.plans]) if core.joined else ():
                 try:
                     await self._tend(service, time.time())
                 except CollaError as error:
@@ -327,13 +365,13 @@ class BackupService:
         if core.membership.owner_of(core.identity.node) is None:
             return []
         stateful = (service for service in core.catalog.services() if service.specification.volume)
-        return [service for service in stateful if self._store.has_plan(service.id)]
+        return [service for service in stateful if self.store.has_plan(service.id)]
 
     async def _tend(self, service_id: ServiceId, now_s: float) -> None:
         core = self._core()
         if core.catalog.is_removed(service_id):
             await self._stop_outdated_run(service_id)
-            await self._store.unpublish(service_id)
+            await self.store.unpublish(service_id)
             await self._free_files(service_id)
             return
         self._ticks[service_id] += 1
@@ -341,15 +379,15 @@ class BackupService:
             await self._synchronize(service_id)
         await self._stop_outdated_run(service_id)
         service = core.catalog.service(service_id)
-        plan = self._store.plans.get(service_id)
+        plan = self.store.plans.get(service_id)
         if service is None or plan is None or service_id in self._running:
             return
         if not plan.interval_s or not self._is_owned(service):
             await self._free_files(service_id)
             return
         me = core.identity.node
-        runs = self._store.list_runs(service_id)
-        nodes = self._store.list_own_nodes()
+        runs = self.store.list_runs(service_id)
+        nodes = self.store.list_own_nodes()
         rank = schedule.rank_nodes(plan, runs, nodes, now_s).index(me)
         online = [node for node in nodes if node != me and core.presence.is_present(node)]
         is_due = not service.trashed_ms and schedule.is_run_due(plan, runs, me, rank, online, now_s)
@@ -363,7 +401,7 @@ class BackupService:
         """Start a run if the repository's node no longer has it, so that the owner is alerted at once."""
         hosted = self._find_hosted(plan.target)
         core = self._core()
-        if hosted is None or schedule.is_repository_lost(self._store.list_runs(service.id)):
+        if hosted is None or schedule.is_repository_lost(self.store.list_runs(service.id)):
             return
         if core.membership.node(hosted.node) and not core.presence.is_present(hosted.node):
             return
@@ -372,13 +410,13 @@ class BackupService:
         except CollaError as error:
             log.info("cannot ask for the backups of %s: %s", service.name, error)  # The next run reports it.
             return
-        if is_lost and service.id not in self._running and self._store.plans.get(service.id) == plan:
+        if is_lost and service.id not in self._running and self.store.plans.get(service.id) == plan:
             self._start_run(service, plan)
 
     async def _stop_outdated_run(self, service_id: ServiceId) -> None:
         if service_id in self._running:
             (started_under, task) = self._running[service_id]
-            plan = self._store.plans[service_id]
+            plan = self.store.plans[service_id]
             service = self._core().catalog.service(service_id)
             if not (service and self._is_owned(service)) or plan.status_key != started_under.status_key:
                 task.cancel()
@@ -398,7 +436,7 @@ class BackupService:
         await self.load_plan(service)
         if service.id in self._running:
             await asyncio.wait([self._running[service.id][1]])
-        if not (plan := self._store.plans[service.id]).interval_s:
+        if not (plan := self.store.plans[service.id]).interval_s:
             hint = f"Run `colla backup enable {service.name} --to REPOSITORY`."
             raise CollaError("no_backup", f"Backups of {service.name} are disabled.", hint)
         task = self._running[service.id][1] if service.id in self._running else self._start_run(service, plan)
@@ -418,8 +456,8 @@ class BackupService:
         return task
 
     async def _run_and_record(self, service: Service, plan: BackupPlan) -> RunOutcome:
-        record = partial(self._store.set_own_run, service.id, plan)
-        runs = self._store.list_runs(service.id)
+        record = partial(self.store.set_own_run, service.id, plan)
+        runs = self.store.list_runs(service.id)
         me = self._core().identity.node
         outcome = None
         record(replace(runs.get(me, BackupRunStatus()), is_running=True))
@@ -429,7 +467,7 @@ class BackupService:
             await self._synchronize(service.id)
             repository = self.open_repository(plan.target)
             # Retention and checks lock the whole repository, which several services may share.
-            async with self._repository_locks[plan.target.repository]:
+            async with self.repository_locks[plan.target.repository]:
                 await repository.open()  # A node that cannot use it must not copy the volume in vain.
                 # This comes first, because whoever removes backups can also make every later step fail.
                 status = self._detect_loss(service.id, plan, await repository.list_snapshots(), status)
@@ -470,13 +508,13 @@ class BackupService:
     ) -> BackupRunStatus:
         """Return `status`, with the time of the loss if `snapshots` lack a backup that the last run left."""
         own = [snapshot.backup for snapshot in snapshots if snapshot.backup.service_id == service.hex()]
-        has_loss = schedule.has_lost_backups(own, self._store.list_runs(service), plan.interval_s)
+        has_loss = schedule.has_lost_backups(own, self.store.list_runs(service), plan.interval_s)
         return replace(status, loss_found_s=time.time()) if has_loss else status
 
     def _list_loss_warnings(self, name: str, plan: BackupPlan, runs: RunStatuses) -> tuple[Finding, ...]:
         if not schedule.has_recent_loss(runs, time.time()):
             return ()
-        address = self._format_address(plan.target)
+        address = self.format_address(plan.target.repository)
         core = self._core()
         hint = f"To end this warning, repeat `colla backup enable {name} --to {address}`."
         if self._find_hosted(plan.target):
@@ -491,7 +529,7 @@ class BackupService:
         self, service: Service, plan: BackupPlan, repository: ResticRepository, status: BackupRunStatus
     ) -> tuple[ResticSummary, RepositoryHealth, BackupRunStatus]:
         """Make a backup between two checks. Return restic's summary, the last check, and the new status."""
-        runs = self._store.list_runs(service.id)
+        runs = self.store.list_runs(service.id)
         started_s = time.time()
         is_sample_due = started_s - schedule.find_last_check_s(runs, started_s) >= schedule.CHECK_INTERVAL_S
         checks = max((run.checks for run in runs.values()), default=0)
@@ -576,13 +614,13 @@ class BackupService:
     def _flag_other_services(self, repository: str, health: RepositoryHealth) -> None:
         """Record a problem for each idle service in the same repository whose newest backup is damaged."""
         newest = {snapshot.backup.service_id: snapshot.backup for snapshot in reversed(health.snapshots)}
-        for service, plan in self._store.plans.items():
+        for service, plan in self.store.plans.items():
             backup = newest.get(service.hex()) if plan.target.repository == repository else None
             is_idle = service not in self._running and not self._core().catalog.is_removed(service)
             if backup and backup.is_damaged and is_idle:
-                status = schedule.make_next_status(self._store.list_runs(service), self._core().identity.node)
+                status = schedule.make_next_status(self.store.list_runs(service), self._core().identity.node)
                 problem = "The repository has lost data of its newest backup. Make another one now."
-                self._store.set_own_run(service, plan, replace(status, failed_s=0.0, problem=problem))
+                self.store.set_own_run(service, plan, replace(status, failed_s=0.0, problem=problem))
 
     async def _prune(
         self,
@@ -631,7 +669,7 @@ class BackupService:
 
     def has_plan(self, service: ServiceId) -> bool:
         """Return whether this node knows that the member has enabled or disabled a service's backups."""
-        plan = self._store.plans.get(service)
+        plan = self.store.plans.get(service)
         return plan is not None and plan.changed_ms > 0
 
     def find_nearest_node(self, service: ServiceId) -> NodeId | None:
@@ -640,33 +678,47 @@ class BackupService:
         That is the node that stores them for a friend, or the one that writes them to a directory or to a
         server on its LAN. The result is None for a server on the Internet, and without an enabled plan.
         """
-        plan = self._store.plans.get(service)
+        plan = self.store.plans.get(service)
         if plan is None or not (plan.interval_s and plan.changed_ms):
             return None
         if hosted := self._find_hosted(plan.target):
             return hosted.node
         if not schedule.is_on_own_network(plan.target.repository):
             return None
-        succeeded_s, writer = schedule.find_last_success(self._store.list_runs(service), time.time())
+        succeeded_s, writer = schedule.find_last_success(self.store.list_runs(service), time.time())
         return writer if succeeded_s else plan.node
+
+    def _describe_sharing_error(self, service: Service) -> tuple[Finding, ...]:
+        if (error := self._sharing_errors.get(service.id)) is None:
+            return ()
+        name = self._core().display_name(service)
+        if error.code == "not_recipient":
+            text = (
+                f"{name}: Only your older nodes can read its backup settings, so this node makes no backups."
+            )
+            fixes = (Fix("use_recovery_file"), Fix("enable_backups"))
+            return (
+                warn_about_service(name, "backup_plan_unshared", text, *fixes, hint="Start one of them."),
+            )
+        text = f"{name}: Your nodes cannot share the backup settings. {error}"
+        return (warn_about_service(name, "backup_plan_unshared", text, Fix("show_backups")),)
 
     def describe_schedule(self, service: Service) -> BackupScheduleInfo:
         """Describe the backups of a service for which the local member has set a plan."""
         core = self._core()
         now_s = time.time()
-        plan = self._store.plans.get(service.id)
+        plan = self.store.plans.get(service.id)
         name = core.display_name(service)
 
         def warn(code: str, text: str, action: FixAction = "show_backups") -> tuple[Finding, ...]:
             return (warn_about_service(name, code, f"{name}: {text}", Fix(action)),)
 
-        sharing_error = self._sharing_errors.get(service.id)
-        findings = warn("backup_plan_unshared", sharing_error) if sharing_error else ()
+        findings = self._describe_sharing_error(service)
         if plan is None or not plan.interval_s:
             return BackupScheduleInfo(
-                name, self._format_address(plan.target) if plan else "", findings=findings
+                name, self.format_address(plan.target.repository) if plan else "", findings=findings
             )
-        runs = self._store.list_runs(service.id)
+        runs = self.store.list_runs(service.id)
         succeeded_s, node = schedule.find_last_success(runs, now_s)
         running = [
             node for node, status in runs.items() if status.is_running and core.presence.is_present(node)
@@ -688,7 +740,7 @@ class BackupService:
         losses = self._list_loss_warnings(name, plan, runs)
         return BackupScheduleInfo(
             name,
-            self._format_address(plan.target),
+            self.format_address(plan.target.repository),
             plan.interval_s if is_owned else 0.0,
             succeeded_s,
             core.node_name(node) if succeeded_s else "",
@@ -702,5 +754,5 @@ class BackupService:
 
     def add_verification(self, service: ServiceId, backup: BackupInfo) -> BackupInfo:
         """Return a backup in the service's repository with the time at which a run last verified it."""
-        sequence, at_s = schedule.find_last_verification(self._store.list_runs(service))
+        sequence, at_s = schedule.find_last_verification(self.store.list_runs(service))
         return backup if backup.is_damaged or backup.sequence > sequence else replace(backup, verified_s=at_s)

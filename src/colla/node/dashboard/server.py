@@ -51,6 +51,8 @@ RESTORE_POINT_ARCHIVE_PATH: Final = "restore-point-archive"
 TERMINAL_PATH: Final = "terminal"
 SESSION_PATH: Final = "session"
 CSRF_HEADER: Final = "X-Colla-Dashboard"
+PROXY_HEADERS: Final = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
+"""A proxy that runs as the member looks like the member's browser, apart from these."""
 CONTENT_TYPES: Final = {
     ".html": "text/html",
     ".css": "text/css",
@@ -93,9 +95,9 @@ def _check_sender(request: web.BaseRequest, session: DashboardSession, *, is_web
         )
 
 
-def _require_local_browser(session: DashboardSession) -> None:
-    """Raise `not_allowed` if the session is that of a device with an access token."""
-    if session.member:
+def _require_local_browser(request: web.BaseRequest, session: DashboardSession) -> None:
+    """Raise `not_allowed` for a device with an access token, and for a request that a proxy has forwarded."""
+    if session.member or any(name in request.headers for name in PROXY_HEADERS):
         raise CollaError(
             "not_allowed",
             "Only a browser on the node's own computer may do this.",
@@ -183,7 +185,7 @@ class DashboardServer:
         if parts == [RESTORE_POINT_ARCHIVE_PATH] and request.method == "GET":
             from colla.node.dashboard.downloads import send_restore_point
 
-            _require_local_browser(session)
+            _require_local_browser(request, session)
             return await send_restore_point(self._node, request)
         if parts[0] == FILES_PATH and len(parts) == 2 and request.method == "POST":
             return await self._run_shielded(self._store_upload(request, parts[1]))
@@ -197,7 +199,7 @@ class DashboardServer:
             return await self._run_shielded(self._serve_app_catalog(request, parts[1:]))
         route, variables = self._match_route(request.method, parts)
         if route.dashboard == "local":
-            _require_local_browser(session)
+            _require_local_browser(request, session)
         work = serve_route(self._node, route, request, variables)
         return await (work if request.method == "GET" else self._run_shielded(work))
 

@@ -646,6 +646,8 @@ class ObjectService:
         key = self._keys.unwrap(encryption, version.object)
         if key is None:
             hint = "Ask the member who stored it to share it with you."
+            if version.member == self._own_member():
+                hint = "Start one of your older nodes, which then shares it with this one."
             raise CollaError(
                 "not_recipient", f"{name!r} is encrypted, and this node is not one of its recipients.", hint
             )

@@ -35,6 +35,10 @@ const VIEWS = {
     queries: () => ({}) },
   'restore-points': { component: props => html`<${Panel} file="./restore-points.js" props=${props} />`,
     queries: () => ({}) },
+  recovery: { component: props => html`<${Panel} file="./recovery.js" props=${props} />`,
+    queries: () => ({ recovery: 'recovery' }) },
+  'restore-backup': { component: props => html`<${Panel} file="./restore-backup.js" props=${props} />`,
+    queries: () => ({}) },
   deploy: { component: DeployView, queries: () => ({}) },
   app: { component: AppView, queries: () => ({ progress: 'app-catalog/progress' }) },
 }

@@ -30,12 +30,15 @@ const labels = {
   existing: 'I already have backups there',
   backupKey: 'Backup key',
   wrongKey: 'That place already has backups, perhaps of an app that was removed. Enter the backup key that '
-    + 'you saved for them, or choose another place.',
+    + 'you saved for them, use your recovery file under Recovery, or choose another place.',
   enable: 'Turn on backups',
   change: 'Change the schedule',
   save: 'Save schedule',
-  keyTitle: 'Save this backup key outside the group.',
-  keyHint: 'Without it, nobody can read the backups after the group is lost.',
+  keyTitle: 'Save a recovery file, which opens all your backups.',
+  keyHint: 'Until then, only this backup key opens them after the loss of your nodes.',
+  saveRecovery: 'Save a recovery file',
+  opened: 'Your recovery file opens these backups.',
+  noteAddress: 'If the whole group is lost, you also need this address and any credentials.',
   keySaved: 'I have saved it',
   last: 'Last backup',
   never: 'None yet',
@@ -61,15 +64,17 @@ export function describeRepository(repository, status) {
 }
 
 export function Backups({ service, status, volume, seesBackups, schedules, schedule, refresh }) {
-  const [backupKey, setBackupKey] = useState('')
+  const [enabled, setEnabled] = useState(null)
   if (!seesBackups) return html`<${Card} title=${labels.title}><p>${labels.notOwner(service.owner)}</p><//>`
   const path = servicePath(service.name)
-  const form = html`<${ScheduleForm} ...${{ path, status, volume, schedule, setBackupKey, refresh }} />`
+  const form = html`<${ScheduleForm} ...${{ path, status, volume, schedule, setEnabled, refresh }} />`
   return html`<${Card} title=${schedule.interval_s || !schedules ? labels.title : labels.offTitle}>
-    ${backupKey && html`<div class="notice" role="status">
-      <b>${labels.keyTitle}</b><span>${labels.keyHint}</span><${Copyable} text=${backupKey} />
-      <div class="buttons">
-        <button type="button" onClick=${() => setBackupKey('')}>${labels.keySaved}</button></div>
+    ${enabled?.has_recovery_file && schedule.interval_s > 0 && html`<div class="notice good" role="status">
+      ${labels.opened} ${!findHost(enabled.schedule.repository, status) && labels.noteAddress}</div>`}
+    ${enabled && !enabled.has_recovery_file && html`<div class="notice" role="status">
+      <b>${labels.keyTitle}</b><span>${labels.keyHint}</span><${Copyable} text=${enabled.backup_key} />
+      <div class="buttons"><a class="button" href="#/recovery">${labels.saveRecovery}</a>
+        <button type="button" onClick=${() => setEnabled(null)}>${labels.keySaved}</button></div>
     </div>`}
     <${Loaded} value=${schedules}>${() => schedule.interval_s
       ? html`<${Schedule} ...${{ path, status, schedule, form, refresh }} />`
@@ -119,7 +124,7 @@ function sharesSite(member, volume, { nodes }) {
 const listIntervals = ({ interval_s }) => !interval_s || labels.intervals.some(([one]) => one === interval_s)
   ? labels.intervals : [[interval_s, labels.otherInterval(interval_s)], ...labels.intervals]
 
-function ScheduleForm({ path, status, volume, schedule, setBackupKey, refresh }) {
+function ScheduleForm({ path, status, volume, schedule, setEnabled, refresh }) {
   const friends = listFriends(status, schedule.repository)
   const external = findHost(schedule.repository, status) ? '' : schedule.repository || ''
   const [chosen, choose] = useState(external ? '' : friends[0]?.member ?? '')
@@ -137,7 +142,7 @@ function ScheduleForm({ path, status, volume, schedule, setBackupKey, refresh })
         form.querySelector('details').open = true
         throw Object.assign(error, { hint: labels.wrongKey })
       })
-    setBackupKey(response.backup_key)
+    setEnabled(response)
   }
   return html`<${Form} submit=${schedule.interval_s ? labels.save : labels.enable} action=${save} keep
     refresh=${refresh}>

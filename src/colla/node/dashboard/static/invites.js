@@ -66,7 +66,9 @@ function InviteList({ invites, refresh }) {
         ${labels.audience(invite)}
         <small>${labels.summary(invite.inviter, formatTime(invite.expires_at_s))}</small>
       </span>
-      <button type="button" disabled=${busy} onClick=${() => revoke(invite.id)}>${texts.revoke}</button>
+      ${invite.recovery && invite.mine ? html`<a class="button" href="#/recovery">${texts.views.recovery}</a>`
+        : html`<button type="button" disabled=${busy}
+          onClick=${() => revoke(invite.id)}>${texts.revoke}</button>`}
     </li>`)}</ul>
   <//>`
 }

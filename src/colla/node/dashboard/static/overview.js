@@ -13,7 +13,7 @@ import { FindingNotice, Findings } from './warnings.js'
 const labels = texts.overview
 const ACTIVITY_SHOWN = 6
 const ROW_TILES = 6
-const PURGE_CODE = 'service_purged'
+const LOSS_CODES = ['recovery_unfinished', 'service_purged']
 const UPGRADE_CODES = ['upgrade_offered', 'upgrade_failed', 'upgrade_stalled']
 /** The phases of an app with their CSS classes, in the order in which they claim the headline. */
 const PHASES = {
@@ -84,11 +84,11 @@ export function Overview({ status, activity, trash, refresh }) {
   const apps = status.services.filter(service => service.can_use)
     .map(service => describeApp(service, health))
   const [severity, headline, detail] = assessHealth(apps)
-  // A purged app has no tile that could show its loss, so that finding comes first.
-  const purges = status.findings.filter(({ code }) => code === PURGE_CODE)
+  // A lost app has no tile that could show its loss, so these findings come first.
+  const losses = status.findings.filter(({ code }) => LOSS_CODES.includes(code))
   // The upgrade has a notice of its own.
   const findings = (error ? status.findings : health?.causes || [])
-    .filter(({ code }) => ![...UPGRADE_CODES, PURGE_CODE].includes(code))
+    .filter(({ code }) => ![...UPGRADE_CODES, ...LOSS_CODES].includes(code))
   // Only the most urgent finding may push the apps down, and only if an app's tile shows its effect.
   const isUrgent = apps.some(app => app.safety !== 'safe' && findings[0]?.services.includes(app.service.name))
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
@@ -96,7 +96,7 @@ export function Overview({ status, activity, trash, refresh }) {
     <h1 aria-live="polite" aria-atomic="true"><em class=${severity}>${headline}</em> ${detail}</h1>
     <p class="subtitle">${labels.summary(apps.length, nodes.filter(isUp).length, nodes.length)}</p>
     <${ErrorNotice} error=${error?.code !== 'unreachable' && error} />
-    <${Findings} findings=${purges} ...${{ status, refresh }} />
+    <${Findings} findings=${losses} ...${{ status, refresh }} />
     ${isUrgent && html`<${FindingNotice} key=${findings[0].code + findings[0].node} finding=${findings[0]}
       ...${{ status, refresh }} />`}
     <ul class=${apps.length > 2 * ROW_TILES ? 'apps compact' : 'apps'} aria-label=${labels.apps}>
@@ -106,6 +106,8 @@ export function Overview({ status, activity, trash, refresh }) {
         <li class="app add"><${Glyph} name="add" />
           <a class="name" href="#/deploy">${apps.length ? labels.add : labels.more}</a></li>`}
     </ul>
+    ${!apps.length && !losses.length && !session.readOnly && html`
+      <p class="muted">${labels.lostComputer} <a href="#/recovery">${labels.useRecovery}</a></p>`}
     <${UpgradeNotice} ...${{ status, refresh }} />
     <${SiteDiagram} tolerance=${health?.fault_tolerance} dependencies=${health?.dependencies}
       ...${{ nodes, apps, clicked, select }} />

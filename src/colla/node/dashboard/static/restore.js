@@ -1,7 +1,7 @@
 // The "Backup and restore" tab of a stateful service. One list holds every earlier state, whether it is a
 // snapshot or a backup. Next to it are the backup schedule and the previous version.
 
-import { encode, request, servicePath } from './api.js'
+import { encode, request, servicePath, session } from './api.js'
 import { Backups, describeRepository } from './backups.js'
 import {
   Card, ConfirmButton, ErrorNotice, Field, Form, Item, listOrEmpty, Loading, RestorePointsLink, serviceHref,
@@ -31,6 +31,7 @@ const labels = {
   backup: (place, { id, is_damaged, verified_s }) => `Backup ${id.slice(0, 8)} · ${place} · ${
     is_damaged ? 'damaged' : verified_s ? `verified ${formatTime(verified_s)}` : 'not verified'}`,
   listingBackups: 'Looking for backups…',
+  otherBackups: 'Restore from a backup',
   create: 'Take a snapshot',
   created: 'The snapshot was taken.',
   showAll: total => `Show all ${total}`,
@@ -150,6 +151,7 @@ function EarlierStates({ service, status, volume, schedule, refresh }) {
       ${service.can_modify && html`<button type="button" aria-disabled=${busy}
         onClick=${() => run('snapshots', undefined, labels.created)}>${labels.create}</button>`}
       <${RestorePointsLink} name=${service.name} />
+      ${!session.readOnly && html`<a class="button" href="#/restore-backup">${labels.otherBackups}</a>`}
     </p>
     <small>${labels.retention}</small>
     ${branches.length > 0 && html`<h3>${labels.branches}</h3><small>${labels.branchesHint}</small>

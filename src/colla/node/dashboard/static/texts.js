@@ -71,7 +71,8 @@ const ofAll = (names, all, singular, plural) =>
 export const texts = {
   views: {
     overview: 'Home', deploy: 'Add an app', members: 'Members', settings: 'Settings', files: 'Shared files',
-    messages: 'Messages', 'restore-points': 'Restore points',
+    messages: 'Messages', 'restore-points': 'Restore points', 'restore-backup': 'Restore from a backup',
+    recovery: 'Recovery',
   },
   findRestorePoints: 'Show restore points',
   readOnly: 'read-only',
@@ -110,6 +111,8 @@ export const texts = {
   },
   phase: phase => capitalize(phase) + (['running', 'down', 'stopped'].includes(phase) ? '' : '…'),
   overview: {
+    lostComputer: 'Have you lost a computer that had your apps?',
+    useRecovery: 'Use your recovery file.',
     apps: 'Apps',
     ready: 'Your group is ready.',
     noApps: 'It has no apps yet.',

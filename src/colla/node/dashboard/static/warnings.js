@@ -18,8 +18,8 @@ const labels = {
   showCommand: node => `Show the command for ${node}`,
   commandRequest: (command, node) => `Please run “${command}” on ${node}.`,
   saveRecovery: 'Save a recovery file',
-  recoveryHint: node => `Run this in a terminal on ${node}, with a path on a USB stick as FILE. `
-    + 'Anyone who has the file can act as you, so treat it like a password.',
+  useRecovery: 'Use a recovery file',
+  finishRecovery: 'Continue the recovery',
   dismiss: 'Dismiss',
   upgradeRequest: node => `${node} runs an old version of colla. Please run “colla upgrade” there.`,
   why: 'Find out why',
@@ -146,9 +146,10 @@ const BUTTONS = {
   add_administrator: ({ node, isOwn, status, delegate }) => isOwn
     ? status.nodes.some(one => one.member !== node.member) && link('#/members', labels.roles)
     : delegate('colla member role NAME administrator'),
-  export_recovery: ({ node, isOwn, delegate }) => !isOwn ? delegate(RECOVERY_COMMAND) : html`
-    <${ActionButton} label=${labels.saveRecovery} action=${() => RECOVERY_COMMAND} done=${command => html`
-      <span>${labels.recoveryHint(node.name)}</span><${Copyable} text=${command} />`} />`,
+  export_recovery: ({ node, delegate }) =>
+    node.me ? link('#/recovery', labels.saveRecovery) : delegate(RECOVERY_COMMAND),
+  use_recovery_file: () => link('#/recovery', labels.useRecovery),
+  finish_recovery: () => link('#/recovery', labels.finishRecovery),
   show_restore_points: ({ fix }) => link(`#/restore-points/${encode(fix.service)}`, texts.findRestorePoints),
   show_nodes: showNodes,
   confirm_node: ({ fix: { value: id }, ask }) => ask(labels.confirmNode, labels.confirmNodeQuestion(id),

@@ -1,0 +1,154 @@
+// The "Restore from a backup" view. It does not depend on a service's page, which is gone after a loss.
+
+import { request } from './api.js'
+import { describeRepository } from './backups.js'
+import { Card, ErrorNotice, Field, Form, Item, serviceHref, useAction } from './components.js'
+import { capitalize, formatTime, texts } from './texts.js'
+import { html, useEffect, useState } from './vendor/preact-htm.js'
+import { describeFinding } from './warnings.js'
+
+const labels = {
+  subtitle: 'A backup brings back an app with its data, settings and secrets, also if it no longer exists.',
+  title: 'Your backups',
+  searching: 'Looking for backups…',
+  none: 'This node knows of no backups.',
+  noneHint: 'On a new computer, first use your recovery file. Then say below where the backups are.',
+  noneRecovering: 'If you set some up after you saved the file, say below where they are.',
+  useRecovery: 'Use a recovery file',
+  again: 'Look again',
+  states: {
+    lost: 'No longer exists',
+    reinstalled: 'From before it was installed again',
+    down: 'Is down',
+    exists: 'Still exists',
+    restored: 'Already restored',
+  },
+  describe: (state, backup, place) => `${state} · backup of ${formatTime(backup.at_s)} · ${place}`,
+  restore: 'Restore',
+  restoreNamed: (name, state) => `Restore ${name}: ${state}`,
+  backup: 'Backup',
+  option: ({ id, at_s, is_damaged }, offered, isLater) => [capitalize(formatTime(at_s, true)), id.slice(0, 8),
+    is_damaged && 'damaged', isLater && !is_damaged && 'made after the loss', id === offered && 'recommended']
+    .filter(Boolean).join(' · '),
+  name: 'Name of the restored app',
+  replaces: name => `This replaces the current ${name}, which moves to the trash with its data. To keep both, `
+    + 'choose another name.',
+  newerCopy: name => `Another node may have newer data than the backup. See the page of ${name} first.`,
+  submit: 'Restore backup',
+  restored: 'The backup now runs as',
+  continues: place => `Its backups go on (${place}).`,
+  noBackups: 'It has no backups until you turn them on.',
+  elsewhere: 'Look in another place',
+  repository: 'Where the backups are',
+  repositoryHint: 'member:NAME for a friend’s node, a directory such as /mnt/disk/backups, '
+    + 'sftp:USER@HOST:/PATH or s3:https://HOST/BUCKET.',
+  keyId: 'Access key ID',
+  secretKey: 'Secret access key',
+  backupKey: 'Backup key',
+  backupKeyHint: 'Leave it empty if you have used your recovery file on this computer.',
+  wrongKey: 'Use your recovery file first, or enter the backup key.',
+  search: 'Look there',
+}
+
+const describeFindings = findings => findings.map(describeFinding).join(' ').replaceAll('`', '')
+
+export default function RestoreBackup({ status, refresh }) {
+  return html`<h1>${texts.views['restore-backup']}</h1><p class="subtitle">${labels.subtitle}</p>
+    <${Card} title=${labels.title}><${BackupList} ...${{ status, refresh }} /><//>`
+}
+
+/** The backups of all services. They are listed again when `revision` changes. */
+export function BackupList({ status, refresh, isRecovering, revision }) {
+  // `repository` is the place that the user has named, if any.
+  const [found, setFound] = useState(null)
+  const [restored, setRestored] = useState([])
+  const load = async repository =>
+    setFound({ ...await request('POST', 'backups/search', { repository }), repository })
+  const [search, busy, error] = useAction(load)
+  const [loaded, setLoaded] = useState(null)
+  // Listing starts restic and may cost money, so it is not polled.
+  useEffect(() => {
+    if (busy || loaded?.revision === revision && loaded) return
+    setLoaded({ revision })
+    search(found?.repository)
+  }, [revision, busy])
+  const onRestored = response => {
+    setRestored(before => [...before, response])
+    refresh()
+    search(found.repository)
+  }
+  return html`
+    <div role="status">${restored.map(({ service, repository, findings }) => html`<div class="notice good">
+      <span>${labels.restored} <a href=${serviceHref(service)}>${service}</a>. ${
+        repository ? labels.continues(describeRepository(repository, status)) : labels.noBackups} ${
+        describeFindings(findings)}</span></div>`)}</div>
+    <${ErrorNotice} error=${error} />
+    ${found?.findings.map(({ text, hint }) => html`<${ErrorNotice} error=${{ message: text, hint }} />`)}
+    ${found?.histories.length > 0 && html`<ul class="list divided" aria-label=${labels.title}>${
+      found.histories.map(history => html`<${History} key=${history.repository + history.backups[0].service_id}
+        source=${found.repository} ...${{ history, status, onRestored }} />`)}</ul>`}
+    ${busy ? html`<p class="muted" role="status">${labels.searching}</p>` : html`
+      ${found?.histories.length === 0 && html`
+        <p>${labels.none} ${isRecovering ? labels.noneRecovering : labels.noneHint}</p>`}
+      <p class="buttons"><button type="button" onClick=${() => search()}>${labels.again}</button>
+        ${!isRecovering && html`<a class="button" href="#/recovery">${labels.useRecovery}</a>`}</p>`}
+    <details class="spaced" open=${found?.histories.length === 0 || undefined}>
+      <summary>${labels.elsewhere}</summary><${RepositoryForm} load=${load} /></details>`
+}
+
+function RepositoryForm({ load }) {
+  const [typed, setTyped] = useState('')
+  const search = ({ address, backup_key, ...fields }) => {
+    const credentials = Object.fromEntries(Object.entries(fields).filter(([, value]) => value))
+    // The node's hint names options of the command line.
+    return load({ address: address.trim(), backup_key, credentials }).catch(error => {
+      throw error.code === 'wrong_key' ? Object.assign(error, { hint: labels.wrongKey }) : error
+    })
+  }
+  return html`<${Form} submit=${labels.search} action=${search} keep>
+    <${Field} label=${labels.repository} name="address" required hint=${labels.repositoryHint}
+      onInput=${event => setTyped(event.target.value)} />
+    ${typed.startsWith('s3:') && html`
+      <${Field} label=${labels.keyId} name="AWS_ACCESS_KEY_ID" />
+      <${Field} label=${labels.secretKey} name="AWS_SECRET_ACCESS_KEY" type="password" />`}
+    <${Field} label=${labels.backupKey} name="backup_key" type="password" hint=${labels.backupKeyHint} />
+  <//>`
+}
+
+/** Return the key in `labels.states`, and the name under which the backup is restored by default. */
+function assessHistory({ service: name, state, backups }, services) {
+  const original = services.find(({ id }) => id === backups[0].service_id)
+  if (state === 'lost') return [services.some(one => one.name === name) ? 'reinstalled' : 'lost', name]
+  const isDown = original?.active && !original.state.is_serving
+  return isDown ? ['down', original.name] : [state, `${name}-restored`]
+}
+
+function History({ history, source, status, onRestored }) {
+  const { service, repository, backups, offered } = history
+  const [isOpen, setOpen] = useState(false)
+  const [typed, setTyped] = useState(null)
+  const [state, suggested] = assessHistory(history, status.services)
+  // The form must not change its meaning when the app's state changes.
+  const name = typed ?? suggested
+  const isTaken = status.services.some(one => one.name === name && one.owner === status.node.member_name)
+  const position = backups.findIndex(({ id }) => id === offered)
+  const restore = async ({ id }) => {
+    const body = { source: { repository: source || { address: repository } }, id, name }
+    const response = await request('POST', 'backups/restore', { ...body, replace: isTaken || state === 'lost' })
+    setOpen(false)
+    onRestored(response)
+  }
+  const options = backups.map((backup, index) => [backup.id, labels.option(backup, offered, index < position)])
+  return html`<${Item} title=${service}
+      detail=${labels.describe(labels.states[state], backups[position], describeRepository(repository, status))}>
+      <button type="button" aria-expanded=${isOpen} aria-label=${labels.restoreNamed(service, labels.states[state])}
+        class=${!isOpen && ['lost', 'reinstalled', 'down'].includes(state) ? 'primary' : undefined}
+        onClick=${() => { setTyped(suggested); setOpen(!isOpen) }}>${labels.restore}</button>
+    <//>
+    ${isOpen && html`<li><${Form} submit=${labels.submit} action=${restore} keep>
+      ${state === 'down' && html`<p><a href=${serviceHref(suggested)}>${labels.newerCopy(suggested)}</a></p>`}
+      <${Field} label=${labels.backup} name="id" options=${options} initial=${offered} />
+      <${Field} label=${labels.name} required maxlength="63" value=${name}
+        onInput=${event => setTyped(event.target.value)} hint=${isTaken && labels.replaces(name)} />
+    <//></li>`}`
+}
