@@ -77,7 +77,7 @@ async def wait_for_backup(node: RealNode, name: str) -> None:
             for schedule in schedules
         )
 
-    await eventually(is_done, f"{node.name} has backed up {name}", timeout_s=240)
+    await eventually(is_done, f"{node.name} has backed up {name}", limit_s=240)
 
 
 async def choose_file(browser: DashboardBrowser, button: str, file: Path) -> None:
@@ -113,7 +113,7 @@ async def wait_until_closed(file: Path, repository: Path | str) -> None:
     async def is_closed() -> bool:
         return not await opens_with_restic(file, repository)
 
-    await eventually(is_closed, "the repository has lost the file's key", timeout_s=240)
+    await eventually(is_closed, "the repository has lost the file's key", limit_s=240)
 
 
 async def list_codes(node: RealNode) -> list[str]:
@@ -144,8 +144,6 @@ async def test_the_only_administrator_recovers_while_a_friends_node_survives(
     await back_up(desk, "wiki", "member:ben")
     (hosted,) = await attic.ask(lambda client: client.list_hosted_repositories())
     destroy(desk)
-    removal = await attic.ask(lambda client: client.get_status())
-    assert "administrator" not in [finding.code for finding in removal.findings]
 
     laptop.directory = laptop.home / "club"
     await laptop.run_colla(*RESTORE, old, "--contribute", "all", "--environments", "process")

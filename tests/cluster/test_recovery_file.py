@@ -41,7 +41,7 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
         assert ADVICE in (await anna.run_colla("status")).text
         assert await is_warning(ben, True)
         # This is all that an export has done if it is killed before it writes the file.
-        await anna.ask(lambda client: client.create_invite(InviteRequest(recovery=True)))
+        await anna.ask(lambda client: client.draft_recovery_file())
         assert await is_warning(anna, True)
 
         await anna.run_colla("group", "recovery", "export", str(revoked))

@@ -15,7 +15,7 @@ import msgspec
 
 from colla.api.deploy_keys import DeployCredential
 from colla.api.protocol import ApiError
-from colla.cli.recovery_file import RecoveryFile
+from colla.api.recovery import RecoveryFile
 from colla.core.alerts import notification_log, problems, subscriptions
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
@@ -52,6 +52,7 @@ from colla.model.service import VolumeOrigin
 from colla.node.api.terminals import OPEN_TERMINAL
 from colla.node.backups import host as backup_host
 from colla.node.backups.backup_tree import BackupManifest
+from colla.node.backups.recovery import KeyEscrow, RecoveryState
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.ingress.origin_file import StoredOrigins
 from colla.node.install.installer_server import InstallerQuery
@@ -176,6 +177,8 @@ _TYPES: dict[str, Any] = {
     "json/upgrade-consent": UpgradeConsent,
     "json/origins": StoredOrigins,
     "json/recovery-file": RecoveryFile,
+    "json/recovery-state": RecoveryState,
+    "backup/key-escrow": KeyEscrow,
 }
 
 

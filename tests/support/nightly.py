@@ -83,6 +83,7 @@ PARTS = {
         "tests/cluster/test_dashboard_restore_points.py",
     ),
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
+    "recovery": ("tests/cluster/test_recovery.py", "tests/cluster/test_recovery_file.py"),
     "sites": ("tests/cluster/test_sites.py", "tests/scenarios/test_sites.py"),
     "kubernetes": ("tests/cluster/test_kubernetes.py", "tests/cluster/test_node_image.py"),
     "demo": ("tests/cluster/test_demo.py",),

@@ -10,8 +10,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from colla.api.recovery import RecoveryFile
 from colla.cli import backup, domains, up
-from colla.cli.recovery_file import RecoveryFile, read_recovery_file
+from colla.cli.recovery import read_recovery_file
 from colla.cli.secret import read_secret_values
 from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, encode_join_token
 from colla.files import htaccess
@@ -48,7 +49,7 @@ def test_secrets(write: Any) -> None:
 def test_backup_key_and_recovery_file(write: Any) -> None:
     assert backup._read_key(str(write("key", "hush\n"))) == "hush"
     content = RecoveryFile(group="club", member="anna", id="1", join_token="colla3")
-    assert read_recovery_file(write("recovery.json", content.encode().decode())) == content
+    assert read_recovery_file(write("recovery.json", content.encode())) == content
 
 
 def test_stdin(encode: Encode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,7 +39,12 @@ READ_ROUTES = {
     "GET services/{name}/volume",
     "GET services/{name}/jobs",
 }
-LOCAL_ROUTES = {"DELETE local-restore-points/{id}"}
+LOCAL_ROUTES = {
+    "DELETE local-restore-points/{id}",
+    "POST recovery/draft",
+    "POST recovery/files",
+    "POST recovery/start",
+}
 WRITE_ROUTES = {
     # Services
     "GET stats",
@@ -82,6 +87,8 @@ WRITE_ROUTES = {
     "POST services/{name}/backups",
     "POST backups/list",
     "POST backups/restore",
+    "POST backups/search",
+    "GET recovery",
     # Files and messages
     "GET objects",
     "DELETE objects",
@@ -303,6 +310,20 @@ async def test_no_remote_browser_frees_or_exports_a_restore_point(tmp_path: Path
     assert calls == []
     await server.handle_request(make_mocked_request("DELETE", deletion, DASHBOARD_HEADERS), deletion)
     assert calls == ["point-1"]
+
+
+async def test_only_a_local_browser_gets_a_recovery_file(tmp_path: Path) -> None:
+    async def answer(call: ApiCall[Any]) -> EmptyResponse:
+        return EmptyResponse()
+
+    node: Any = SimpleNamespace(directory=tmp_path)
+    server = DashboardServer([dataclasses.replace(route, handler=answer) for route in ROUTES], node)
+    target = "/api/recovery/draft"
+    request = make_mocked_request("POST", target, DASHBOARD_HEADERS)
+    assert (await server.handle_remote_request(request, target, "anna", False)).status == 403
+    proxied = make_mocked_request("POST", target, DASHBOARD_HEADERS | {"X-Forwarded-For": "192.0.2.7"})
+    assert (await server.handle_request(proxied, target)).status == 403
+    assert (await server.handle_request(request, target)).status == 200
 
 
 async def test_a_read_only_rollback_preview_quotes_no_commands(tmp_path: Path) -> None:
