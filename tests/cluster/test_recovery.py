@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
+import msgspec
 import pytest
 from dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
 from real_nodes import FAILURE, RealNode, everything, sees_nodes
@@ -18,6 +19,7 @@ from waiting import eventually
 
 from colla.api.backups import BackupListRequest
 from colla.api.invites import InviteRequest
+from colla.node.backups.recovery import ESCROW_FILE, format_file_id
 from demo import wiki
 
 pytestmark = [
@@ -156,7 +158,14 @@ async def test_the_only_administrator_recovers_while_a_friends_node_survives(
         shown = (await laptop.run_colla("secret", "ls", "wiki", "--show")).output
         assert "set-before-the-file" in shown and "set-after-the-file" in shown
         assert "Ask the member" not in (await laptop.run_colla("status", code=None)).text
-        await browser.button("Restore wiki: Is down").click()
+        await browser.button("Restore wiki: Is down").wait_for()
+        # She forces a failover first, which starts the wiki empty, and that is backed up too.
+        await laptop.ask(lambda client: client.force_failover("wiki", "laptop"))
+        await eventually(lambda: request_rows(laptop, "wiki", "an-empty-wiki"))
+        await laptop.run_colla("backup", "run", "wiki")
+        await browser.button("Look again").click()
+        await browser.button("Restore wiki: Still exists").wait_for()
+        await browser.tab.get_by_role("button", name="Restore wiki").first.click()
         await browser.wait_for_text("This replaces the current wiki")
         assert not await browser.button("Save a new recovery file").count()
         await browser.check_accessibility("recovery-steps")
@@ -179,6 +188,8 @@ async def test_the_only_administrator_recovers_while_a_friends_node_survives(
     )
     await wait_until_closed(old, hosted.path)
     assert await opens_with_restic(new, hosted.path)
+    escrow = msgspec.msgpack.decode((laptop.directory / "backups" / ESCROW_FILE).read_bytes())
+    assert list(map(format_file_id, escrow)) == [json.loads(new.read_text())["id"]]
 
 
 async def test_a_member_who_was_alone_recovers_from_the_repository(
@@ -202,6 +213,10 @@ async def test_a_member_who_was_alone_recovers_from_the_repository(
         await browser.tab.get_by_role("link", name="Use your recovery file.").click()
         await choose_file(browser, "Use a recovery file", old)
         await browser.wait_for_text("This node knows of no backups")
+        await browser.fill({"Where the backups are": str(disk)})
+        await browser.button("Look there").click()
+        await browser.button("Restore wiki: No longer exists").wait_for()
+        await browser.check_accessibility("recovery-alone")
         # She installs the app again first, and its backup in the same repository is the newest.
         await deploy_wiki(laptop, "wiki")
         await laptop.run_colla("backup", "enable", "wiki", "--to", disk)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import msgspec
 import pytest
 
@@ -13,7 +15,14 @@ from colla.core.messaging.group_events import ListEvents
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.discovery import ExplainService
 from colla.core.services.messages import KeyDeliveryOrder, KeysQuery
-from colla.core.services.requests import RemoveSecrets, ServiceWritten, SetActive, SetSecrets
+from colla.core.services.requests import (
+    ImportSecretKeys,
+    RemoveSecrets,
+    ServiceWritten,
+    SetActive,
+    SetSecrets,
+)
+from colla.core.services.secrets import seal_keys
 from colla.model.service import SecretText
 from sim.group import OBJECT_BYTES, SimGroup
 
@@ -155,6 +164,26 @@ def test_partition_without_key_holder_waits_and_explains():
     )
     group.call(owner, SetActive(service, False))
     group.run_until(lambda: group.count_serving(service) == 0, 10.0, "it stops")
+
+
+def test_keys_from_a_recovery_file_stay_and_start_the_service_on_another_node():
+    group, service = shop(ElectionKind.HASHING, replicas=1)
+    lost = group[0]
+    group.call(lost, SetActive(service, False))
+    set_secrets(group, service, PASSWORD="one")
+    keys = lost.core.keyring.list_content_keys(service)
+    new = group.join_own_host(lost)
+    new.contribute(msgspec.structs.replace(new.settings.contribution, paused=True))
+    group.run(5.0)
+    group.crash(lost)
+    assert not can_read(group, service)
+    identity = new.core.identity
+    group.call(
+        new, ImportSecretKeys(service, seal_keys(identity.group, service, keys, identity.node, Random(0)))
+    )
+    group.run(new.core.context.config.secrets.kept_s + 120.0)
+    group.call(new, SetActive(service, True))
+    group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 60.0, "the new node gives the key")
 
 
 def test_each_shared_key_is_audited_once():

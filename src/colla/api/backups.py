@@ -128,6 +128,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
         sequence: Its place in the order of the repository's backups, which does not depend on any clock.
         is_damaged: Whether a check found that the repository has lost a part of it.
         verified_s: When a check last found all of its parts, or 0 if this node does not know of one.
+        epoch: The epoch of the volume, which each forced failover raises.
     """
 
     id: str
@@ -137,22 +138,29 @@ class BackupInfo(msgspec.Struct, frozen=True):
     sequence: int = 0
     is_damaged: bool = False
     verified_s: float = 0.0
+    epoch: int = 0
+
+
+BackupHistoryState = Literal["lost", "failed_over", "exists", "trashed", "restored"]
 
 
 class BackupHistory(msgspec.Struct, frozen=True):
-    """The backups of one service in one repository. A service that was installed again is another one.
+    """The backups of one service in one repository, between two forced failovers.
+
+    A service that was installed again has a history of its own, and so has one that a forced failover has
+    started again, possibly without its data. The backups of an empty app thus never hide the earlier ones.
 
     Attributes:
         service: The name in the newest backup.
-        state: `exists`, `lost` if the service was removed or is of another group, or `restored` if it is lost
-            and another service continues its backups.
+        state: `restored` if another service continues these backups. Otherwise `lost` if the service was
+            purged or is of another group, `trashed`, `failed_over` if it has a later history, or `exists`.
         backups: Newest first.
-        offered: The ID of the backup to restore by default. During a recovery, it is from before that began.
+        offered: The ID of the newest backup that is not damaged.
     """
 
     service: str
     repository: str
-    state: Literal["lost", "exists", "restored"]
+    state: BackupHistoryState
     backups: tuple[BackupInfo, ...]
     offered: str
 

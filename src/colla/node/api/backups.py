@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, Literal
+from typing import Any, get_args
 
 from msgspec.structs import replace
 
@@ -14,6 +14,7 @@ from colla.api.backups import (
     BackupEnableRequest,
     BackupEnableResponse,
     BackupHistory,
+    BackupHistoryState,
     BackupInfo,
     BackupListRequest,
     BackupRepository,
@@ -255,7 +256,7 @@ async def _search_backups(call: ApiCall[BackupSearchRequest]) -> BackupSearchRes
     backups = call.node.backups
     if (chosen := call.body.repository) is not None:
         histories = await _list_histories(call, await _make_target(call, chosen))
-        return BackupSearchResponse(tuple(sorted(histories, key=_order_history)))
+        return BackupSearchResponse(_sort_histories(call, histories))
     histories = []
     findings = []
     for address in backups.store.list_repositories():
@@ -264,44 +265,54 @@ async def _search_backups(call: ApiCall[BackupSearchRequest]) -> BackupSearchRes
         except CollaError as error:
             text = f"The backups in {backups.format_address(address)} cannot be listed. {error.message}"
             findings.append(Finding("warning", error.code, text, error.hint))
-    return BackupSearchResponse(tuple(sorted(histories, key=_order_history)), tuple(findings))
+    return BackupSearchResponse(_sort_histories(call, histories), tuple(findings))
 
 
-def _order_history(history: BackupHistory) -> tuple[int, str, float]:
-    return ("lost", "exists", "restored").index(history.state), history.service, -history.backups[0].at_s
+def _sort_histories(call: ApiContext, histories: list[BackupHistory]) -> tuple[BackupHistory, ...]:
+    """Put those first that are most likely needed. One that began during a recovery is not what was lost."""
+    recovery_s = call.node.recovery.started_s
+
+    def order(history: BackupHistory) -> tuple[int, str, bool, float]:
+        rank = get_args(BackupHistoryState).index(history.state)
+        is_after_loss = 0 < recovery_s < history.backups[-1].at_s
+        return rank, history.service, is_after_loss, -history.backups[0].at_s
+
+    return tuple(sorted(histories, key=order))
 
 
 async def _list_histories(call: ApiContext, target: BackupTarget) -> list[BackupHistory]:
     backups = call.node.backups
-    by_service: dict[str, list[BackupInfo]] = {}
+    grouped: dict[tuple[str, int], list[BackupInfo]] = {}
     for snapshot in await (await backups.unlock_repository(target)).list_snapshots():
-        by_service.setdefault(snapshot.backup.service_id, []).append(snapshot.backup)
-    states: dict[str, Literal["exists", "restored"]] = {
-        service.id.hex(): "exists" for service in call.core.catalog.services() if not service.trashed_ms
-    }
-    for plan in backups.store.plans.values():
-        states.setdefault(plan.restored_from, "restored")
+        grouped.setdefault((snapshot.backup.service_id, snapshot.backup.epoch), []).append(snapshot.backup)
+    address = backups.format_address(target.repository)
     return [
-        BackupHistory(
-            found[0].service,
-            backups.format_address(target.repository),
-            states.get(service, "lost"),
-            tuple(found),
-            _choose_default(found, call.node.recovery.started_s).id,
-        )
-        for service, found in by_service.items()
+        BackupHistory(found[0].service, address, _find_state(call, found[0]), tuple(found), _choose(found).id)
+        for found in grouped.values()
     ]
 
 
-def _choose_default(backups: list[BackupInfo], recovery_s: float) -> BackupInfo:
+def _find_state(call: ApiContext, backup: BackupInfo) -> BackupHistoryState:
+    services = {service.id.hex(): service for service in call.core.catalog.services()}
+    service = services.get(backup.service_id)
+    if service and not service.trashed_ms:
+        return "failed_over" if backup.epoch < service.origin.epoch else "exists"
+    if any(plan.restored_from == backup.service_id for plan in call.node.backups.store.plans.values()):
+        return "restored"
+    return "trashed" if service else "lost"
+
+
+def _choose(backups: list[BackupInfo], recovery_s: float = 0.0) -> BackupInfo:
     """Return the newest intact one of `backups`, which are sorted newest first.
 
     Args:
-        recovery_s: When the current recovery began, or 0. A later backup may be that of an empty app.
+        recovery_s: When the current recovery began, or 0. A history that began later may be that of an empty
+            app, and is passed over.
     """
     # A damaged backup is tried if there is no other, because its data may be back. restic fails otherwise.
     intact = [backup for backup in backups if not backup.is_damaged] or backups
-    return next((backup for backup in intact if backup.at_s < recovery_s), intact[0])
+    earlier = {(backup.service_id, backup.epoch) for backup in intact if backup.at_s < recovery_s}
+    return next((backup for backup in intact if (backup.service_id, backup.epoch) in earlier), intact[0])
 
 
 def _select_backup(
@@ -317,7 +328,7 @@ def _select_backup(
     if len(names := sorted({candidate.service for candidate in found})) > 1:
         text = f"The repository has backups of several services: {', '.join(names)}."
         raise CollaError("bad_option", text, "Name the service, or select a backup with `--id`.")
-    backup = _choose_default(found, recovery_s)
+    backup = _choose(found, recovery_s)
     warnings = []
     if backup != found[0] and not found[0].is_damaged:
         text = f"The newest backup, {found[0].id[:8]}, is from after the loss, so an older one was restored."

@@ -165,7 +165,7 @@ def list_recovery_warnings(node: NodeComponents) -> list[Finding]:
         token = recovery.list_tokens().get(recovery.used_file)
         # A file can also add a node while the one that saved it is in good health.
         if token is None or not core.presence.is_present(token.node):
-            text = "Your recovery is not finished, and ends with a new recovery file."
+            text = "Your recovery is not finished."
             return [Finding("warning", "recovery_unfinished", text, fixes=(Fix("finish_recovery"),))]
     if recovery.list_valid_files():
         return _warn_about_own_gaps(node)
@@ -227,7 +227,7 @@ def describe_ended_file(core: Core, token: RecoveryToken) -> Finding:
         for service in services
         if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{token.member.hex()}/plan")
     ]
-    text = f"The recovery file {format_file_id(token.key)} then admits no node, and gets no new keys."
+    text = f"The recovery file {format_file_id(token.key)} admits no more nodes, and gets no new keys."
     if with_secrets:
         names = ", ".join(sorted(map(core.display_name, with_secrets)))
         text += f" It still opens the current secrets and variables of {names}."

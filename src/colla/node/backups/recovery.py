@@ -51,6 +51,7 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 2.0
 RETRY_S: Final = 60.0
 """The pause after a failure to publish the escrow."""
+FETCH_RETRY_S: Final = 10.0
 REPOSITORY_RETRY_S: Final = 900.0
 REPOSITORY_CHECK_S: Final = 86400.0
 """How often a repository's keys are checked without a change, because a rollback can undo them."""
@@ -143,6 +144,7 @@ class RecoveryService:
         self._repository_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._published: tuple[dict[bytes, KeyEscrow], ObjectId] | None = None
         self._publish_after_s = 0.0
+        self._fetch_after_s = 0.0
         self._fetched: dict[ObjectId, dict[bytes, bytes]] = {}
         self._checked: dict[str, tuple[object, float]] = {}
         self._state = RecoveryState()
@@ -151,7 +153,7 @@ class RecoveryService:
             if path.exists():
                 self._state = msgspec.json.decode(path.read_bytes(), type=RecoveryState)
         except (OSError, *DECODE_ERRORS) as error:
-            log.warning("cannot read %s: %s", path, error)  # `status` then asks for a new file.
+            log.warning("cannot read %s: %s", path, error)
 
     @property
     def used_file(self) -> str:
@@ -311,9 +313,12 @@ class RecoveryService:
         bindings.pop(self._make_name(self._core().identity.node), None)
         fetched = {}
         problem = ""
+        is_paused = time.monotonic() < self._fetch_after_s
         for binding in bindings.values():
             if binding.object in self._fetched:
                 fetched[binding.object] = self._fetched[binding.object]
+            elif is_paused:
+                problem = self.fetch_error
             elif binding.size_bytes <= ESCROW_BYTES_MAX:
                 try:
                     data = b"".join([piece async for piece in self._files.read(binding.path, binding.object)])
@@ -321,6 +326,7 @@ class RecoveryService:
                 except (CollaError, *DECODE_ERRORS) as error:
                     log.debug("cannot fetch %s: %s", binding.path, error)
                     problem = "No online node has some of the keys that your other nodes stored for the file."
+                    self._fetch_after_s = time.monotonic() + FETCH_RETRY_S
         self._fetched = fetched
         self.fetch_error = problem
         return list(fetched.values())

@@ -41,6 +41,7 @@ from colla.tasks import spawn_awaited
 HOST_PREFIX = "colla-"
 NAME_TAG = "service="
 SEQUENCE_TAG = "sequence="
+EPOCH_TAG = "epoch="
 DAMAGED_TAG = "damaged"
 CORRUPT_PACK_TAG = "corrupt-pack="
 RECOVERY_USER = "recovery-file-"
@@ -91,6 +92,9 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
         """Return the rest of each tag that starts with `prefix`."""
         return [tag.removeprefix(prefix) for tag in self.tags or () if tag.startswith(prefix)]
 
+    def _read_number(self, prefix: str) -> int:
+        return max((int(value) for value in self.list_values(prefix) if value.isdecimal()), default=0)
+
     @property
     def backup(self) -> BackupInfo:
         """The backup that this snapshot of colla's holds."""
@@ -99,8 +103,9 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
             self.list_values(NAME_TAG)[0],
             self.hostname.removeprefix(HOST_PREFIX),
             self.time.timestamp(),
-            max((int(value) for value in self.list_values(SEQUENCE_TAG) if value.isdecimal()), default=0),
+            self._read_number(SEQUENCE_TAG),
             DAMAGED_TAG in (self.tags or ()),
+            epoch=self._read_number(EPOCH_TAG),
         )
 
 
@@ -205,12 +210,19 @@ class ResticRepository:
         await self._run("key", "remove", "--", key.id)
 
     async def back_up(
-        self, service: ServiceId, name: str, directory: Path, members: Sequence[str], lock: int
+        self,
+        service: ServiceId,
+        name: str,
+        directory: Path,
+        members: Sequence[str],
+        lock: int,
+        epoch: int = 0,
     ) -> ResticSummary:
         """Store the `members` of `directory` as a backup of the service. A file that is unreadable fails it.
 
         Args:
             lock: The descriptor of the lock on `directory`, which restic holds for as long as it runs.
+            epoch: As in `BackupInfo`.
         """
         snapshots = await self.list_snapshots()
         host = f"{HOST_PREFIX}{service.hex()}"
@@ -225,7 +237,7 @@ class ResticRepository:
         # A commit to a database may change neither size nor mtime, so restic must keep comparing ctimes.
         # That rules out --ignore-inode and --ignore-ctime.
         options = ("--json", "--quiet", f"--host={host}", f"--parent={parents[0]}" if parents else "--force")
-        tags = (f"--tag={NAME_TAG}{name}", f"--tag={SEQUENCE_TAG}{sequence}")
+        tags = (f"--tag={NAME_TAG}{name}", f"--tag={SEQUENCE_TAG}{sequence}", f"--tag={EPOCH_TAG}{epoch}")
         output = await self._run("backup", *options, *tags, *members, directory=directory, inherited=(lock,))
         try:
             return msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=ResticSummary)

@@ -230,10 +230,12 @@ def select_expired_backups(backups: Sequence[BackupInfo], interval_s: float) -> 
 
     After a clock jump, none expires until five more have been made. A damaged backup is kept for as long as
     an intact one would be, because most of its files can be restored, but it never displaces an intact one.
+    The last backup before a forced failover never expires, because the later ones may be of an empty volume.
     """
     if has_recent_clock_jump([backup.at_s for backup in backups], interval_s):
         return []
-    retained: set[str] = set()
+    last_of_epoch = {backup.epoch: backup.id for backup in reversed(backups) if not backup.is_damaged}
+    retained = set(last_of_epoch.values())
     for history in (backups, [backup for backup in backups if not backup.is_damaged]):
         times_s = [backup.at_s for backup in history]
         # A step counts as one interval at most, so that a jump or a pause does not end the day.

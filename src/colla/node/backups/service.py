@@ -604,7 +604,9 @@ class BackupService:
             with self._objects.pinned(program := service.specification.object):
                 await self._files.ensure_local(program, status.primary)
                 await self._objects.export(program, tree.files / PROGRAM, replace=True)
-            summary = await repository.back_up(service.id, service.name, tree.files, MEMBERS, lock)
+            summary = await repository.back_up(
+                service.id, service.name, tree.files, MEMBERS, lock, service.origin.epoch
+            )
         problem = (
             f"It lacks the secrets {', '.join(missing)}, which were set before this node joined. Set them "
             f"again with `colla secret set {service.name} {' '.join(missing)}`."

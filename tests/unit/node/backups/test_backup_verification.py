@@ -310,6 +310,22 @@ async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest
     assert [backup.sequence for backup in await node.list_backups()] == [6, 5, 4, 3, 2]
 
 
+def test_a_recovery_passes_over_the_backups_of_an_empty_app() -> None:
+    before = BackupInfo("a", "wiki", "old", 1, 1)
+    for empty in (BackupInfo("b", "wiki", "new", 3, 2), BackupInfo("b", "wiki", "old", 3, 2, epoch=1)):
+        chosen, (warning,) = api._select_backup([empty, before], "", recovery_s=2)
+        assert (chosen, warning.code) == (before, "backup_after_loss")
+        assert api._select_backup([empty, before], "") == (empty, [])
+    continued = BackupInfo("b", "wiki", "old", 3, 2)
+    assert api._select_backup([continued, before], "", recovery_s=2) == (continued, [])
+
+
+def test_the_last_backup_before_a_forced_failover_never_expires() -> None:
+    backups = [BackupInfo(str(n), "wiki", "", n * 3600.0, n, epoch=int(n > 2)) for n in range(900, 0, -1)]
+    expired = [backup.id for backup in schedule.select_expired_backups(backups, 3600.0)]
+    assert "2" not in expired and "3" in expired
+
+
 def test_a_restore_passes_over_a_damaged_backup_with_a_warning() -> None:
     damaged = BackupInfo("b", "wiki", "", 2, 2, True)
     intact = BackupInfo("a", "wiki", "", 1, 1)

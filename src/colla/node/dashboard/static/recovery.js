@@ -15,7 +15,7 @@ const FILE_BYTES_MAX = 256 << 10
 const labels = {
   subtitle: 'If you lose all your computers, one file brings back your membership, secrets and backups.',
   filesTitle: 'Your recovery file',
-  noFile: 'You have no recovery file.',
+  noFile: 'You have not saved one yet.',
   filesHint: 'It also opens the secrets and backups that you set up later. Anyone who has it can act as you, '
     + 'so keep it like a password, and away from this computer.',
   file: id => `Recovery file ${id.slice(0, 8)}`,
@@ -42,8 +42,8 @@ const labels = {
   otherGroup: 'The file is of another group or member, so your apps and their secrets come from the backups.',
   secrets: names => `This computer can read the secrets and variables of ${list(names)}.`,
   noSecrets: 'None of your apps in the group has secrets.',
-  secretsMissing: 'This computer cannot read all secrets of these apps yet. If that lasts, restore a backup or '
-    + 'set them again:',
+  secretsMissing: 'This computer cannot read all secrets of these apps yet. If that lasts, restore a backup '
+    + 'or set them again:',
   backups: names => `The backups of ${list(names)} go on from this computer.`,
   restoreTitle: '2. Restore the apps that were lost',
   restoreHint: 'An app that still runs on other nodes needs nothing.',
@@ -183,7 +183,8 @@ function Steps({ progress, status, recovery, refresh, setOutcome }) {
     <//>
     <${Card} title=${labels.newTitle}>
       <p>${progress.is_valid && !isNotLost ? labels.removeFirst(progress.node) : labels.filesHint}</p>
-      ${!progress.is_valid && html`<${SaveFile} label=${labels.saveNew} isLastStep ...${{ refresh, setOutcome }} />`}
+      ${!progress.is_valid && html`
+        <${SaveFile} label=${labels.saveNew} isLastStep ...${{ refresh, setOutcome }} />`}
     <//>`
 }
 

@@ -19,17 +19,18 @@ const labels = {
   states: {
     lost: 'No longer exists',
     reinstalled: 'From before it was installed again',
+    failed_over: 'From before a forced failover, which can lose data',
     down: 'Is down',
+    trashed: 'In the trash',
     exists: 'Still exists',
     restored: 'Already restored',
   },
   describe: (state, backup, place) => `${state} · backup of ${formatTime(backup.at_s)} · ${place}`,
   restore: 'Restore',
-  restoreNamed: (name, state) => `Restore ${name}: ${state}`,
+  restoreNamed: (name, state) => `Restore ${name}: ${labels.states[state]}`,
   backup: 'Backup',
-  option: ({ id, at_s, is_damaged }, offered, isLater) => [capitalize(formatTime(at_s, true)), id.slice(0, 8),
-    is_damaged && 'damaged', isLater && !is_damaged && 'made after the loss', id === offered && 'recommended']
-    .filter(Boolean).join(' · '),
+  option: ({ id, at_s, is_damaged }) =>
+    `${capitalize(formatTime(at_s, true))} · ${id.slice(0, 8)}${is_damaged ? ' · damaged' : ''}`,
   name: 'Name of the restored app',
   replaces: name => `This replaces the current ${name}, which moves to the trash with its data. To keep both, `
     + 'choose another name.',
@@ -49,6 +50,9 @@ const labels = {
   wrongKey: 'Use your recovery file first, or enter the backup key.',
   search: 'Look there',
 }
+
+/** The states in which a backup is probably needed. */
+const LOSSES = ['lost', 'reinstalled', 'failed_over', 'down']
 
 const describeFindings = findings => findings.map(describeFinding).join(' ').replaceAll('`', '')
 
@@ -85,7 +89,7 @@ export function BackupList({ status, refresh, isRecovering, revision }) {
     <${ErrorNotice} error=${error} />
     ${found?.findings.map(({ text, hint }) => html`<${ErrorNotice} error=${{ message: text, hint }} />`)}
     ${found?.histories.length > 0 && html`<ul class="list divided" aria-label=${labels.title}>${
-      found.histories.map(history => html`<${History} key=${history.repository + history.backups[0].service_id}
+      found.histories.map(history => html`<${History} key=${history.repository + history.backups.at(-1).id}
         source=${found.repository} ...${{ history, status, onRestored }} />`)}</ul>`}
     ${busy ? html`<p class="muted" role="status">${labels.searching}</p>` : html`
       ${found?.histories.length === 0 && html`
@@ -118,8 +122,10 @@ function RepositoryForm({ load }) {
 /** Return the key in `labels.states`, and the name under which the backup is restored by default. */
 function assessHistory({ service: name, state, backups }, services) {
   const original = services.find(({ id }) => id === backups[0].service_id)
-  if (state === 'lost') return [services.some(one => one.name === name) ? 'reinstalled' : 'lost', name]
-  const isDown = original?.active && !original.state.is_serving
+  const isFree = !services.some(one => one.name === name)
+  if (state === 'lost') return [isFree ? 'lost' : 'reinstalled', name]
+  if (state === 'failed_over' || state === 'trashed' && isFree) return [state, original?.name ?? name]
+  const isDown = state === 'exists' && original?.active && !original.state.is_serving
   return isDown ? ['down', original.name] : [state, `${name}-restored`]
 }
 
@@ -128,21 +134,22 @@ function History({ history, source, status, onRestored }) {
   const [isOpen, setOpen] = useState(false)
   const [typed, setTyped] = useState(null)
   const [state, suggested] = assessHistory(history, status.services)
-  // The form must not change its meaning when the app's state changes.
+  // It is fixed when the form opens, so that the form keeps its meaning if the app's state changes.
   const name = typed ?? suggested
   const isTaken = status.services.some(one => one.name === name && one.owner === status.node.member_name)
-  const position = backups.findIndex(({ id }) => id === offered)
   const restore = async ({ id }) => {
-    const body = { source: { repository: source || { address: repository } }, id, name }
-    const response = await request('POST', 'backups/restore', { ...body, replace: isTaken || state === 'lost' })
+    const from = { repository: source || { address: repository } }
+    const replace = isTaken || ['lost', 'trashed'].includes(state)
+    const response = await request('POST', 'backups/restore', { source: from, id, name, replace })
     setOpen(false)
     onRestored(response)
   }
-  const options = backups.map((backup, index) => [backup.id, labels.option(backup, offered, index < position)])
+  const options = backups.map(backup => [backup.id, labels.option(backup)])
+  const place = describeRepository(repository, status)
   return html`<${Item} title=${service}
-      detail=${labels.describe(labels.states[state], backups[position], describeRepository(repository, status))}>
-      <button type="button" aria-expanded=${isOpen} aria-label=${labels.restoreNamed(service, labels.states[state])}
-        class=${!isOpen && ['lost', 'reinstalled', 'down'].includes(state) ? 'primary' : undefined}
+      detail=${labels.describe(labels.states[state], backups.find(({ id }) => id === offered), place)}>
+      <button type="button" aria-expanded=${isOpen} aria-label=${labels.restoreNamed(service, state)}
+        class=${!isOpen && LOSSES.includes(state) ? 'primary' : undefined}
         onClick=${() => { setTyped(suggested); setOpen(!isOpen) }}>${labels.restore}</button>
     <//>
     ${isOpen && html`<li><${Form} submit=${labels.submit} action=${restore} keep>
