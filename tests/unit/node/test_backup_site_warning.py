@@ -44,7 +44,7 @@ async def test_a_backup_counts_only_at_another_site(
     core.names.entries.return_value = []
     backups = BackupService(tmp_path, lambda: core, *(Mock() for _ in range(7)))
     plan = BackupPlan(BackupTarget(repository, "key"), interval_s, 1, writer, bytes(32))
-    await backups._store.save(service.id, plan)
+    await backups.store.save(service.id, plan)
     volume = Mock(replicas=[Mock(node=DESK, role="voter")])
     call = Mock(core=core, node=Mock(backups=backups), submit=AsyncMock(return_value=volume))
     warnings = await list_missing_backup_warnings(call)

@@ -336,6 +336,7 @@ async def test_the_owner_is_warned_if_the_host_may_run_the_service(
     monkeypatch.setattr(api, "_check_backup_site", AsyncMock(return_value=[]))
     call = Mock(resolve_service=lambda: Mock(allows_node=lambda node, _: is_allowed and node == BEN))
     call.node.backups = Mock(enable=AsyncMock(), describe_schedule=lambda _: BackupScheduleInfo("wiki", ""))
+    call.node.recovery.list_valid_files.return_value = []
     findings = (await api._enable_backups(call)).schedule.findings
     expected = [True] if is_allowed else []
     assert ["colla service runs-on wiki mine" in finding.hint for finding in findings] == expected

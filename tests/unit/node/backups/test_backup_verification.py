@@ -76,7 +76,7 @@ class BackupNode:
             volume=VolumeSpec(("/data",)),
         )
         service = Service(ServiceId(id_byte * 16), specification, True, 1)
-        self.backups._store.plans[service.id] = BackupPlan(self.target, 86400, 1, NodeId(b"desk"), bytes(32))
+        self.backups.store.plans[service.id] = BackupPlan(self.target, 86400, 1, NodeId(b"desk"), bytes(32))
         return service
 
     async def list_backups(self) -> list[BackupInfo]:
@@ -212,7 +212,7 @@ async def test_a_deleted_backup_is_reported_until_backups_are_enabled_again_alth
     assert run_restic(node.repository, "check").returncode == 0
     assert "Earlier backups were removed" in join_findings((await node.backups.back_up_now(wiki)).findings)
     assert (await node.backups.back_up_now(wiki)).findings and node.backups.describe_schedule(wiki).findings
-    runs = node.backups._store.list_runs(wiki.id)
+    runs = node.backups.store.list_runs(wiki.id)
     assert not schedule.has_recent_loss(runs, time.time() + 30 * 86400)
     moved = node.repository.rename(tmp_path_factory.mktemp("outside") / "repository")
     node.repository.symlink_to(moved)  # `enable` refuses a repository in the data directory.
