@@ -131,7 +131,8 @@ async def test_the_only_administrator_recovers_while_a_friends_node_survives(
     nodes: dict[str, RealNode], tmp_path: Path
 ) -> None:
     desk, laptop, attic = nodes.values()
-    old, new = tmp_path / "old.recovery", tmp_path / "new.recovery"
+    old = tmp_path / "old.recovery"
+    new = tmp_path / "new.recovery"
     invite = await desk.ask(lambda client: client.create_invite(InviteRequest()))
     attic.prepare_to_join(invite.join_token, PROGRAMS, "ben")
     await attic.up()
@@ -164,6 +165,7 @@ async def test_the_only_administrator_recovers_while_a_friends_node_survives(
         await eventually(lambda: request_rows(laptop, "wiki", "an-empty-wiki"))
         await laptop.run_colla("backup", "run", "wiki")
         await browser.button("Look again").click()
+        await browser.wait_for_text("From before a forced failover")
         await browser.button("Restore wiki: Still exists").wait_for()
         await browser.tab.get_by_role("button", name="Restore wiki").first.click()
         await browser.wait_for_text("This replaces the current wiki")
@@ -196,7 +198,8 @@ async def test_a_member_who_was_alone_recovers_from_the_repository(
     nodes: dict[str, RealNode], tmp_path: Path
 ) -> None:
     desk, laptop, _ = nodes.values()
-    old, new = tmp_path / "old.recovery", tmp_path / "new.recovery"
+    old = tmp_path / "old.recovery"
+    new = tmp_path / "new.recovery"
     disk = tmp_path / "disk"
     await desk.run_colla("group", "recovery", "export", old)
     await deploy_wiki(desk, "wiki")

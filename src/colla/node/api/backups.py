@@ -467,7 +467,9 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
             f"data, remove it first with `colla rm {name} --purge`."
         )
         raise CollaError("name_taken", text, hint)
-    original = next((one for one in call.core.catalog.services() if one.id.hex() == manifest.service), None)
+    original = next(
+        (known for known in call.core.catalog.services() if known.id.hex() == manifest.service), None
+    )
     succeeds = original is None or (call.body.replace and (original == taken or original.trashed_ms > 0))
     async with call.node.backups.make_restore_directory() as files:
         with _explain_unreadable(backup):

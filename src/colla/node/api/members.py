@@ -435,7 +435,7 @@ async def _revoke_invite(call: ApiCall[None]) -> GroupChangeResponse:
     tokens = list_recovery_tokens(call.core.membership, time.time())
     changed: GroupChanged = await call.submit(RevokeJoinToken(*found[0]))
     ended = [token for token in tokens if (token.node, token.key) == found[0]]
-    return GroupChangeResponse(changed.copies, tuple(describe_ended_file(call.core, one) for one in ended))
+    return GroupChangeResponse(changed.copies, tuple(describe_ended_file(call.core, file) for file in ended))
 
 
 @routes.post(

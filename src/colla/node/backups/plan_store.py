@@ -156,7 +156,7 @@ class BackupPlanStore:
     def list_keys(self, repository: str) -> list[str]:
         """Return every backup key that may open a repository, those of current plans first."""
         targets = self.list_targets()
-        found = (one for address in (repository, "") for one in targets if one.repository == address)
+        found = (target for address in (repository, "") for target in targets if target.repository == address)
         return list(dict.fromkeys(target.backup_key for target in found))
 
     def list_repositories(self) -> list[str]:

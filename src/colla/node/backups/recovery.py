@@ -365,7 +365,8 @@ class RecoveryService:
                 known = core.catalog.service(service)
                 missing = core.keyring.missing_secrets(service)
                 variables = core.keyring.list_missing_variables(known) if known else []
-                if wanted := {one.id: keys[one.id] for one in (*missing, *variables) if one.id in keys}:
+                ids = [secret.id for secret in (*missing, *variables)]
+                if wanted := {secret: keys[secret] for secret in ids if secret in keys}:
                     sealed = seal_keys(
                         core.identity.group, service, wanted, core.identity.node, SystemRandom()
                     )

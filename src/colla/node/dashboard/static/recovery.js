@@ -167,8 +167,7 @@ function Steps({ progress, status, recovery, refresh, setOutcome }) {
       ${progress.is_same_group && html`<p>${labels.restoreHint}</p>`}
       ${!contribution.agents.includes('executor') && html`
         <p>${labels.noContribution} <a href="#/settings">${labels.contribute}</a></p>`}
-      <${BackupList} isRecovering revision=${[progress.id, ...progress.backups].join()}
-        ...${{ status, refresh }} />
+      <${BackupList} isRecovering sources=${[progress.id, ...progress.backups]} ...${{ status, refresh }} />
     <//>
     <${Card} title=${labels.removeTitle}>
       <p>${lost.length ? labels.removeHint : labels.noneToRemove}</p>

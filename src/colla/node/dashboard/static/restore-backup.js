@@ -32,8 +32,8 @@ const labels = {
   option: ({ id, at_s, is_damaged }) =>
     `${capitalize(formatTime(at_s, true))} · ${id.slice(0, 8)}${is_damaged ? ' · damaged' : ''}`,
   name: 'Name of the restored app',
-  replaces: name => `This replaces the current ${name}, which moves to the trash with its data. To keep both, `
-    + 'choose another name.',
+  replaces: name => `This replaces the current ${name}, which moves to the trash with its data. `
+    + 'To keep both, choose another name.',
   newerCopy: name => `Another node may have newer data than the backup. See the page of ${name} first.`,
   submit: 'Restore backup',
   restored: 'The backup now runs as',
@@ -61,8 +61,9 @@ export default function RestoreBackup({ status, refresh }) {
     <${Card} title=${labels.title}><${BackupList} ...${{ status, refresh }} /><//>`
 }
 
-/** The backups of all services. They are listed again when `revision` changes. */
-export function BackupList({ status, refresh, isRecovering, revision }) {
+/** The backups of all services. They are listed again when `sources` changes, or an app comes or goes. */
+export function BackupList({ status, refresh, isRecovering, sources = [] }) {
+  const revision = [...sources, ...status.services.map(({ id, state }) => id + state.is_serving)].join()
   // `repository` is the place that the user has named, if any.
   const [found, setFound] = useState(null)
   const [restored, setRestored] = useState([])
@@ -72,8 +73,8 @@ export function BackupList({ status, refresh, isRecovering, revision }) {
   const [loaded, setLoaded] = useState(null)
   // Listing starts restic and may cost money, so it is not polled.
   useEffect(() => {
-    if (busy || loaded?.revision === revision && loaded) return
-    setLoaded({ revision })
+    if (busy || loaded === revision) return
+    setLoaded(revision)
     search(found?.repository)
   }, [revision, busy])
   const onRestored = response => {
