@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -74,10 +74,16 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
 
 
 class BackupEnableResponse(msgspec.Struct, frozen=True):
-    """The new schedule, and the key without which the repository cannot be read."""
+    """The new schedule, and the password of its repository.
+
+    Attributes:
+        has_recovery_file: Whether the caller's recovery file opens the repository, so that the caller need
+            not keep `backup_key`.
+    """
 
     schedule: BackupScheduleInfo
     backup_key: str
+    has_recovery_file: bool = False
 
     def __repr__(self) -> str:
         return f"BackupEnableResponse({self.schedule})"
@@ -122,6 +128,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
         sequence: Its place in the order of the repository's backups, which does not depend on any clock.
         is_damaged: Whether a check found that the repository has lost a part of it.
         verified_s: When a check last found all of its parts, or 0 if this node does not know of one.
+        epoch: The epoch of the volume, which each forced failover raises.
     """
 
     id: str
@@ -131,6 +138,44 @@ class BackupInfo(msgspec.Struct, frozen=True):
     sequence: int = 0
     is_damaged: bool = False
     verified_s: float = 0.0
+    epoch: int = 0
+
+
+BackupHistoryState = Literal["lost", "failed_over", "exists", "trashed", "restored"]
+
+
+class BackupHistory(msgspec.Struct, frozen=True):
+    """The backups of one service in one repository, between two forced failovers.
+
+    A service that was installed again has a history of its own, and so has one that a forced failover has
+    started again, possibly without its data. The backups of an empty app thus never hide the earlier ones.
+
+    Attributes:
+        service: The name in the newest backup.
+        state: `restored` if another service continues these backups. Otherwise `lost` if the service was
+            purged or is of another group, `trashed`, `failed_over` if it has a later history, or `exists`.
+        backups: Newest first.
+        offered: The ID of the newest backup that is not damaged.
+    """
+
+    service: str
+    repository: str
+    state: BackupHistoryState
+    backups: tuple[BackupInfo, ...]
+    offered: str
+
+
+class BackupSearchRequest(msgspec.Struct, frozen=True):
+    """A request to find backups in `repository`, or by default in every repository that this node knows."""
+
+    repository: BackupRepository | None = None
+
+
+class BackupSearchResponse(msgspec.Struct, frozen=True):
+    """The backups of each service, lost ones first. `findings` names the repositories that did not open."""
+
+    histories: tuple[BackupHistory, ...]
+    findings: tuple[Finding, ...] = ()
 
 
 class BackupRestoreRequest(msgspec.Struct, frozen=True):
@@ -139,20 +184,27 @@ class BackupRestoreRequest(msgspec.Struct, frozen=True):
     Attributes:
         id: The start of the backup's ID. Defaults to the newest backup in `source` that is not damaged.
         name: The new service's name. Defaults to the name in the backup.
+        replace: If a service of the caller has that name, rename it and move it to the trash.
     """
 
     source: BackupListRequest
     id: str = ""
     name: str = ""
+    replace: bool = False
 
 
 class BackupRestoreResponse(msgspec.Struct, frozen=True):
-    """A service that was created from `backup`. `findings` says what differs from what one may expect."""
+    """A service that was created from `backup`. `findings` says what differs from what one may expect.
+
+    Attributes:
+        repository: Where its backups go on, or "" if it has none until they are enabled.
+    """
 
     service: str
     backup: BackupInfo
     durable_nodes: int
     findings: tuple[Finding, ...] = ()
+    repository: str = ""
 
 
 class HostedRepositoryInfo(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """Runs restic, version 0.14 or newer, on one repository.
 
-Invariants: the backup key and the credentials reach restic only through its environment, and never appear
-in an error. restic does not outlive the call that started it, unless the node is killed.
+Invariants: the backup key and the credentials reach restic only through its environment or a pipe, and never
+appear in an error. restic does not outlive the call that started it, unless the node is killed.
 
 Source: https://restic.readthedocs.io/en/stable/075_scripting.html
 """
@@ -41,8 +41,11 @@ from colla.tasks import spawn_awaited
 HOST_PREFIX = "colla-"
 NAME_TAG = "service="
 SEQUENCE_TAG = "sequence="
+EPOCH_TAG = "epoch="
 DAMAGED_TAG = "damaged"
 CORRUPT_PACK_TAG = "corrupt-pack="
+RECOVERY_USER = "recovery-file-"
+"""The user name of a recovery file's key in a repository starts with this, and ends with the file's ID."""
 REPAIR_VERSION: Final = (0, 17)
 """The first version of restic that can remove a corrupt pack, with `restic repair packs`."""
 CORRUPT_PACKS_MAX: Final = 100
@@ -89,6 +92,9 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
         """Return the rest of each tag that starts with `prefix`."""
         return [tag.removeprefix(prefix) for tag in self.tags or () if tag.startswith(prefix)]
 
+    def _read_number(self, prefix: str) -> int:
+        return max((int(value) for value in self.list_values(prefix) if value.isdecimal()), default=0)
+
     @property
     def backup(self) -> BackupInfo:
         """The backup that this snapshot of colla's holds."""
@@ -97,9 +103,23 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
             self.list_values(NAME_TAG)[0],
             self.hostname.removeprefix(HOST_PREFIX),
             self.time.timestamp(),
-            max((int(value) for value in self.list_values(SEQUENCE_TAG) if value.isdecimal()), default=0),
+            self._read_number(SEQUENCE_TAG),
             DAMAGED_TAG in (self.tags or ()),
+            epoch=self._read_number(EPOCH_TAG),
         )
+
+
+class ResticKey(msgspec.Struct, frozen=True, rename="camel"):
+    """An entry of `restic key list --json`: one password of a repository. `current` has opened it."""
+
+    id: str
+    current: bool = False
+    user_name: str = ""
+
+    @property
+    def recovery_file(self) -> str:
+        """The ID of the recovery file that has the password, or ""."""
+        return self.user_name.removeprefix(RECOVERY_USER) if self.user_name.startswith(RECOVERY_USER) else ""
 
 
 def generate_backup_key() -> str:
@@ -135,7 +155,7 @@ class ResticRepository:
             cache: The directory for restic's temporary copies of the repository's metadata.
             hosted: The way to the repository, if it is on another member's node.
         """
-        self._target = target
+        self.target = target
         self._cache = cache
         self._hosted = hosted
         self._address = hosted.address if hosted else target.repository
@@ -165,13 +185,44 @@ class ResticRepository:
         except TimeoutError:
             raise self._make_error("it does not respond") from None
 
+    async def list_keys(self) -> list[ResticKey]:
+        """Return the keys of the repository."""
+        try:
+            output = await self._run("key", "list", "--json", "--no-lock")
+            return msgspec.json.decode(output, type=list[ResticKey])
+        except DECODE_ERRORS:
+            raise self._make_error("restic did not list its keys") from None
+
+    async def add_key(self, password: str, recovery_file: str = "") -> None:
+        """Let a further password open the repository, and mark it with the ID of the file that has it."""
+        user = f"{RECOVERY_USER}{recovery_file}" if recovery_file else "colla"
+        reader, writer = os.pipe()
+        try:
+            with os.fdopen(writer, "wb") as stream:
+                stream.write(password.encode())
+            options = (f"--new-password-file=/dev/fd/{reader}", f"--user={user}", "--host=colla")
+            await self._run("key", "add", *options, inherited=(reader,))
+        finally:
+            os.close(reader)
+
+    async def remove_key(self, key: ResticKey) -> None:
+        """Remove a key other than the current one. This fails while another process uses the repository."""
+        await self._run("key", "remove", "--", key.id)
+
     async def back_up(
-        self, service: ServiceId, name: str, directory: Path, members: Sequence[str], lock: int
+        self,
+        service: ServiceId,
+        name: str,
+        directory: Path,
+        members: Sequence[str],
+        lock: int,
+        epoch: int = 0,
     ) -> ResticSummary:
         """Store the `members` of `directory` as a backup of the service. A file that is unreadable fails it.
 
         Args:
             lock: The descriptor of the lock on `directory`, which restic holds for as long as it runs.
+            epoch: As in `BackupInfo`.
         """
         snapshots = await self.list_snapshots()
         host = f"{HOST_PREFIX}{service.hex()}"
@@ -186,7 +237,7 @@ class ResticRepository:
         # A commit to a database may change neither size nor mtime, so restic must keep comparing ctimes.
         # That rules out --ignore-inode and --ignore-ctime.
         options = ("--json", "--quiet", f"--host={host}", f"--parent={parents[0]}" if parents else "--force")
-        tags = (f"--tag={NAME_TAG}{name}", f"--tag={SEQUENCE_TAG}{sequence}")
+        tags = (f"--tag={NAME_TAG}{name}", f"--tag={SEQUENCE_TAG}{sequence}", f"--tag={EPOCH_TAG}{epoch}")
         output = await self._run("backup", *options, *tags, *members, directory=directory, inherited=(lock,))
         try:
             return msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=ResticSummary)
@@ -236,7 +287,7 @@ class ResticRepository:
                 with self._make_scratch() as directory:  # restic leaves a copy of each pack there.
                     await self._run("repair", "packs", *corrupt_packs, directory=directory)
             return
-        root = Path(self._target.repository)
+        root = Path(self.target.repository)
         for pack in corrupt_packs if root.is_absolute() else ():
             with translate_disk_errors(root):
                 await asyncio.to_thread(os.renames, root / "data" / pack[:2] / pack, root / "corrupt" / pack)
@@ -306,9 +357,9 @@ class ResticRepository:
             return output
         address = self._address
         if "wrong password" in errors:
-            hint = "Pass the key that was printed when its backups were enabled, with `--key-file`."
+            hint = "Run `colla group recovery restore FILE` first, or pass its backup key with `--key-file`."
             raise CollaError("wrong_key", f"The backup key does not open the repository {address}.", hint)
-        for secret in filter(None, (self._target.backup_key, *self._target.credentials.values())):
+        for secret in filter(None, (self.target.backup_key, *self.target.credentials.values())):
             errors = errors.replace(secret, "…") if len(secret) >= 8 else errors
         lines = [line.strip() for line in errors.splitlines() if line.strip()]
         fatal = [line.removeprefix("Fatal: ") for line in lines if line.startswith("Fatal: ")]
@@ -340,7 +391,7 @@ class ResticRepository:
         with self._make_scratch() as cache:
             run = partial(self._execute_at, arguments, directory, inherited, cache)
             if self._hosted is None:
-                return await run(self._target.repository)
+                return await run(self.target.repository)
             async with self._hosted.serve() as server:
                 result = await run(server.url)
                 # A check that could not reach the repository says nothing about its content.
@@ -360,9 +411,9 @@ class ResticRepository:
             hint = "Install restic 0.14 or newer, as with `apt install restic`, in the node's PATH."
             raise CollaError("restic_missing", "Backups need restic, which this node cannot find.", hint)
         environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ} | {
-            **self._target.credentials,
+            **self.target.credentials,
             "RESTIC_REPOSITORY": url,
-            "RESTIC_PASSWORD": self._target.backup_key,
+            "RESTIC_PASSWORD": self.target.backup_key,
             "RESTIC_CACHE_DIR": str(cache),
         }
         try:

@@ -64,6 +64,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
         node: The node on which it was set, which makes the first backup.
         status_key: The random key that encrypts the statuses of runs. It changes with the repository.
         service_name: The name that the service had then, by which the plan is found after a purge.
+        restored_from: The hexadecimal ID of the lost service whose backups this one continues, if any.
     """
 
     target: BackupTarget
@@ -73,6 +74,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
     status_key: Annotated[bytes, msgspec.Meta(min_length=CONTENT_KEY_BYTES, max_length=CONTENT_KEY_BYTES)]
     format_version: int = PLAN_VERSION
     service_name: str = ""
+    restored_from: str = ""
 
 
 class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -228,10 +230,12 @@ def select_expired_backups(backups: Sequence[BackupInfo], interval_s: float) -> 
 
     After a clock jump, none expires until five more have been made. A damaged backup is kept for as long as
     an intact one would be, because most of its files can be restored, but it never displaces an intact one.
+    The last backup before a forced failover never expires, because the later ones may be of an empty volume.
     """
     if has_recent_clock_jump([backup.at_s for backup in backups], interval_s):
         return []
-    retained: set[str] = set()
+    last_of_epoch = {backup.epoch: backup.id for backup in reversed(backups) if not backup.is_damaged}
+    retained = set(last_of_epoch.values())
     for history in (backups, [backup for backup in backups if not backup.is_damaged]):
         times_s = [backup.at_s for backup in history]
         # A step counts as one interval at most, so that a jump or a pause does not end the day.

@@ -76,7 +76,7 @@ class BackupNode:
             volume=VolumeSpec(("/data",)),
         )
         service = Service(ServiceId(id_byte * 16), specification, True, 1)
-        self.backups._store.plans[service.id] = BackupPlan(self.target, 86400, 1, NodeId(b"desk"), bytes(32))
+        self.backups.store.plans[service.id] = BackupPlan(self.target, 86400, 1, NodeId(b"desk"), bytes(32))
         return service
 
     async def list_backups(self) -> list[BackupInfo]:
@@ -212,7 +212,7 @@ async def test_a_deleted_backup_is_reported_until_backups_are_enabled_again_alth
     assert run_restic(node.repository, "check").returncode == 0
     assert "Earlier backups were removed" in join_findings((await node.backups.back_up_now(wiki)).findings)
     assert (await node.backups.back_up_now(wiki)).findings and node.backups.describe_schedule(wiki).findings
-    runs = node.backups._store.list_runs(wiki.id)
+    runs = node.backups.store.list_runs(wiki.id)
     assert not schedule.has_recent_loss(runs, time.time() + 30 * 86400)
     moved = node.repository.rename(tmp_path_factory.mktemp("outside") / "repository")
     node.repository.symlink_to(moved)  # `enable` refuses a repository in the data directory.
@@ -308,6 +308,22 @@ async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest
         date_file.write_text(f"2020-01-0{day} 12:00:00")
         assert not (await node.backups.back_up_now(wiki)).findings
     assert [backup.sequence for backup in await node.list_backups()] == [6, 5, 4, 3, 2]
+
+
+def test_a_recovery_passes_over_the_backups_of_an_empty_app() -> None:
+    before = BackupInfo("a", "wiki", "old", 1, 1)
+    for empty in (BackupInfo("b", "wiki", "new", 3, 2), BackupInfo("b", "wiki", "old", 3, 2, epoch=1)):
+        chosen, (warning,) = api._select_backup([empty, before], "", recovery_s=2)
+        assert (chosen, warning.code) == (before, "backup_after_loss")
+        assert api._select_backup([empty, before], "") == (empty, [])
+    continued = BackupInfo("b", "wiki", "old", 3, 2)
+    assert api._select_backup([continued, before], "", recovery_s=2) == (continued, [])
+
+
+def test_the_last_backup_before_a_forced_failover_never_expires() -> None:
+    backups = [BackupInfo(str(n), "wiki", "", n * 3600.0, n, epoch=int(n > 2)) for n in range(900, 0, -1)]
+    expired = [backup.id for backup in schedule.select_expired_backups(backups, 3600.0)]
+    assert "2" not in expired and "3" in expired
 
 
 def test_a_restore_passes_over_a_damaged_backup_with_a_warning() -> None:
