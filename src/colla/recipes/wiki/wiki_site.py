@@ -8,13 +8,15 @@ import waitress
 from django.conf import settings
 from django.core.management import call_command
 from django.core.wsgi import get_wsgi_application
+from django.db import transaction
 from django.http import HttpResponse, HttpResponseForbidden
 from django.urls import include, path
 from django.views.static import serve
 
 DATA = Path(os.environ["COLLA_DATA"])
 DJANGO_APPS = ("auth", "contenttypes", "sessions", "messages", "staticfiles", "sites", "humanize")
-PLUGINS = ("attachments", "images", "editsection", "globalhistory", "help", "links", "macros", "redlinks")
+# The plug-in "editsection" is missing, because it saves over a section that someone else has just changed.
+PLUGINS = ("attachments", "images", "globalhistory", "help", "links", "macros", "redlinks")
 CONTEXT_PROCESSORS = [
     "django.contrib.auth.context_processors.auth",
     "django.contrib.messages.context_processors.messages",
@@ -34,7 +36,11 @@ settings.configure(
         "default": {
             "ENGINE": "django.db.backends.sqlite3",
             "NAME": DATA / "wiki.sqlite3",
-            "OPTIONS": {"init_command": "PRAGMA journal_mode=WAL", "transaction_mode": "IMMEDIATE"},
+            "OPTIONS": {
+                "init_command": "PRAGMA journal_mode=WAL",
+                "transaction_mode": "IMMEDIATE",
+                "timeout": 60,
+            },
         }
     },
     INSTALLED_APPS=[
@@ -52,6 +58,7 @@ settings.configure(
         "django.middleware.csrf.CsrfViewMiddleware",
         "django.contrib.auth.middleware.AuthenticationMiddleware",
         "django.contrib.auth.middleware.RemoteUserMiddleware",
+        f"{__name__}.serialize_writes",
         "django.contrib.messages.middleware.MessageMiddleware",
     ],
     AUTHENTICATION_BACKENDS=["django.contrib.auth.backends.RemoteUserBackend"],
@@ -71,7 +78,10 @@ settings.configure(
     },
     STATIC_URL="/static/",
     # The form for a new page derives its address from its title with a script of Django's admin site.
-    STATICFILES_DIRS=[Path(django.__file__).parent / "contrib/admin/static"],
+    STATICFILES_DIRS=[
+        Path(django.__file__).parent / "contrib/admin/static",
+        Path(__file__).parent / "static",
+    ],
     WHITENOISE_USE_FINDERS=True,
     MEDIA_URL="/.media/",
     MEDIA_ROOT=DATA / "media",
@@ -89,7 +99,14 @@ settings.configure(
 )
 django.setup()
 
-from wiki.models import URLPath  # noqa: E402 - models need the settings
+from wiki import forms  # noqa: E402 - models need the settings
+from wiki.core.diff import simple_merge  # noqa: E402
+from wiki.models import URLPath  # noqa: E402
+
+# Without the line breaks, the merge of two edits would join their last lines.
+forms.simple_merge = lambda *texts: simple_merge(*(text.rstrip() + "\r\n" for text in texts))
+forms.CreateForm.base_fields["slug"].label = "Address"
+forms.CreateForm.base_fields["slug"].help_text = "The end of the page's link: letters, digits and hyphens."
 
 
 def require_user(get_response):
@@ -100,6 +117,24 @@ def require_user(get_response):
             return HttpResponseForbidden("Only members of the group and their devices can use this wiki.")
         request.META["REMOTE_USER"] = request.headers["X-Remote-User"]
         return get_response(request)
+
+    return middleware
+
+
+def serialize_writes(get_response):
+    """Run each submitted form in one transaction, which SQLite lets only one request have at a time.
+
+    django-wiki checks that a page is unchanged and then saves it. Two saves could otherwise both pass.
+    """
+
+    def middleware(request):
+        if request.method != "POST":
+            return get_response(request)
+        with transaction.atomic():
+            response = get_response(request)
+            if response.status_code >= 500:
+                transaction.set_rollback(True)
+            return response
 
     return middleware
 

@@ -1,0 +1,91 @@
+"""The starter wiki fits a phone, and keeps every edit when two people save at once."""
+
+from __future__ import annotations
+
+import asyncio
+import html
+import re
+from collections.abc import AsyncIterator, Iterator
+
+import aiohttp
+import pytest
+from dashboard_browser import needs_browser, open_browser
+from recipe_process import run_recipe
+
+pytestmark = pytest.mark.nightly
+
+ROUNDS = 20
+
+
+@pytest.fixture(scope="module")
+def wiki(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with run_recipe("wiki", tmp_path_factory.mktemp("wiki")) as app:
+        yield app.url
+
+
+@pytest.fixture
+async def people(wiki: str) -> AsyncIterator[dict[str, aiohttp.ClientSession]]:
+    def sign_in(name: str) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(
+            wiki, headers={"X-Remote-User": name}, cookie_jar=aiohttp.CookieJar(unsafe=True)
+        )
+
+    async with sign_in("anna") as anna, sign_in("ben") as ben:
+        yield {"anna": anna, "ben": ben}
+
+
+def read_form(page: str) -> dict[str, str]:
+    """Return the values that the editor on a page would submit."""
+    form = dict(re.findall(r'name="(csrfmiddlewaretoken|current_revision|title)" value="([^"]*)"', page))
+    (content,) = re.findall(r'(?s)<textarea name="content"[^>]*>(.*?)</textarea>', page)
+    return form | {"content": html.unescape(content).strip(), "save": "1"}
+
+
+async def open_form(person: aiohttp.ClientSession, path: str) -> dict[str, str]:
+    async with person.get(path, raise_for_status=True) as response:
+        return read_form(await response.text())
+
+
+async def submit(person: aiohttp.ClientSession, path: str, form: dict[str, str]) -> dict[str, str] | None:
+    """Return None if the wiki acknowledges the form, or else the form that it asks to review."""
+    async with person.post(path, data=form, allow_redirects=False, raise_for_status=True) as response:
+        return None if response.status == 302 else read_form(await response.text())
+
+
+@pytest.mark.parametrize("pages", [("minutes", "minutes"), ("cakes", "games")])
+async def test_two_people_who_save_at_once_both_keep_their_edits(
+    people: dict[str, aiohttp.ClientSession], pages: tuple[str, str]
+) -> None:
+    anna = people["anna"]
+    for page in set(pages):
+        form = await open_form(anna, "/_create/") | {"title": page, "slug": page, "content": "Notes"}
+        assert await submit(anna, "/_create/", form) is None
+    paths = {name: f"/{page}/_edit/" for name, page in zip(people, pages, strict=True)}
+
+    for number in range(ROUNDS):
+        forms = {name: await open_form(people[name], path) for name, path in paths.items()}
+        for name, form in forms.items():
+            form["content"] += f"\r\n{name} {number}"
+        reviews = await asyncio.gather(*(submit(people[name], paths[name], forms[name]) for name in people))
+        assert reviews.count(None) == len(set(pages)), "only one of two saves of a page is acknowledged"
+        for name, review in zip(people, reviews, strict=True):
+            assert review is None or await submit(people[name], paths[name], review) is None
+
+    for name, path in paths.items():
+        lines = (await open_form(anna, path))["content"].splitlines()
+        assert [line for line in lines if name in line] == [f"{name} {number}" for number in range(ROUNDS)]
+
+
+@needs_browser
+async def test_the_text_begins_at_the_top_of_a_phone_and_no_page_is_wider(wiki: str) -> None:
+    async with open_browser() as browser:
+        tab = browser.tab
+        await tab.context.set_extra_http_headers({"X-Remote-User": "anna"})
+        await browser.set_screen("light", 375, 700)
+        await tab.goto(wiki)
+        box = await tab.get_by_text("Welcome to").bounding_box()
+        assert box and box["y"] < 700 / 5
+        for path in ("", "_edit/", "_history/", "_dir/", "_search/?q=Welcome", "_plugin/globalhistory/"):
+            response = await tab.goto(f"{wiki}/{path}")
+            assert response and response.ok, path
+            assert await tab.evaluate("document.documentElement.scrollWidth") <= 375, path
