@@ -25,6 +25,7 @@ def lock_recipe(uv: str, directory: Path) -> None:
     pins = subprocess.check_output(
         [uv, "pip", "compile", *OPTIONS, "--python-version", "3.11", "-"],
         input="\n".join(settings["requirements"]),
+        cwd=directory,  # uv reads the recipe's settings there, as it does when the app is installed.
         text=True,
     )
     if lock.exists() and lock.read_text() != pins:

@@ -165,21 +165,26 @@ async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
     await browser.check_accessibility("home")
     await tab.goto(await tab.get_by_role("link", name="Open wiki").get_attribute("href"))
     await add_wiki_page(tab)
+    await edit_wiki_page(tab, "Sunday")
+    await browser.button("More").click()
+    await tab.get_by_role("link", name="Changes").click()
+    await browser.wait_for_text("(#2) by anna")
+
+
+async def edit_wiki_page(tab: Page, day: str) -> None:
     await tab.get_by_role("link", name="Edit").first.click()
     # The editor's script moves the text area, which would lose the focus while it is being filled.
     await tab.locator(".markItUpContainer").wait_for()
-    await tab.locator("textarea[name=content]").fill("The picnic is on **Sunday**.")
+    await tab.locator("textarea[name=content]").fill(f"The picnic is on **{day}**.")
     await tab.get_by_role("button", name="Save changes").first.click()
-    await tab.locator("strong", has_text="Sunday").wait_for()
-    await tab.get_by_role("link", name="Changes").last.click()
-    await browser.wait_for_text("by anna")
+    await tab.locator("strong", has_text=day).wait_for()
 
 
 async def save_event(tab: Page, title: str) -> None:
     """Type a title into the calendar's open editor, and wait until the calendar shows the stored event."""
-    await tab.locator(".dhx_cal_light textarea").first.fill(title)
+    await tab.get_by_label("Title").fill(title)
     await tab.get_by_role("button", name="Save").click()
-    await tab.locator(".dhx_cal_data").get_by_text(title).wait_for()
+    await tab.locator(".dhx_cal_data").get_by_text(title).first.wait_for()
 
 
 async def use_calendar(browser: DashboardBrowser, attic: RealNode) -> None:
@@ -204,11 +209,10 @@ async def use_calendar(browser: DashboardBrowser, attic: RealNode) -> None:
     await put("gym", "SUMMARY:Yoga")
     await browser.button("Save").click()
     await browser.wait_for_text("Someone else has just changed this event")
-    await browser.button("OK").click()
     await browser.button("Cancel").click()
     await tab.get_by_text("Yoga").click()
+    tab.once("dialog", lambda question: question.accept())
     await browser.button("Delete").click()
-    await tab.locator(".scheduler_modal_box").get_by_text("Delete", exact=True).click()
     await tab.locator(".dhx_cal_data").get_by_text("Yoga").wait_for(state="detached")
     assert (await send(attic, "calendar", "GET", "/group/calendar/gym.ics"))[0] == 404
     await save_screenshot(browser, "calendar")
@@ -320,7 +324,7 @@ async def sync_calendar(phone: list[str], token: dict[str, Any], title: str) -> 
 
 
 @pytest.mark.partition
-@pytest.mark.parametrize("app", ["calendar", "files"])
+@pytest.mark.parametrize("app", ["calendar", "files", "wiki"])
 async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
     lan: tuple[list[RealNode], list[str]], tmp_path: Path, app: str
 ) -> None:
@@ -353,9 +357,12 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
         await tab.get_by_role("link", name=app).click()
         if app == "calendar":
             await browser.button("New event").click()
+            await tab.get_by_label("Repeat").select_option("Weekly")
             await save_screenshot(browser, "calendar-editor-phone")
             await save_event(tab, "Picnic")
             assert await sync_calendar(phone, token, "Bins") == ["Bins", "Picnic"]
+        elif app == "wiki":
+            await edit_wiki_page(tab, "Sunday")
         else:
             await browser.button("New folder").first.click()
             await tab.get_by_role("dialog").get_by_role("textbox").fill("Photos")
@@ -369,6 +376,12 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
         if app == "calendar":
             await browser.wait_for_text("Bins")
             assert await sync_calendar(phone, token, "Zoo") == ["Bins", "Picnic", "Zoo"]
+            await tab.get_by_text("Picnic").first.click()
+            await browser.button("Change the whole series").click()
+            await save_event(tab, "Lunch")
+        elif app == "wiki":
+            await browser.wait_for_text("The picnic is on Sunday.")
+            await edit_wiki_page(tab, "Monday")
         else:
             await browser.wait_for_text("Photos")
             await browser.button("Actions for beach.raw").click()

@@ -76,7 +76,12 @@ PARTS = {
         "tests/cluster/test_direct_egress.py",
     ),
     "sources": ("tests/cluster/test_deploy_sources.py", "tests/cluster/test_starter_apps.py"),
-    "app-upgrades": ("tests/cluster/test_app_upgrade.py", "tests/cluster/test_recommended_apps.py"),
+    "app-upgrades": (
+        "tests/cluster/test_app_upgrade.py",
+        "tests/cluster/test_recommended_apps.py",
+        "tests/cluster/test_starter_calendar.py",
+        "tests/cluster/test_starter_wiki.py",
+    ),
     "dashboard": (
         "tests/cluster/test_dashboard_actions.py",
         "tests/cluster/test_dashboard_one_node.py",

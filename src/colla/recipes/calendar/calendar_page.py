@@ -1,22 +1,24 @@
-"""A Radicale plug-in that connects DHTMLX Scheduler, a calendar for browsers, to Radicale's storage.
+"""A Radicale plug-in that serves the calendar's page, and reads and changes events for it.
 
 Radicale's own page, which creates and imports calendars, stays at `/.web/index.html`.
 
-Invariants: a change keeps the properties that the page does not show, such as alarms. It is refused if
-someone else has changed the event since the page loaded it, or if the event repeats.
+Invariants: a change is refused if someone else has changed the event since the page loaded it. An event that
+cannot be shown hides no other event, and deleting it does not evaluate it.
 """
 
 import json
-import uuid
-from datetime import UTC, date, datetime
+from datetime import datetime
 from importlib.util import find_spec
 from pathlib import Path
 from urllib.parse import parse_qs
+from zoneinfo import ZoneInfo
 
 import icalendar
-import recurring_ical_events
+import rule_limits
 import vobject
+from event_forms import ChangeRefusedError, EventSeries, parse_time
 from radicale import httputils, item, storage
+from radicale.log import logger
 from radicale.web import internal
 
 PAGE = Path(__file__).parent / "page"
@@ -26,11 +28,15 @@ FILES = {
     "/.web/": (PAGE / "index.html", "text/html"),
     "/.web/icon.svg": (PAGE.parent / "icon.svg", "image/svg+xml"),
     "/.web/page.js": (PAGE / "page.js", "text/javascript"),
+    "/.web/editor.js": (PAGE / "editor.js", "text/javascript"),
     "/.web/scheduler.js": (SCHEDULER / "js/dhtmlx/dhtmlxscheduler.js", "text/javascript"),
     "/.web/scheduler.css": (SCHEDULER / "css/dhtmlx/dhtmlxscheduler.css", "text/css"),
 }
 POLICY = "default-src 'self' data:; script-src 'self'; style-src 'self' 'unsafe-inline'"
-TEXTS = {"text": "SUMMARY", "location": "LOCATION", "notes": "DESCRIPTION"}
+OCCURRENCES_PER_DAY_MAX = 6
+"""How many occurrences of one event the page shows, on average over the days that it has requested."""
+
+rule_limits.install()
 
 
 class Web(internal.Web):
@@ -53,9 +59,15 @@ class Web(internal.Web):
             return httputils.NOT_ALLOWED
         query = parse_qs(environ["QUERY_STRING"])
         start, end = (datetime.fromisoformat(query[name][0]) for name in ("start", "end"))
+        zone = ZoneInfo(query.get("zone", ["UTC"])[0])
         with self._storage.acquire_lock("r", user):
-            calendars = self._list_calendars(user)
-            events = [event for calendar in calendars.values() for event in list_events(calendar, start, end)]
+            found = [
+                stored
+                for calendar in self._list_calendars(user).values()
+                for stored in calendar.get_all()
+                if stored.component_name == "VEVENT" and overlaps(stored, start, end)
+            ]
+        events = [describe_event(stored, start, end, zone) for stored in found]
         return (
             200,
             {"Content-Type": "application/json", "Cache-Control": "no-store"},
@@ -67,29 +79,62 @@ class Web(internal.Web):
         if not user or path != "/.web/events":
             return httputils.NOT_ALLOWED
         change = json.loads(httputils.read_raw_request_body(self.configuration, environ))
-        with self._storage.acquire_lock("w", user):
-            calendars = self._list_calendars(user)
-            default = calendars.get(f"{user}/calendar") or next(iter(calendars.values()), None)
-            calendar = calendars.get(change["calendar"]) if "href" in change else default
-            if calendar is None:
-                return refuse("There is no calendar for it. Create one under Manage calendars.")
-            href = change.get("href", f"{uuid.uuid4()}.ics")
-            old = None
-            if "href" in change:
-                old = dict(calendar.get_multi([href]))[href]
-                if old is None or old.etag != change["etag"]:
-                    return refuse("Someone else has just changed this event. Open it again to see how.")
-                if is_repeating(old):
-                    return refuse("This event repeats. Change it in the calendar app of a phone or computer.")
-            if change.get("deleted"):
-                calendar.delete(href)
-            else:
-                new = item.Item(
-                    collection=calendar, vobject_item=vobject.readOne(edit_event(old, href, change))
-                )
-                new.prepare()
-                calendar.upload(href, new)
+        try:
+            with self._storage.acquire_lock("w", user):
+                self._store_change(user, change)
+        except ChangeRefusedError as error:
+            return 409, {"Content-Type": "text/plain"}, str(error), None
         return 204, {}, None, None
+
+    def _store_change(self, user, change):
+        """Create, change or delete an event.
+
+        Args:
+            change: Has the browser's `zone`, and the edited `fields` of a form or `deleted`. A new event has
+                a `uid`, so that saving it again after a lost response makes no second event. A stored event
+                has its `calendar`, `href` and `etag`, and a `recurrence_id` to affect only one occurrence.
+        Raises:
+            ChangeRefusedError: Nothing was stored.
+        """
+        calendars = self._list_calendars(user)
+        default = calendars.get(f"{user}/calendar") or next(iter(calendars.values()), None)
+        calendar = default if "uid" in change else calendars.get(change["calendar"])
+        if calendar is None:
+            raise ChangeRefusedError("There is no calendar for it. Create one under Manage calendars.")
+        zone = ZoneInfo(change["zone"])
+        if "uid" in change:
+            href = f"{change['uid']}.ics"
+            series = EventSeries.create(change["uid"], zone)
+        else:
+            href = change["href"]
+            stored = dict(calendar.get_multi([href])).get(href)
+            if stored is None or stored.etag != change["etag"]:
+                raise ChangeRefusedError(
+                    "Someone else has just changed this event. Open it again to see how."
+                )
+            if change.get("deleted") and "recurrence_id" not in change:
+                calendar.delete(href)
+                return
+            series = parse_series(stored, zone)
+        if "recurrence_id" not in change:
+            series.change_series(change["fields"])
+        elif change.get("deleted"):
+            series.delete_occurrence(parse_time(change["recurrence_id"]))
+        else:
+            series.change_occurrence(parse_time(change["recurrence_id"]), change["fields"])
+        calendar.upload(href, self._build_item(calendar, series))
+
+    def _build_item(self, calendar, series):
+        """Check an event as Radicale checks an upload, because it later skips a file that fails the check."""
+        parsed = vobject.readOne(series.calendar.to_ical().decode())
+        limit = self.configuration.get("server", "max_vevent_rrule_occurrence")
+        try:
+            item.check_and_sanitize_items([parsed], limit, tag="VCALENDAR")
+        except ValueError as error:
+            raise ChangeRefusedError(f"The calendar cannot store this event: {error}.") from error
+        new = item.Item(collection=calendar, vobject_item=parsed)
+        new.prepare()
+        return new
 
     def _list_calendars(self, user):
         """Return the calendars that can hold events, by path. Phones also create lists of reminders."""
@@ -101,52 +146,38 @@ class Web(internal.Web):
         }
 
 
-def refuse(reason):
-    return 409, {"Content-Type": "text/plain"}, reason, None
+def overlaps(stored, start, end):
+    first_s, last_s = stored.time_range
+    return first_s <= end.timestamp() and last_s >= start.timestamp()
 
 
-def is_repeating(stored):
-    events = stored.vobject_item.vevent_list
-    return any(name in event.contents for event in events for name in ("rrule", "rdate", "recurrence-id"))
+def parse_series(stored, zone):
+    return EventSeries(icalendar.Calendar.from_ical(stored.serialize()), zone)
 
 
-def list_events(calendar, start, end):
-    """Yield each occurrence of the calendar's events between two times, in the form that the page reads."""
-    for stored in calendar.get_all():
-        first_s, last_s = stored.time_range
-        if stored.component_name != "VEVENT" or first_s > end.timestamp() or last_s < start.timestamp():
-            continue
-        parsed = icalendar.Calendar.from_ical(stored.serialize())
-        for event in recurring_ical_events.of(parsed, skip_bad_series=True).between(start, end):
-            yield {
-                "calendar": calendar.path,
-                "href": stored.href,
-                "etag": stored.etag,
-                "repeats": is_repeating(stored),
+def describe_event(stored, start, end, zone):
+    """Return a stored event with its form and its `occurrences` between two times, or with a `problem`."""
+    address = {"calendar": stored.collection.path, "href": stored.href, "etag": stored.etag}
+    try:
+        with rule_limits.require_complete_rules():
+            series = parse_series(stored, zone)
+            found = series.list_occurrences(start, end)
+        if len(found) > OCCURRENCES_PER_DAY_MAX * ((end - start).days + 1):
+            raise rule_limits.RuleLimitError
+        occurrences = [
+            {
                 "start": event.start.isoformat(),
                 "end": event.end.isoformat(),
-                **{field: str(event.get(name, "")) for field, name in TEXTS.items()},
+                "recurrence_id": event["RECURRENCE-ID"].dt.isoformat(),
+                "form": series.describe_occurrence(event),
             }
-
-
-def edit_event(stored, href, change):
-    """Return the iCalendar text of a stored event, or of a new one, with the fields in `change` replaced."""
-    if stored is None:
-        parsed = icalendar.Calendar(version="2.0", prodid="-//colla//calendar//EN")
-        parsed.add_component(icalendar.Event(uid=href.removesuffix(".ics")))
-    else:
-        parsed = icalendar.Calendar.from_ical(stored.serialize())
-    (event,) = parsed.events
-    for field, name in TEXTS.items():
-        event.pop(name, None)
-        if change[field]:
-            event.add(name, change[field])
-    if "start" in change:
-        kind = datetime if "T" in change["start"] else date
-        start = kind.fromisoformat(change["start"])
-        end = kind.fromisoformat(change["end"])
-        event.start = start
-        event.end = end
-    event.sequence += 1
-    event.DTSTAMP = event.LAST_MODIFIED = datetime.now(UTC)
-    return parsed.to_ical().decode()
+            for event in found
+        ]
+        return {"address": address, "form": series.describe_series(), "occurrences": occurrences}
+    except rule_limits.RuleLimitError:
+        problem = "it repeats too often, or on dates that never come"
+    except Exception:  # The libraries raise errors of many types for what other clients can store.
+        logger.exception("The page cannot show %r", stored.href)
+        problem = "it is not a valid event"
+    title = stored.vobject_item.vevent.getChildValue("summary", stored.href)
+    return {"address": address, "form": {"title": title}, "occurrences": [], "problem": problem}

@@ -1,0 +1,369 @@
+"""The starter calendar's page edits repeating events, and no recurrence rule can hang it or the server."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+import aiohttp
+import pytest
+from dashboard_browser import DashboardBrowser, needs_browser, open_browser
+from recipe_process import RecipeProcess, run_recipe
+
+pytestmark = pytest.mark.nightly
+
+# Clocks go forward on March 10, 2030 in New York, and on March 31 in Berlin.
+SPRING = {"start": "2030-03-01T00:00Z", "end": "2030-04-30T00:00Z", "zone": "Europe/Berlin"}
+CHOIR = "DTSTART;TZID=Europe/Berlin:20300319T190000\nDURATION:PT2H\nRRULE:FREQ=WEEKLY;COUNT=4"
+FOREIGN_LINES = """ATTENDEE;CN="Doe, Jo";PARTSTAT=ACCEPTED:mailto:jo@example.org
+CATEGORIES:Music,Club\\, old
+DESCRIPTION;LANGUAGE=en:One\\, two\\;\\nC:\\\\new 100%2C
+URL:https://example.org/?a=1,2;b
+X-APPLE-STRUCTURED-LOCATION;VALUE=URI;X-TITLE=Hall:geo:52.5,13.4
+X-OTHER:a\\,b;c
+BEGIN:VALARM
+ACTION:DISPLAY
+DESCRIPTION:Go
+TRIGGER:-PT15M
+END:VALARM"""
+QUERY = """<calendar-query xmlns="urn:ietf:params:xml:ns:caldav"><prop xmlns="DAV:"><getetag/></prop>
+<filter><comp-filter name="VCALENDAR"><comp-filter name="VEVENT">
+<time-range start="20300301T000000Z" end="20300430T000000Z"/>
+</comp-filter></comp-filter></filter></calendar-query>"""
+LIST_PACKAGES = """
+import importlib.metadata
+for module, packages in importlib.metadata.packages_distributions().items():
+    print(module, *packages)
+"""
+
+
+def join_numbers(first: int, last: int) -> str:
+    return ",".join(map(str, range(first, last + 1)))
+
+
+HOSTILE_RULES = {
+    "secondly": "RRULE:FREQ=SECONDLY",
+    "minutely": "RRULE:FREQ=MINUTELY;BYHOUR=3",
+    "hourly": "RRULE:FREQ=HOURLY",
+    "each-second-of-a-day": f"RRULE:FREQ=DAILY;BYMINUTE={join_numbers(0, 59)};BYSECOND={join_numbers(0, 59)}",
+    "february-30": "RRULE:FREQ=DAILY;BYMONTH=2;BYMONTHDAY=30",
+    "no-second-match": "RRULE:FREQ=SECONDLY;BYSETPOS=2",
+    "no-second-match-hourly": "RRULE:FREQ=HOURLY;BYSETPOS=2",
+    "never-that-weekday": "RRULE:FREQ=HOURLY;INTERVAL=168;BYDAY=MO",
+    "many-positions": f"RRULE:FREQ=YEARLY;BYSETPOS={join_numbers(2, 366)}",
+    "many-values": f"RRULE:FREQ=DAILY;BYMONTHDAY={join_numbers(32, 9000)}",
+    "excluded": "RRULE:FREQ=HOURLY\nEXRULE:FREQ=HOURLY",
+}
+
+
+@dataclass
+class CalendarClient:
+    """Uses the calendar through CalDAV, as a phone does, and through the requests of its page."""
+
+    session: aiohttp.ClientSession
+
+    async def send(self, method: str, path: str, **more: Any) -> tuple[int, str]:
+        async with self.session.request(method, path, **more) as response:
+            return response.status, await response.text()
+
+    async def put(self, name: str, lines: str, zone: str = "") -> None:
+        text = (
+            f"BEGIN:VCALENDAR\nVERSION:2.0\nPRODID:-//test//EN\n{zone}BEGIN:VEVENT\nUID:{name}\n"
+            f"SUMMARY:{name}\nDTSTAMP:20300101T000000Z\n{lines}\nEND:VEVENT\nEND:VCALENDAR\n"
+        )
+        assert (await self.send("PUT", f"/group/calendar/{name}.ics", data=text))[0] == 201
+
+    async def read_lines(self, href: str) -> list[str]:
+        text = (await self.send("GET", f"/group/calendar/{href}"))[1]
+        return text.replace("\r\n ", "").splitlines()
+
+    async def list_events(self) -> list[dict[str, Any]]:
+        async with self.session.get("/.web/events", params=SPRING, raise_for_status=True) as response:
+            return await response.json()
+
+    async def list_dates(self) -> list[str]:
+        """Return the start in UTC and the title of each occurrence."""
+        lines = []
+        for event in await self.list_events():
+            assert "problem" not in event
+            for one in event["occurrences"]:
+                start = one["start"][5:].replace("T", " ")
+                if (parsed := datetime.fromisoformat(one["start"])).tzinfo:
+                    start = f"{parsed.astimezone(UTC):%m-%d %H:%MZ}"
+                lines.append(f"{start} {one['form']['title']}")
+        return sorted(lines)
+
+    async def change(self, day: str = "", status: int = 204, **change: Any) -> None:
+        """Change the only stored event, or its occurrence on `day`."""
+        (event,) = await self.list_events()
+        if day:
+            (one,) = (one for one in event["occurrences"] if day in one["start"])
+            change["recurrence_id"] = one["recurrence_id"]
+        body = event["address"] | {"zone": SPRING["zone"]} | change
+        answer = await self.send("POST", "/.web/events", json=body)
+        assert answer[0] == status, answer
+
+
+@pytest.fixture(scope="module")
+def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RecipeProcess]:
+    with run_recipe("calendar", tmp_path_factory.mktemp("calendar")) as running:
+        yield running
+
+
+@pytest.fixture
+async def calendar(app: RecipeProcess) -> AsyncIterator[CalendarClient]:
+    async with aiohttp.ClientSession(app.url, headers={"X-Remote-User": "anna"}) as session:
+        client = CalendarClient(session)
+        yield client
+        listing = (await client.send("PROPFIND", "/group/calendar/", headers={"Depth": "1"}))[1]
+        for path in re.findall(r"/group/calendar/[^<]+", listing):
+            assert (await client.send("DELETE", path))[0] < 300
+
+
+@pytest.fixture
+async def phone(app: RecipeProcess) -> AsyncIterator[DashboardBrowser]:
+    """Yield a browser of a phone's size in Berlin on March 19, 2030, which confirms every question."""
+    async with open_browser() as browser:
+        tab = browser.tab
+        await tab.context.set_extra_http_headers({"X-Remote-User": "anna"})
+        devtools = await tab.context.new_cdp_session(tab)
+        await devtools.send("Emulation.setTimezoneOverride", {"timezoneId": SPRING["zone"]})
+        await tab.clock.set_fixed_time(datetime(2030, 3, 19, 10, tzinfo=UTC))
+        await browser.set_screen("light", 375)
+        tab.on("dialog", lambda question: question.accept())
+        await tab.goto(app.url)
+        yield browser
+
+
+def build_times(start: str, end: str) -> dict[str, str]:
+    return {"start": f"2030-{start}", "end": f"2030-{end}"}
+
+
+def build_repeat(rule: str, until: str | None = None, count: int | None = None) -> dict[str, Any]:
+    return {"repeat": {"rule": rule, "until": until, "count": count}}
+
+
+async def edit(phone: DashboardBrowser, title: str, number: int, scope: str) -> None:
+    await phone.tab.locator(".dhx_cal_data").get_by_text(title).nth(number).click()
+    await phone.button(scope).click()
+
+
+async def finish(phone: DashboardBrowser, button: str = "Save") -> None:
+    await phone.button(button).click()
+    await phone.tab.locator("#editor").wait_for(state="hidden")
+
+
+@needs_browser
+async def test_a_phone_creates_a_series_and_changes_one_date_and_all(
+    calendar: CalendarClient, phone: DashboardBrowser
+) -> None:
+    tab = phone.tab
+    await phone.button("New event").click()
+    await phone.fill({"Title": "Choir", "Start time": "19:00"})
+    await tab.get_by_label("Repeat").select_option("Weekly")
+    await tab.get_by_label("Until").select_option("A date")
+    await phone.fill({"Last date": "2030-04-09"})
+    await finish(phone)
+    assert await calendar.list_dates() == [
+        "03-19 18:00Z Choir",
+        "03-26 18:00Z Choir",
+        "04-02 17:00Z Choir",
+        "04-09 17:00Z Choir",
+    ]
+    (event,) = await calendar.list_events()
+    assert "TZID:Europe/Berlin" in await calendar.read_lines(event["address"]["href"])
+
+    await edit(phone, "Choir", 1, "Change only this date")
+    await phone.fill({"Title": "Concert"})
+    await finish(phone)
+    await edit(phone, "Choir", 0, "Change only this date")
+    await finish(phone, "Delete")
+    await edit(phone, "Concert", 0, "Change the whole series")
+    await phone.fill({"Title": "Singing", "Start date": "2030-03-21", "Start time": "20:00"})
+    await finish(phone)
+    assert await calendar.list_dates() == ["03-28 19:00Z Concert", "04-04 18:00Z Singing"]
+
+    await edit(phone, "Concert", 0, "Change the whole series")
+    await finish(phone, "Delete")
+    assert await calendar.list_events() == []
+
+
+@needs_browser
+@pytest.mark.parametrize(
+    ("rule", "shown", "days"),
+    [
+        ("FREQ=MONTHLY;BYDAY=3TU", "MONTHLY", ["03-19", "04-16"]),
+        ("FREQ=MONTHLY;BYDAY=TU,WE;BYSETPOS=5", "custom", ["03-19", "04-16"]),
+        ("FREQ=WEEKLY;INTERVAL=2;BYDAY=SU,TU;WKST=SU;COUNT=3", "WEEKLY", ["03-19", "03-31", "04-02"]),
+        ("FREQ=WEEKLY;UNTIL=20300402T225959Z", "WEEKLY", ["03-19", "03-26"]),
+    ],
+)
+async def test_a_new_time_keeps_the_rule_and_the_zone_of_another_app(
+    calendar: CalendarClient, phone: DashboardBrowser, rule: str, shown: str, days: list[str]
+) -> None:
+    await calendar.put("call", f"DTSTART;TZID=America/New_York:20300319T190000\nRRULE:{rule}")
+    await phone.tab.reload()
+    await edit(phone, "call", 0, "Change the whole series")
+    await phone.wait_for_text("These times are in the time zone America/New_York.")
+    assert await phone.tab.get_by_label("Repeat").input_value() == shown
+    await phone.fill({"Start time": "08:00"})
+    await finish(phone)
+    assert await calendar.list_dates() == [f"{day} 12:00Z call" for day in days]
+
+
+async def test_changes_keep_what_other_clients_wrote(calendar: CalendarClient) -> None:
+    await calendar.put("choir", f"{CHOIR}\n{FOREIGN_LINES}")
+    before = await calendar.read_lines("choir.ics")
+    await calendar.change(fields={"title": "Choir"})
+    after = await calendar.read_lines("choir.ics")
+    assert {*before} - {*after} == {"SUMMARY:choir", "DTSTAMP:20300101T000000Z"}
+
+    await calendar.change("04-02", fields=build_times("04-03T10:00", "04-03T11:00"))
+    await calendar.change(fields=build_times("03-19T18:00", "03-19T20:00"))
+    after = await calendar.read_lines("choir.ics")
+    names = tuple(re.findall(r"(?m)^(?!BEGIN|END)[A-Z-]+", FOREIGN_LINES))
+    assert [after.count(line) for line in before if line.startswith(names)] == [2] * len(names)
+    assert "RECURRENCE-ID;TZID=Europe/Berlin:20300402T180000" in after
+    assert await calendar.list_dates() == [
+        "03-19 17:00Z Choir",
+        "03-26 17:00Z Choir",
+        "04-03 08:00Z Choir",
+        "04-09 16:00Z Choir",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        (build_times("03-19", "03-20"), ["03-19 choir", "04-02 Concert", "04-09 choir"]),
+        (
+            build_times("03-12T08:00", "03-12T09:00"),
+            ["03-12 07:00Z choir", "03-19 07:00Z choir", "04-02 06:00Z Concert"],
+        ),
+        (
+            build_repeat("FREQ=WEEKLY;BYDAY=TH", count=3),
+            ["03-21 18:00Z choir", "04-04 17:00Z Concert"],
+        ),
+        (build_repeat("FREQ=WEEKLY", until="2030-03-30"), ["03-19 18:00Z choir", "04-02 17:00Z Concert"]),
+        ({"repeat": None}, ["03-19 18:00Z choir"]),
+    ],
+    ids=["all-day", "earlier", "weekday", "shorter", "once"],
+)
+async def test_deleted_and_changed_dates_follow_their_series(
+    calendar: CalendarClient, fields: dict[str, Any], expected: list[str]
+) -> None:
+    await calendar.put("choir", CHOIR)
+    await calendar.change("03-26", deleted=True)
+    await calendar.change("04-02", fields={"title": "Concert"})
+    await calendar.change(fields=fields)
+    assert await calendar.list_dates() == expected
+
+
+@pytest.mark.parametrize(
+    ("start", "expected"),
+    [
+        (":20300326T180000Z", ["03-26 18:00Z", "04-09 17:00Z"]),
+        (":20300326T190000", ["03-26 19:00:00", "04-09 19:00:00"]),
+        (";VALUE=DATE:20300326", ["03-26", "04-09"]),
+        (";TZID=W. Europe Standard Time:20300326T190000", ["03-26 18:00Z", "04-09 17:00Z"]),
+        (";TZID=Our town:20300326T190000", ["03-26 18:00Z", "04-09 17:00Z"]),
+    ],
+    ids=["utc", "floating", "all-day", "outlook", "own-zone"],
+)
+async def test_an_event_that_begins_to_repeat_keeps_its_local_time(
+    calendar: CalendarClient, start: str, expected: list[str]
+) -> None:
+    zone = (
+        build_zone(start[6:].partition(":")[0], "FREQ=YEARLY;BYDAY=-1SU;BYMONTH=3") if "TZID" in start else ""
+    )
+    await calendar.put("gym", f"DTSTART{start}", zone)
+    await calendar.change(fields=build_repeat("FREQ=WEEKLY", until="2030-04-09"))
+    await calendar.change("04-02", deleted=True)
+    await calendar.change("04-09", fields={"notes": "Bring a towel."})
+    assert await calendar.list_dates() == [f"{one} gym" for one in expected]
+
+
+def build_zone(name: str, summer_rule: str) -> str:
+    return (
+        f"BEGIN:VTIMEZONE\nTZID:{name}\nBEGIN:STANDARD\nDTSTART:16010101T030000\nTZOFFSETFROM:+0200\n"
+        "TZOFFSETTO:+0100\nRRULE:FREQ=YEARLY;BYDAY=-1SU;BYMONTH=10\nEND:STANDARD\nBEGIN:DAYLIGHT\n"
+        f"DTSTART:16010101T020000\nTZOFFSETFROM:+0100\nTZOFFSETTO:+0200\nRRULE:{summer_rule}\n"
+        "END:DAYLIGHT\nEND:VTIMEZONE\n"
+    )
+
+
+async def test_a_refused_change_stores_nothing(calendar: CalendarClient) -> None:
+    await calendar.put("choir", CHOIR)
+    before = await calendar.read_lines("choir.ics")
+    await calendar.change("03-26", 409, deleted=True, etag='"stale"')
+    for fields in (
+        build_times("03-19T18:00", "03-19T17:00"),
+        build_repeat("FREQ=WEEKLY", until="2030-03-01"),
+        build_repeat("FREQ=DAILY", until="2130-03-01"),
+        build_repeat("FREQ=SECONDLY"),
+    ):
+        await calendar.change(status=409, fields=fields)
+    assert await calendar.read_lines("choir.ics") == before
+
+
+async def test_a_series_can_lose_its_last_date(calendar: CalendarClient) -> None:
+    await calendar.put("choir", CHOIR)
+    for day in ("03-19", "03-26", "04-02", "04-09"):
+        await calendar.change(day, deleted=True)
+    assert await calendar.list_dates() == []
+
+
+async def test_old_series_are_within_the_limits(calendar: CalendarClient) -> None:
+    await calendar.put("birthday", "DTSTART;VALUE=DATE:16040305\nRRULE:FREQ=YEARLY")
+    await calendar.put("pills", "DTSTART:20100101T080000Z\nRRULE:FREQ=DAILY;UNTIL=20300301T080000Z")
+    assert await calendar.list_dates() == ["03-01 08:00Z pills", "03-05 birthday"]
+
+
+@pytest.mark.parametrize("name", [*HOSTILE_RULES, "zone-secondly", "zone-hourly"])
+async def test_a_hostile_rule_hides_no_other_event_and_can_be_deleted(
+    calendar: CalendarClient, name: str
+) -> None:
+    await calendar.put("choir", CHOIR)
+    if name in HOSTILE_RULES:
+        await calendar.put(name, f"DTSTART:20300305T120000Z\n{HOSTILE_RULES[name]}")
+    else:
+        lines = f"DTSTART;TZID={name}:20200305T120000\nRRULE:FREQ=DAILY;UNTIL=20310101T000000Z"
+        await calendar.put(name, lines, build_zone(name, f"FREQ={name[5:].upper()}"))
+    status, found = await calendar.send("REPORT", "/group/calendar/", data=QUERY, headers={"Depth": "1"})
+    assert status == 207 and "choir.ics" in found
+    events = {event["form"]["title"]: event for event in await calendar.list_events()}
+    assert len(events["choir"]["occurrences"]) == 4
+    assert name not in HOSTILE_RULES or "repeats too often" in events[name]["problem"]
+    deletion = events[name]["address"] | {"zone": "UTC", "deleted": True}
+    assert (await calendar.send("POST", "/.web/events", json=deletion))[0] == 204
+    assert len(await calendar.list_events()) == 1
+
+
+@needs_browser
+async def test_the_page_offers_to_delete_an_event_that_it_cannot_show(
+    calendar: CalendarClient, phone: DashboardBrowser
+) -> None:
+    await calendar.put("choir", CHOIR)
+    await calendar.put("ages", "DTSTART;VALUE=DATE:20200101\nDTEND;VALUE=DATE:35000101")
+    await calendar.put("tick", "DTSTART:20200305T120000Z\nRRULE:FREQ=SECONDLY")
+    await phone.tab.reload()
+    await phone.wait_for_text("choir")
+    await phone.wait_for_text("ages")
+    await phone.button("Delete tick").click()
+    await phone.tab.get_by_text("is not shown").wait_for(state="detached")
+    assert (await calendar.send("GET", "/group/calendar/tick.ics"))[0] == 404
+
+
+async def test_every_installed_package_is_imported(app: RecipeProcess, calendar: CalendarClient) -> None:
+    await calendar.put("choir", CHOIR)
+    await calendar.change(fields={"title": "Choir"})
+    listing = await asyncio.to_thread(subprocess.check_output, [app.python, "-c", LIST_PACKAGES], text=True)
+    packages = dict(line.split(maxsplit=1) for line in listing.splitlines())
+    imported = re.findall(r"(?m)^import '(\w+)", app.log.read_text())
+    unused = {*packages.values()} - {packages.get(module) for module in imported}
+    assert unused == {"open-web-calendar"}, "the page serves two files of this package"
