@@ -207,6 +207,7 @@ async def use_calendar(browser: DashboardBrowser, attic: RealNode) -> None:
 
     await tab.get_by_text("Gym").click()
     await put("gym", "SUMMARY:Yoga")
+    await browser.fill({"Place": "Hall"})
     await browser.button("Save").click()
     await browser.wait_for_text("Someone else has just changed this event")
     await browser.button("Cancel").click()

@@ -91,19 +91,19 @@ class CalendarClient:
         lines = []
         for event in await self.list_events():
             assert "problem" not in event
-            for one in event["occurrences"]:
-                start = one["start"][5:].replace("T", " ")
-                if (parsed := datetime.fromisoformat(one["start"])).tzinfo:
+            for shown in event["occurrences"]:
+                start = shown["start"][5:].replace("T", " ")
+                if (parsed := datetime.fromisoformat(shown["start"])).tzinfo:
                     start = f"{parsed.astimezone(UTC):%m-%d %H:%MZ}"
-                lines.append(f"{start} {one['form']['title']}")
+                lines.append(f"{start} {shown['form']['title']}")
         return sorted(lines)
 
     async def change(self, day: str = "", status: int = 204, **change: Any) -> None:
         """Change the only stored event, or its occurrence on `day`."""
         (event,) = await self.list_events()
         if day:
-            (one,) = (one for one in event["occurrences"] if day in one["start"])
-            change["recurrence_id"] = one["recurrence_id"]
+            (shown,) = (shown for shown in event["occurrences"] if day in shown["start"])
+            change["recurrence_id"] = shown["recurrence_id"]
         body = event["address"] | {"zone": SPRING["zone"]} | change
         answer = await self.send("POST", "/.web/events", json=body)
         assert answer[0] == status, answer
@@ -285,7 +285,7 @@ async def test_an_event_that_begins_to_repeat_keeps_its_local_time(
     await calendar.change(fields=build_repeat("FREQ=WEEKLY", until="2030-04-09"))
     await calendar.change("04-02", deleted=True)
     await calendar.change("04-09", fields={"notes": "Bring a towel."})
-    assert await calendar.list_dates() == [f"{one} gym" for one in expected]
+    assert await calendar.list_dates() == [f"{day} gym" for day in expected]
 
 
 def build_zone(name: str, summer_rule: str) -> str:

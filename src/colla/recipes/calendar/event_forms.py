@@ -252,11 +252,11 @@ class EventSeries:
         def move(moment, taken=()):
             """Return the occurrence on the same day, or else the one that has moved with the start."""
             before = to_wall_clock(moment, old_zone)
-            matches = (one for one in (before + clock_shift, before + shift) if one in dates)
-            return next((one for one in matches if one not in taken), before + clock_shift)
+            matches = (start for start in (before + clock_shift, before + shift) if start in dates)
+            return next((start for start in matches if start not in taken), before + clock_shift)
 
         def move_list(name, move_one):
-            values = [one.dt for line in list_values(main, name) for one in line.dts]
+            values = [entry.dt for line in list_values(main, name) for entry in line.dts]
             main.pop(name, None)
             for value in values:
                 # A period has its own start and end.

@@ -28,6 +28,7 @@ settings.configure(
     SECRET_KEY=os.environ["SECRET_KEY"],
     ALLOWED_HOSTS=["*"],  # The gateway has already matched the host name to this service.
     SECURE_PROXY_SSL_HEADER=("HTTP_X_FORWARDED_PROTO", "https"),
+    SECURE_CROSS_ORIGIN_OPENER_POLICY=None,  # `require_user` sends it where browsers accept it.
     ROOT_URLCONF=__name__,
     SITE_ID=1,
     TIME_ZONE=os.environ.get("TZ", "UTC"),
@@ -116,7 +117,11 @@ def require_user(get_response):
         if not request.headers.get("X-Remote-User"):
             return HttpResponseForbidden("Only members of the group and their devices can use this wiki.")
         request.META["REMOTE_USER"] = request.headers["X-Remote-User"]
-        return get_response(request)
+        response = get_response(request)
+        # A browser rejects this header with an error on a LAN address without HTTPS.
+        if request.is_secure() or request.get_host().partition(":")[0].endswith("localhost"):
+            response["Cross-Origin-Opener-Policy"] = "same-origin"
+        return response
 
     return middleware
 

@@ -119,5 +119,7 @@ if (matchMedia('(prefers-color-scheme: dark)').matches) scheduler.setSkin('dark'
 scheduler.init('calendar', new Date(), 'month')
 select('#add').onclick = () => addEvent(scheduler.getState().date)
 select('#help').onclick = () => select('#connect').showModal()
+// On a slow connection, the buttons appear long before this script has loaded.
+select('#add').disabled = select('#help').disabled = false
 setInterval(() => document.hidden || load(), REFRESH_MS)
 addEventListener('focus', load)
