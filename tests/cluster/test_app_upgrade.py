@@ -170,7 +170,7 @@ async def add_coolify_with_one_click(browser: DashboardBrowser) -> None:
     assert await cards.all_inner_texts() == ["bookstack", "pad"]
     await browser.tab.locator(".app-icon img").scroll_into_view_if_needed()
     await browser.tab.get_by_label("Search apps").fill("stream VIDEO")
-    await cards.filter(has_text="media").wait_for()
+    await cards.filter(has_text="files").wait_for()
     assert await cards.count() == 1 and not await browser.button("Add Coolify’s catalog").count()
 
 

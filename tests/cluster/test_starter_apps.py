@@ -10,7 +10,6 @@ import pty
 import shutil
 import subprocess
 import sys
-import wave
 import zipfile
 from collections.abc import AsyncIterator, Iterator
 from datetime import date
@@ -20,6 +19,7 @@ from typing import Any
 import aiohttp
 import pytest
 from dashboard_browser import CHROMIUM, DashboardBrowser, needs_browser, open_browser
+from file_share_page import check_file_share, fill_file_share
 from lying_node import join_as_guest
 from namespaces import Network
 from playwright.async_api import Page
@@ -34,6 +34,7 @@ pytestmark = [
     pytest.mark.nightly,
     pytest.mark.timeout(900),
     pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="ffmpeg is not installed"),
     needs_browser,
 ]
 
@@ -120,14 +121,6 @@ async def open_app(browser: DashboardBrowser, node: RealNode, app: str) -> None:
 async def save_screenshot(browser: DashboardBrowser, name: str) -> None:
     if directory := os.environ.get("COLLA_SCREENSHOTS"):
         await browser.tab.screenshot(path=Path(directory) / f"{name}.png")
-
-
-def make_song() -> bytes:
-    song = io.BytesIO()
-    with wave.open(song, "wb") as writer:
-        writer.setparams((1, 1, 8000, 0, "NONE", ""))
-        writer.writeframes(bytes(range(0, 250, 10)) * 320 * 60)
-    return song.getvalue()
 
 
 async def add_wiki_page(home: Page) -> None:
@@ -218,51 +211,44 @@ async def use_calendar(browser: DashboardBrowser, attic: RealNode) -> None:
     await browser.wait_for_text("Group calendar")
 
 
-async def upload_file(tab: Page, name: str, content: bytes) -> None:
-    async with tab.expect_file_chooser() as chooser:
-        await tab.get_by_role("button", name="Upload files").first.click()
-    await (await chooser.value).set_files({"name": name, "mimeType": "text/plain", "buffer": content})
-    await tab.get_by_role("row").filter(has_text=name).wait_for()
-
-
 async def use_files(browser: DashboardBrowser, attic: RealNode) -> None:
     await run_on_terminal(attic, "app", "install", "files")
-    tab = browser.tab
-    for text in (b"draft", b"<script>document.title = 'ran'</script>"):
+
+    async def list_volume() -> list[str]:
+        words = ("exec", "files", "--", "find", "/data", "-mindepth", "1", "-printf", "%P ")
+        return sorted((await run_on_terminal(attic, *words)).split())
+
+    await open_app(browser, attic, "files")
+    await fill_file_share(browser)
+    await check_file_share(browser)
+    uploads = await list_volume()
+    assert uploads == ["Photos", "Photos/beach.jpg", "hill.HEIC", "party.mp4", "scan.bin", "song.mp3"], (
+        "the volume holds no thumbnails and no index"
+    )
+    begun = {"name": "half.jpg", "size": 1000, "lmod": 1, "hash": ["a" * 44]}
+    assert (await send(attic, "files", "POST", "/", json=begun))[0] == 200
+    assert "half.jpg" in await list_volume()
+    await run_on_terminal(attic, "restart", "files")
+    assert await list_volume() == uploads, "an unfinished upload leaves no empty file"
+
+    for text in (b"draft", b"<script>document.title = 'ran'</script>We agreed."):
         assert (await send(attic, "files", "PUT", "/page.html", data=text))[0] in (201, 204)
     assert b"page.html" in (await send(attic, "files", "PROPFIND", "/", headers={"Depth": "1"}))[1]
-    await open_app(browser, attic, "files")
-    await upload_file(tab, "minutes.txt", b"We agreed.")
-    await save_screenshot(browser, "files")
-    assert not await browser.button("Sign out").is_visible()
-
-    video = os.urandom(270 * 1024 * 1024)
-    assert (await send(attic, "files", "PUT", "/video.mp4", data=io.BytesIO(video)))[0] in (201, 204)
-    status, archive = await send(attic, "files", "POST", "/_bulk/zip", json={"paths": ["/video.mp4"]})
-    assert status == 200 and zipfile.ZipFile(io.BytesIO(archive)).read("video.mp4") == video, (
-        "the replica has no memory for an archive of this size, so it is streamed"
+    assert (await send(attic, "files", "GET", "/page.html", headers={"Range": "bytes=1-6"})) == (
+        206,
+        b"script",
     )
-    # In a tab of its own, because the browser logs the blocked script as an error.
-    other = await tab.context.new_page()
-    await other.goto(f"{tab.url}page.html")
+    with zipfile.ZipFile(io.BytesIO((await send(attic, "files", "GET", "/Photos/?zip"))[1])) as archive:
+        assert [Path(name).name for name in archive.namelist()] == ["beach.jpg"]
+    # In a tab of its own, because the browser may log the blocked script as an error.
+    other = await browser.tab.context.new_page()
+    await other.goto(f"{browser.tab.url}page.html")
     assert await other.title() != "ran"
-
-
-async def use_media(browser: DashboardBrowser, attic: RealNode) -> None:
-    await run_on_terminal(attic, "app", "install", "media")
-    song = make_song()
-    assert (await send(attic, "media", "PUT", "/song.wav", data=song))[0] == 201
-    part = await send(attic, "media", "GET", "/song.wav", headers={"Range": "bytes=1000-1999"})
-    assert part == (206, song[1000:2000])
-    await open_app(browser, attic, "media")
-    await browser.tab.locator("#ggrid a", has_text="song.wav").click()
-    await eventually(lambda: browser.tab.evaluate("mp.au?.currentTime > 0"), "the browser plays the song")
 
 
 USES = {
     "calendar": (use_calendar, "/.web/events?start=2020-01-01T00:00Z&end=2200-01-01T00:00Z", b"Picnic"),
-    "files": (use_files, "/minutes.txt", b"We agreed."),
-    "media": (use_media, "/song.wav", b"WAVE"),
+    "files": (use_files, "/page.html", b"We agreed."),
     "wiki": (use_wiki, "/", b"Sunday"),
 }
 """For each app: how it is installed and used, and a path at which that leaves some content."""
@@ -357,11 +343,7 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
             await save_event(tab, "Picnic")
             assert await sync_calendar(phone, token, "Bins") == ["Bins", "Picnic"]
         else:
-            await browser.button("New folder").first.click()
-            await tab.get_by_role("dialog").get_by_role("textbox").fill("Photos")
-            await tab.keyboard.press("Enter")
-            await tab.get_by_role("row").filter(has_text="Photos").wait_for()
-            await upload_file(tab, "beach.raw", photo := os.urandom(9_000_000))
+            await fill_file_share(browser)
 
         host.cut_power()
         await eventually(has_moved, "another node runs the app")
@@ -370,9 +352,5 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
             await browser.wait_for_text("Bins")
             assert await sync_calendar(phone, token, "Zoo") == ["Bins", "Picnic", "Zoo"]
         else:
-            await browser.wait_for_text("Photos")
-            await browser.button("Actions for beach.raw").click()
-            async with tab.expect_download() as download:
-                await tab.get_by_role("menuitem", name="Download").click()
-            assert (await (await download.value).path()).read_bytes() == photo
+            await check_file_share(browser)
         await save_screenshot(browser, f"{app}-phone")

@@ -1,0 +1,176 @@
+"""Uses the page of the starter app `files` as a person does on a phone, with sample photos and media."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import random
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from dashboard_browser import ACTION_TIMEOUT_MS, DashboardBrowser
+from PIL import ExifTags, Image
+from playwright.async_api import Locator, Page
+from waiting import eventually
+
+ANDROID = "Mozilla/5.0 (Linux; Android 10; K) AppleWebKit/537.36 Chrome/140.0.0.0 Mobile Safari/537.36"
+WIDTH = 375
+DURATION_S = 120
+LARGE_FILE = random.Random(0).randbytes(9_000_000)
+HEIC = Path(__file__).with_name("rotated.heic")
+"""A small copy of the photo of `make_rotated_jpeg`, which pillow-heif has saved with the same rotation."""
+
+
+def make_rotated_jpeg() -> bytes:
+    """Return a photo of 12 megapixels that is stored sideways. Upright, it is blue above and green below."""
+    photo = Image.new("RGB", (4032, 3024), "green")
+    photo.paste("blue", (0, 0, 2016, 3024))
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    photo.save(stored := io.BytesIO(), "JPEG", exif=exif)
+    return stored.getvalue()
+
+
+def make_samples(directory: Path) -> list[Path]:
+    """Write two photos, a song, a video and a file of several chunks, and return their paths."""
+    (directory / "scan.bin").write_bytes(LARGE_FILE)
+    (directory / "beach.jpg").write_bytes(make_rotated_jpeg())
+    (directory / "hill.HEIC").write_bytes(HEIC.read_bytes())
+    for name, source in (("song.mp3", "sine"), ("party.mp4", "testsrc=rate=2,format=yuv420p")):
+        command = ["ffmpeg", "-v", "error", "-f", "lavfi", "-i", source, "-t", str(DURATION_S), name]
+        subprocess.run(command, cwd=directory, check=True, stdin=subprocess.DEVNULL)
+    return sorted(directory.iterdir())
+
+
+@dataclass
+class FileSharePage:
+    """A tab with a touch screen that shows the app."""
+
+    tab: Page
+
+    def tile(self, name: str) -> Locator:
+        """Return the tile of a file or folder."""
+        return self.tab.locator("#ggrid > a", has_text=name)
+
+    async def tap(self, name: str) -> None:
+        """Tap the button whose label is exactly `name`."""
+        await self.tab.get_by_role("button", name=name, exact=True).tap()
+
+    async def upload(self, paths: list[Path]) -> None:
+        """Upload files into the open folder, and wait until the page reports success and lists them."""
+        async with self.tab.expect_file_chooser() as chooser:
+            await self.tap("Upload")
+        await (await chooser.value).set_files(paths)
+        await self.tab.get_by_text("uploaded successfully").wait_for()
+        await self.tab.locator("#toastc").tap()
+        for path in paths:
+            await self.tile(path.name).wait_for()
+        assert await self.tab.evaluate("document.documentElement.scrollWidth") <= WIDTH
+
+    async def move_to_new_folder(self, name: str, folder: str) -> None:
+        """Move a file into a new folder, which is open afterward."""
+        await self.tap("Select")
+        await self.tile(name).tap()
+        await self.tap("Move")
+        await self.tap("New folder")
+        await self.tab.get_by_placeholder("Name of the folder").fill(folder)
+        await self.tap("Create")
+        await self.tab.locator("#path a", has_text=folder).wait_for()
+        await self.tap("Move here")
+        await self.tab.locator("#modal-ok").tap()
+        await self.tile(name).wait_for()
+
+    async def download(self, name: str) -> bytes:
+        """Download a file of the open folder, and return its content."""
+        await self.tap("Select")
+        await self.tile(name).tap()
+        async with self.tab.expect_download() as download:
+            await self.tap("Download")
+        await self.tap("Select")
+        return (await (await download.value).path()).read_bytes()
+
+    async def check_thumbnail(self, name: str) -> None:
+        """Assert that the tile of a sample photo shows that photo, upright."""
+        thumbnail = self.tile(name).locator("img")
+        await thumbnail.evaluate("image => image.decode()")
+        shown = Image.open(io.BytesIO(await thumbnail.screenshot())).convert("RGB")
+        for row, color in ((1, (0, 0, 255)), (3, (0, 128, 0))):
+            for column in (1, 3):
+                pixel = shown.getpixel((shown.width * column // 4, shown.height * row // 4))
+                assert all(abs(a - b) < 40 for a, b in zip(pixel, color, strict=True)), (name, pixel)
+
+    async def play_song(self, name: str) -> None:
+        """Play a sample song, and seek with a tap on the player's bar."""
+        await self.tile(name).tap()
+        await self._check_playback("mp.au", self.tab.locator("#barpos"))
+
+    async def play_video(self, name: str) -> None:
+        """Play a sample video, and seek in it."""
+        await self.tile(name).tap()
+        await self._check_playback("document.querySelector('#bbox-overlay video')", None)
+
+    async def _check_playback(self, player: str, bar: Locator | None) -> None:
+        await eventually(lambda: self.tab.evaluate(f"{player}?.currentTime > 0"), "the browser plays it")
+        await self.tab.evaluate(
+            f"{player}.addEventListener('seeked', () => window.to = {player}.currentTime)"
+        )
+        await self.tab.evaluate("window.to = 0")
+        if bar:
+            await bar.tap()
+        else:  # A video has the browser's own controls, which a test cannot reach.
+            await self.tab.evaluate(f"{player}.currentTime = {DURATION_S / 2}")
+        goes_on = f"Math.abs(to - {DURATION_S / 2}) < 10 && {player}.currentTime > to"
+        await eventually(lambda: self.tab.evaluate(goes_on), "it continues from the middle")
+
+
+@asynccontextmanager
+async def open_phone(browser: DashboardBrowser) -> AsyncIterator[FileSharePage]:
+    """Show the app that `browser` shows on a phone, and assert afterward that no script failed."""
+    await browser.tab.locator("#ops").wait_for()
+    context = await browser.tab.context.browser.new_context(
+        viewport={"width": WIDTH, "height": 740},
+        is_mobile=True,
+        has_touch=True,
+        user_agent=ANDROID,
+        storage_state={"cookies": await browser.tab.context.cookies()},
+    )
+    context.set_default_timeout(ACTION_TIMEOUT_MS)
+    errors: list[str] = []
+    context.on("weberror", lambda error: errors.append(str(error.error)))
+    tab = await context.new_page()
+    await tab.goto(browser.tab.url)
+    yield FileSharePage(tab)
+    await context.close()
+    assert not errors
+
+
+async def fill_file_share(browser: DashboardBrowser) -> None:
+    """Upload the samples on a phone, look at the photos, play the song and the video, and move a photo."""
+    async with open_phone(browser) as phone:
+        with tempfile.TemporaryDirectory() as directory:
+            await phone.upload(await asyncio.to_thread(make_samples, Path(directory)))
+        await phone.check_thumbnail("beach.jpg")
+        await phone.check_thumbnail("hill.HEIC")
+        await phone.play_song("song.mp3")
+        if screenshots := os.environ.get("COLLA_SCREENSHOTS"):
+            await phone.tab.screenshot(path=Path(screenshots) / "files-playing.png")
+        await phone.tap("Close")
+        await phone.play_video("party.mp4")
+        await phone.tap("Close")
+        await phone.move_to_new_folder("beach.jpg", "Photos")
+
+
+async def check_file_share(browser: DashboardBrowser) -> None:
+    """Assert that a phone finds what `fill_file_share` has left."""
+    async with open_phone(browser) as phone:
+        assert await phone.download("scan.bin") == LARGE_FILE
+        names = await phone.tab.locator("#ggrid > a").all_inner_texts()
+        assert sorted(names) == ["Photos/", "hill.HEIC", "party.mp4", "scan.bin", "song.mp3"]
+        await phone.tile("Photos").tap()
+        await phone.check_thumbnail("beach.jpg")
+        assert await phone.download("beach.jpg") == make_rotated_jpeg()
