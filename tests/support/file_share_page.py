@@ -160,6 +160,7 @@ async def fill_file_share(browser: DashboardBrowser) -> None:
         if screenshots := os.environ.get("COLLA_SCREENSHOTS"):
             await phone.tab.screenshot(path=Path(screenshots) / "files-playing.png")
         await phone.tap("Close")
+        assert await phone.tab.evaluate("mp.au.paused")
         await phone.play_video("party.mp4")
         await phone.tap("Close")
         await phone.move_to_new_folder("beach.jpg", "Photos")

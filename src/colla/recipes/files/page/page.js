@@ -1,5 +1,5 @@
 // Replaces the symbols on copyparty's controls with words. page.css hides the controls that are not named here.
-// `ebi`, `L`, `goto`, `msel`, `settheme`, `thegrid`, `up2k` and `widget` are globals of copyparty's page.
+// `ebi`, `L`, `goto`, `mp`, `mpl`, `msel`, `settheme`, `thegrid`, `up2k` and `widget` are copyparty's globals.
 (() => {
   const LABELS = {
     opa_up: 'Upload', opa_mkd: 'New folder', gridsel: 'Select', wtico: 'Close',
@@ -25,6 +25,8 @@
   })
   ebi('op_mkdir').querySelector('[name=name]').placeholder = 'Name of the folder'
   ebi('op_mkdir').querySelector('[type=submit]').value = 'Create'
+  ebi('opa_up').setAttribute('ico', LABELS.opa_up)  // The button shows this again after an upload.
+  mpl.pb_mode = 'stop'  // Otherwise the player opens other folders to look for more songs.
   ebi('ops').append(ebi('gridsel'))
   document.querySelector('meta[name=viewport]').content = 'width=device-width, initial-scale=1'
   settheme.go(matchMedia('(prefers-color-scheme: dark)').matches ? 0 : 1)
@@ -32,17 +34,27 @@
   function stopSelecting() {
     if (thegrid.sel) ebi('gridsel').click()
   }
-  // While files are selected, a tap on a folder would select it instead of opening it.
-  ebi('gridsel').addEventListener('click', () => thegrid.sel || msel.evsel(null, false))
-  ebi('fcut').addEventListener('click', stopSelecting)
-  ebi('op_mkdir').addEventListener('submit', () => { stopSelecting(); goto('') })
-  ebi('wtico').addEventListener('click', () => mp.au?.pause())
+  // copyparty's handlers stop their events, so a second listener would never run.
+  function extend(element, handler, action) {
+    const original = element[handler]
+    element[handler] = event => {
+      event.preventDefault()
+      original.call(element, event)
+      action()
+    }
+  }
+  // While files are selected, a tap on a folder would not open it.
+  extend(ebi('gridsel'), 'onclick', () => thegrid.sel || msel.evsel(null, false))
+  extend(ebi('fcut'), 'onclick', stopSelecting)
+  extend(ebi('op_mkdir').querySelector('form'), 'onsubmit', () => goto(''))
+  extend(ebi('wtico'), 'onclick', () => mp.au?.pause())
   ebi('opa_up').onclick = event => {
     event.preventDefault()
     goto('up2k')
     up2k.uc.ask_up = false
     ebi('u2btn').click()
   }
+  goto('')
   stopSelecting()
   widget.close()
 })()
