@@ -82,7 +82,7 @@ async def take_screenshots(club: DashboardGroup) -> None:
             await club.tab.evaluate("scrollTo(0, 0)")
         elif name == "deploy":
             await club.set_screen("light", 1040, 1400)  # Icons are loaded when they come into view.
-            await club.tab.locator(".app-icon img").nth(3).wait_for()
+            await club.tab.locator(".app-icon img").nth(2).wait_for()
         await save_screenshot(club, name)
 
 

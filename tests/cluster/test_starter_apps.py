@@ -143,7 +143,7 @@ async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
     tab = browser.tab
     await browser.open(attic)
     await tab.get_by_role("link", name="Add an app").first.click()
-    await tab.locator(".app-catalog .app-icon img").nth(3).wait_for()
+    await tab.locator(".app-catalog .app-icon img").nth(2).wait_for()
     await browser.check_accessibility("app-catalog")
     await tab.get_by_role("link", name="A Markdown wiki").click()
     await browser.button("Install").wait_for()

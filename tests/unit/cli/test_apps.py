@@ -44,7 +44,7 @@ def catalog(tmp_path: Path) -> Path:
 @pytest.mark.extended
 def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -> None:
     starters = colla("app", "ls")
-    assert "colla app catalog coolify" in starters.stderr and starters.stdout.count("\n") == 14
+    assert "colla app catalog coolify" in starters.stderr and starters.stdout.count("\n") == 13
     assert colla("app", "ls", "--category", "Storage").stdout.startswith("files\tstorage\t")
     assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", catalog).stdout
     assert colla("app", "ls", "pad").stdout == "pad\tother\t512 MiB, 1 setting\t1 volume\tNice.\n"
