@@ -90,7 +90,7 @@ def test_install_prompts_for_required_settings(
 def test_recommended_apps_are_listed_without_a_catalog(colla: Any) -> None:
     result = colla("app", "ls")
     names = [line.split("\t")[0] for line in result.stdout.splitlines()]
-    assert names[4:9] == ["nextcloud", "immich", "paperless", "vaultwarden", "forgejo"]
+    assert names[3:8] == ["nextcloud", "immich", "paperless", "vaultwarden", "forgejo"]
     assert "256 MiB, HTTPS\t1 GiB" in result.stdout
     assert "untested" in result.stderr and "Pi-hole" in result.stderr
     assert "source\thttps://immich.app/" in colla("app", "ls", "immich", "-v").stdout
