@@ -45,7 +45,7 @@ def catalog(tmp_path: Path) -> Path:
 @pytest.mark.extended
 def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -> None:
     starters = colla("app", "ls")
-    assert "colla app catalog coolify" in starters.stderr and starters.stdout.count("\n") == 14
+    assert "colla app catalog coolify" in starters.stderr and starters.stdout.count("\n") == 13
     assert colla("app", "ls", "--category", "Storage").stdout.startswith("files\tstorage\t")
     assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", catalog).stdout
     assert colla("app", "ls", "pad").stdout == "pad\tother\t512 MiB, 1 setting\t1 volume\tNice.\n"
@@ -91,7 +91,7 @@ def test_install_prompts_for_required_settings(
 def test_recommended_apps_are_listed_without_a_catalog(colla: Any) -> None:
     result = colla("app", "ls")
     names = [line.split("\t")[0] for line in result.stdout.splitlines()]
-    assert names[4:9] == ["nextcloud", "immich", "paperless", "vaultwarden", "forgejo"]
+    assert names[3:8] == ["nextcloud", "immich", "paperless", "vaultwarden", "forgejo"]
     assert "256 MiB, HTTPS\t1 GiB" in result.stdout
     assert "untested" in result.stderr and "Pi-hole" in result.stderr
     assert "source\thttps://immich.app/" in colla("app", "ls", "immich", "-v").stdout
