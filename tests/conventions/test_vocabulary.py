@@ -21,7 +21,6 @@ COINED_WORDS = re.compile(
 # These files explain the old words, or hold arbitrary bytes.
 EXEMPT_PATHS = (
     "CHANGELOG.md",
-    "docs/decisions/",
     "docs/reference/glossary.md",
     "fuzz/corpus/",
     "tests/conventions/test_vocabulary.py",
