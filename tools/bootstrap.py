@@ -5,8 +5,8 @@ including `uv`, is pinned by hash in the lock file. The project is installed las
 built offline by the locked hatchling.
 
 `uv` does not read pip's configuration, so pip's index, certificate and proxy settings are passed to it as
-environment variables. If uv still fails, pip installs the same lock file. See
-docs/decisions/0003-build-without-uv-lock.md.
+environment variables. If uv still fails, pip installs the same lock file. Decision 0002 says why the lock is
+not a `uv.lock`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`make bundle`: pack colla, its dependencies and a Python into one self-installing file per platform.
 
 The build is reproducible. To add a platform, write a builder with the steps in `bundle_parts.py` and list it
-in `BUILDERS`. See docs/decisions/0041-self-installing-invites.md and 0083-processor-architectures.md.
+in `BUILDERS`. See decision 0041.
 """
 
 from __future__ import annotations

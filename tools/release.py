@@ -1,4 +1,4 @@
-"""`make release`: build every file of a release in dist/release. See RELEASING.md and decision 0145.
+"""`make release`: build every file of a release in dist/release. See RELEASING.md and decision 0080.
 
 A release is complete or is not built. While `colla/host/distribution.py` is not filled in, the result is an
 unsigned trial, which installs only from a local copy.

@@ -51,7 +51,8 @@ jobs:
           name: coverage
           path: htmlcov
 
-  # Only this job uses real registries. Decision 0165 says what to change once it has passed.
+  # Only this job uses real registries. Once it has passed, remove the notes that call the real images
+  # untested: `UNTESTED_NOTE`, and those in the dashboard, the guide to apps and the changelog.
   apps:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04

@@ -1,4 +1,4 @@
-"""A hung part of the write path fails its replica, and a slow one does not. See decision 0147.
+"""A hung part of the write path fails its replica, and a slow one does not.
 
 Most tests run one service for each case on the same node, so that they wait for the watchdog only once.
 """

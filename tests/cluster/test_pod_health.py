@@ -1,4 +1,4 @@
-"""The troubles of a Compose app's containers, as its owner sees them from another node (decision 0161)."""
+"""The troubles of a Compose app's containers, as its owner sees them from another node (decision 0057)."""
 
 from __future__ import annotations
 

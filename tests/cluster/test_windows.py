@@ -1,4 +1,4 @@
-"""A Windows computer as a member of a group of Linux nodes, under Wine (decision 0084).
+"""A Windows computer as a member of a group of Linux nodes, under Wine.
 
 The tests share one computer and one group, because installing takes minutes. The last ones take it apart.
 """

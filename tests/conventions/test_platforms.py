@@ -1,4 +1,4 @@
-"""The modules that Windows and macOS use contain nothing that only Linux or POSIX has (decision 0084)."""
+"""The modules that Windows and macOS use contain nothing that only Linux or POSIX has."""
 
 from __future__ import annotations
 

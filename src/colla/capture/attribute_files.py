@@ -2,11 +2,11 @@
 
 That metadata is `user.*` extended attributes, the mtimes of directories and symlinks, hard link groups, and
 notes on what is not replicated. The records are spread over up to 1,024 *attribute files* below
-`METADATA_DIR`, by the hash of their path. To everything but the sidecar these are ordinary files, so volume
-replicas of every version store them, and snapshots and backups contain them. The workload can write them, so
-they are untrusted. This module uses only the standard library.
+`METADATA_DIR`, by the hash of their path. To everything but the sidecar these are ordinary files, so the
+store, replication, snapshots and backups need no support for them. The workload can write them, so they are
+untrusted. This module uses only the standard library.
 
-Source: docs/decisions/0075-attribute-files.md.
+Source: AppleDouble files, which likewise hold what a file system cannot.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ Invariant: a write through a mapping, for which inotify has no event, changes th
 ledger entry is not `racy`. Linux renews the stamp at the first write to a clean page, so a file that may be
 mapped is synced before its stamp is trusted. This module uses only the standard library.
 
-Source: decision 0117.
+Source: decision 0114.
 """
 
 from __future__ import annotations

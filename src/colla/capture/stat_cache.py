@@ -14,7 +14,7 @@ Invariants:
 A program can write the cache, which misleads only its own sidecar. The node deletes the cache before it
 materializes a state that came from elsewhere. This module uses only the standard library.
 
-Source: git-scm.com/docs/racy-git; decision 0074.
+Source: git-scm.com/docs/racy-git.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ stamp, or read in full. This module uses only the standard library.
 The program's renames are repeated in the ledger and on the node, and both paths are compared afterward. A
 rename that is left out or repeated too late therefore only costs time.
 
-Source: decisions 0114 and 0159.
+Source: decisions 0114 and 0049.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ files, so the sidecar corrects the replicated amounts from time to time. The lim
 at which the sidecar stops acknowledging writes and the environment kills the program. Those checks remain,
 because a write to a mapping cannot fail. This module uses only the standard library.
 
-Source: decision 0121.
+Source: decision 0114.
 """
 
 from __future__ import annotations

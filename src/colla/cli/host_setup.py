@@ -1,6 +1,7 @@
 """Tells a node's owner what the computer cannot run yet, and offers the one command that fixes it.
 
-Invariant: the command runs only after a yes on a terminal, and exactly as it was shown (decision 0166).
+Invariant: the command runs only after a yes on a terminal, and exactly as it was shown. colla itself never
+runs as root, because the program may have come from an inviter.
 """
 
 from __future__ import annotations

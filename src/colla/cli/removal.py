@@ -1,4 +1,4 @@
-"""`colla group leave` and `colla uninstall`, which remove only what colla created (decision 0079).
+"""`colla group leave` and `colla uninstall`, which remove only what colla created.
 
 Invariants:
 - Without `--force`, a group directory is deleted only after its running node has verified that it holds no

@@ -15,8 +15,8 @@ and that are common in kernel exploits. It is assembled here to avoid a dependen
 the process. A listed call fails with EPERM, or with ENOSYS if libc has a fallback. All other calls are
 allowed. In bubblewrap the filter is a second line of defense. Under Landlock it also covers what Landlock
 cannot restrict: it allows only TCP sockets, and denies calls that change files by path without opening them
-or that affect the user's other processes. The filter also refuses write leases, which change capture would
-break (decision 0153).
+or that affect the user's other processes. The filter also refuses write leases, because the kernel would
+send their holder SIGIO when change capture opens the file.
 
 These details must be preserved:
 

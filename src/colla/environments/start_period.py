@@ -1,4 +1,4 @@
-"""The start period of a program, which does not run out while the program works (decision 0127).
+"""The start period of a program, which does not run out while the program works.
 
 No fixed time tells a slow start from a hung one, so the kernel's counters decide, once per second.
 

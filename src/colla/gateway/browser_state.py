@@ -1,4 +1,4 @@
-"""Clears a browser's state for an origin that has passed to another service (decision 0065).
+"""Clears a browser's state for an origin that has passed to another service.
 
 Browsers keep service workers, caches, storage and cookies per origin, and a host name outlives its service.
 The gateway remembers which service it last served at each origin, and gives each browser a marker cookie. A

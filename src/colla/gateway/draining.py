@@ -1,4 +1,7 @@
-"""Connection draining: lets a replica finish its HTTP requests before it is stopped (decision 0128)."""
+"""Connection draining: lets a replica finish its HTTP requests before it is stopped.
+
+Many programs exit at once on SIGTERM, and a gateway cannot repeat a POST, so the node waits for them first.
+"""
 
 from __future__ import annotations
 

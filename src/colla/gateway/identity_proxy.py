@@ -10,7 +10,7 @@ Invariants:
   unread body for the next request. The client's stream continues on a new connection.
 - Bytes pass unparsed only after the first response on a connection has upgraded it to WebSocket.
 - No line that a client sends reaches the replica if it looks like an identity header, even in a body or after
-  an upgrade, because a replica may ignore `Connection: close` and read on (decision 0065).
+  an upgrade, because a replica may ignore `Connection: close` and read on (decision 0029).
 - There is no pipelining: a request waits until the previous response has ended.
 - With delivery reports, a request with an unsafe method never uses a connection that has idled, which the
   replica might be closing. `NOT_DELIVERED` is sent only if no byte of a new request has reached the replica.

@@ -71,7 +71,7 @@ class ByteStream(Protocol):
 
 
 def has_delivery_reports(stream: ByteStream) -> bool:
-    """Return whether a stream to a replica reports the requests that it did not deliver (decision 0087).
+    """Return whether a stream to a replica reports the requests that it did not deliver (decision 0004).
 
     Such a stream has the true attribute `delivery_reports`.
     """

@@ -1,4 +1,4 @@
-"""The LAN gateway, which lets devices without a node use services with an access token (decision 0043).
+"""The LAN gateway, which lets devices without a node use services with an access token.
 
 A phone cannot resolve colla's host names, and programs expect to be served at the root path. Each service
 therefore gets its own port, and a front page accepts the token and lists the services. This module opens and

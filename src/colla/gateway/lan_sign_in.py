@@ -1,4 +1,4 @@
-"""Access tokens on the LAN: authorizes the requests to the ports that `lan` has opened (decision 0043).
+"""Access tokens on the LAN: authorizes the requests to the ports that `lan` has opened.
 
 The front port accepts a token and lists its services. Each other port leads to one service, whatever the Host
 header says. Requests for a domain are left to `sign_in`.

@@ -1,4 +1,4 @@
-"""An OpenID Connect provider whose only client is one service's program (decision 0090).
+"""An OpenID Connect provider whose only client is one service's program.
 
 Authlib implements the protocol. This module supplies the client, the codes and the claims. The node imports
 it only when a service uses it.

@@ -1,4 +1,4 @@
-"""Access tokens over HTTPS: sign-in, sessions and sign-out on a service's own host name (decision 0089).
+"""Access tokens over HTTPS: sign-in, sessions and sign-out on a service's own host name.
 
 A domain's sign-in page, `login.DOMAIN`, is the only origin that gets a browser's password, because no
 service's scripts run there. It passes a session for one service to that service's origin:
@@ -17,7 +17,8 @@ Invariants:
 - Subdomains are one site, so `SameSite` does not separate services. Credentials are in `__Host-` cookies,
   which a sibling cannot set, and cross-origin requests get no identity.
 - The dashboard is at `DASHBOARD_PATH` of the sign-in page, for a token that includes it. It is read-only
-  unless this node terminated TLS itself and the token is an operator token for it (decision 0100).
+  unless this node terminated TLS itself and the token is an operator token for it. Any gateway of a
+  domain sees that page's cookie, and could repeat it here.
 - Replicas see neither the password nor the cookies.
 """
 

@@ -1,7 +1,8 @@
 """The encrypted cookie values with which browsers use an access token. Gateways store no sessions.
 
-At a LAN gateway, a session is the token's password, encrypted with a key that only this node has (decision
-0065). Over HTTPS, `sign_in` chooses the content and the keys (decision 0089).
+At a LAN gateway, a session is the token's password, encrypted with a key that only this node has. Browsers
+send cookies to every port of a host, so a cookie must not reveal the password. Over HTTPS, `sign_in` chooses
+the content and the keys.
 
 Invariants:
 - A value reveals nothing about its content, and any change makes it unreadable.

@@ -1,6 +1,9 @@
-"""Rewrites URLs between a program's configured base URL and the origin that the client used (decision 0056).
+"""Rewrites URLs between a program's configured base URL and the origin that the client used.
 
 The module does no I/O.
+
+Each gateway has another address, and programs write the first one that they see into their data. Rewriting
+every body would put a phone's address into the files and drafts that clients send back.
 
 Invariants:
 - Only these two origins are replaced by each other, and only on a full match. A cross-site request never

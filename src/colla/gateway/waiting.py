@@ -1,4 +1,4 @@
-"""The queue of requests and connections that wait for a replacement of a service's replica (decision 0148).
+"""The queue of requests and connections that wait for a replacement of a service's replica (decision 0004).
 
 A request enters the queue after its ordinary retries have failed. One task per service asks the group whether
 a replica is on its way, so a waiting request costs no work of its own.

@@ -1,4 +1,4 @@
-"""The container images that colla has put into the user's Podman or Docker (decision 0079).
+"""The container images that colla has put into the user's Podman or Docker.
 
 colla marks its images with tags below `localhost/colla-UID/`, and removes an image only by removing such a
 tag, never with force. The engine then keeps an image that has another tag or a container, so one that the

@@ -9,7 +9,7 @@
     GROUP-DIRECTORY/program.json    The program that this node runs, and the one that it is upgrading to.
 
 Service units and the user start `current/bin/colla`. The node then switches to the program that its
-`program.json` names, because its owner accepts releases for each group separately (decision 0081).
+`program.json` names, because its owner accepts releases for each group separately (decision 0080).
 
 On Windows, `colla-program` is in `%LOCALAPPDATA%`, and a program has `python.exe` at its top. Only
 administrators may create links there, so `current` and `previous` are files that name a version, and

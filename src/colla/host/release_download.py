@@ -1,4 +1,4 @@
-"""Downloads the project's releases from the address in `distribution.py`. See decision 0145.
+"""Downloads the project's releases from the address in `distribution.py`. See decision 0080.
 
 `SHA256SUMS` lists the hashes of a release's files, after a comment with its version. `SHA256SUMS.sig` is its
 signature, as `ssh-keygen -Y sign` writes it.

@@ -1,7 +1,9 @@
-"""The systemd user units, launchd agents and Windows login commands that start nodes (decision 0078).
+"""The systemd user units, launchd agents and Windows login commands that start nodes.
 
 A node has at most one unit. The unit is found by the group directory in its `ExecStart=`, not by its name, so
 groups of the same name in different data directories do not collide. All functions block.
+
+The units belong to the user, because a system unit would need root.
 
 Invariants:
 - A file that does not start a colla node is never changed or deleted.

@@ -1,8 +1,11 @@
-"""Deploy keys, and the deployments that they sign (decision 0097).
+"""Deploy keys, and the deployments that they sign.
 
 A deploy key is an Ed25519 key that the owner of one service has registered. Its holder signs a `Deployment`,
 which names the service, the files, the whole specification and the version, so the nodes that pass it on need
 not be trusted.
+
+A bearer token would not do, because the gateway may belong to any member and could reuse it. A deployment
+counts without a member's confirmation, because the owner's laptop is usually asleep when a CI job runs.
 
 Invariants:
 - A deployment changes only the files and `PROGRAM_FIELDS`, and of those only what no flag has set. Every

@@ -2,7 +2,7 @@
 
 The stored specification has a placeholder for each value. The values are encrypted together like one secret,
 which is part of the specification, so a rollback restores them too. The commands of a pod's containers are
-treated in the same way, because Compose files put passwords there (decision 0157).
+treated in the same way, because Compose files put passwords there (decision 0031).
 
 Invariants:
 - A value keeps its placeholder for as long as the writers can read it. Specifications can therefore be

@@ -1,7 +1,7 @@
 """Findings: the problems that colla reports without failing, and the fixes that it offers for them.
 
 Invariant: a program decides only from a finding's `status`, `code`, subject and `fixes`. Its `text` and
-`hint` are for people, and may be reworded at any time (decision 0111).
+`hint` are for people, and may be reworded at any time (decision 0112).
 """
 
 from __future__ import annotations

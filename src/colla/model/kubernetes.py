@@ -1,4 +1,4 @@
-"""Which container services a Kubernetes cluster can run (decision 0101).
+"""Which container services a Kubernetes cluster can run.
 
 A service never names the `kubernetes` environment. It is a `container` service, and a node that contributes a
 cluster instead of a container engine runs it there. Masters, executors and the environment all use the rules

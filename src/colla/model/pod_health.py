@@ -1,4 +1,4 @@
-"""The health of a pod's containers, as an environment reports it to the group (decision 0161)."""
+"""The health of a pod's containers, as an environment reports it to the group (decision 0057)."""
 
 from __future__ import annotations
 

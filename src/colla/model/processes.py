@@ -1,4 +1,4 @@
-"""The rules for a service's workers and scheduled jobs, which run beside its web process (decision 0096)."""
+"""The rules for a service's workers and scheduled jobs, which run beside its web process (decision 0155)."""
 
 from __future__ import annotations
 

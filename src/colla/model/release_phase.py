@@ -2,7 +2,7 @@
 
 The phase consists of the release command and, for a service with a volume, the first passed health check
 (decision 0095). The name is Heroku's. Such a phase *guards* the deploy. In any other deploy, and after the
-command of a stateless service, the version is `starting` until a replica has served (decision 0110).
+command of a stateless service, the version is `starting` until a replica has served.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The settings of single sign-on, and the users that it presents to a service (decision 0090).
+"""The settings of single sign-on, and the users that it presents to a service.
 
 Invariants:
 - A token's holder is never presented as the member who created the token, unless the token is personal.

@@ -10,8 +10,6 @@ as time, so that the watchdog does not fail healthy replicas on a slow computer:
   hung disk is thus not blamed for it.
 
 Invariant: while the disk works, every hang is found, including a busy loop.
-
-Source: decision 0147.
 """
 
 from __future__ import annotations

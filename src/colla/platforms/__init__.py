@@ -11,7 +11,7 @@
 
 The package imports only `model` from colla. Programs run only on Linux, so the sandbox, the container engines
 and change capture use Linux directly; `tests/conventions/test_platforms.py` lists those modules and keeps
-POSIX calls out of all others. See docs/decisions/0084-windows-and-macos.md.
+POSIX calls out of all others. A sandbox for each further system would be a large, untested attack surface.
 """
 
 from __future__ import annotations

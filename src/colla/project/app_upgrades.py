@@ -1,6 +1,7 @@
-"""Finds out whether an installed app has a newer recipe, Compose file or image (decision 0099).
+"""Finds out whether an installed app has a newer recipe, Compose file or image.
 
 An upgrade is then an ordinary deploy of the app over its service, which keeps the user's flags and secrets.
+It never happens by itself, because the new definition receives those secrets and the app's data.
 
 Invariants:
 - A service is compared only with the catalog from which it was installed. Another catalog's app of the same

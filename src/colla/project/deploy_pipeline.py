@@ -1,7 +1,7 @@
 """The steps that every deploy takes: check, stage, upload, publish, and move existing data in.
 
 The command line, deploy keys and the dashboard differ only in their `DeployDestination`. Nothing here waits
-for replicas or undoes a failed update, because the group does that (decision 0110).
+for replicas or undoes a failed update, because the group does that (decision 0095).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Explains a failed replica from what colla observed, and selects the log lines to show. It does no I/O.
 
-Invariants (decision 0164):
+Invariants (decision 0112):
 - Only a failure code states a cause. Otherwise the program's own last error is quoted.
 - A log selects a hint only if it shows a path or a connection that colla refuses. That hint says that it may
   not be the cause.

@@ -1,4 +1,4 @@
-"""Keeps the release of each pulled image from one deploy to the next, as Docker Swarm does (decision 0163).
+"""Keeps the release of each pulled image from one deploy to the next, as Docker Swarm does (decision 0055).
 
 A service records the digest to which each image's name pointed. Later deploys get that digest from the
 repository that the project names, until the owner upgrades or changes the name.

@@ -1,4 +1,4 @@
-"""Finds the data on the deploying computer that moves into a service's volume (decision 0136).
+"""Finds the data on the deploying computer that moves into a service's volume.
 
 Invariants:
 - Local data is never part of the upload, which every member can read.

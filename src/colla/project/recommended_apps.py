@@ -1,4 +1,6 @@
-"""The short list of container apps that suit a group, and what each of them needs (decision 0165).
+"""The short list of container apps that suit a group, and what each of them needs.
+
+A Compose file does not say that an app needs 6 GB or HTTPS, and people should learn that before the download.
 
 Invariant: the list holds no Compose files and grants nothing. Only the user gives an app Internet access.
 """

@@ -1,8 +1,10 @@
-"""The starter apps: recipes that ship with colla and run without a container engine (decision 0099).
+"""The starter apps: recipes that ship with colla and run without a container engine.
 
 A recipe is an ordinary project in `colla/recipes/NAME`, with a `colla.toml` and a `requirements.lock`. Its
 `app.toml` and `icon.svg` describe it in the app catalog. Each secret that its `colla.toml` requires is
 generated when it is installed.
+
+Recipes install from PyPI, because Python is the only runtime that every node has.
 
 Invariant: a starter app believes the user header that its recipe names. No option, whether given now or kept
 from an earlier deploy, may rename that header or make the app public.

@@ -192,7 +192,7 @@ def test_result_survives_json_round_trip() -> None:
     ],
 )
 def test_formerly_slow_seeds_converge_in_one_iteration(election: ElectionKind, number: int) -> None:
-    """Regression (decision 0012): these seeds took two to nine iterations or never converged."""
+    """Regression: these seeds took two to nine iterations or never converged."""
     found = run_case(PaperCase(PaperProfile.PAPER, election, PaperSetting.USUAL, 20, number, 1))
     assert found.reached in (0, 1), found
 

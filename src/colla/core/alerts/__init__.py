@@ -1,4 +1,8 @@
-"""Alerts: which problems exist, and which node tells which subscriber about them. See decision 0093.
+"""Alerts: which problems exist, and which node tells which subscriber about them.
+
+The most important alert is about the node that would have sent it, often when no quorum is left. There is
+therefore no leader. As in Prometheus Alertmanager, several senders wait for different times and share a log
+of what was sent. They compare states instead of forwarding events, because an event dies with its node.
 
 - `subscriptions`: the encrypted URLs, and the nodes that may use them.
 - `problems`: the problems that only one node can see, such as a failed job, as records.

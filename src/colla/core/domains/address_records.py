@@ -1,7 +1,7 @@
 """Decides which addresses DNS lists for a domain, and when a provider is told. These rules do no I/O.
 
 Several address records alone are not failover, because some browsers wait minutes for a silent address. A
-dead gateway must therefore leave DNS (decision 0092).
+dead gateway must therefore leave DNS.
 
 Invariants:
 - An offline gateway stays listed only while it answers a probe with a valid certificate.

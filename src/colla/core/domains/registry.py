@@ -3,7 +3,7 @@
 An administrator adds a domain and names its owner (an `owner` record). The owner or an administrator chooses
 its gateways, DNS mode and host names (a `settings` record). Each gateway publishes its public addresses (a
 `gateway` record) and its certificates, without their keys (one `certificate` record per name). These are
-records and not announcements, because they matter most when the gateway is offline. See decision 0085.
+records and not announcements, because they matter most when the gateway is offline.
 
 Invariants:
 - A node is a gateway of a domain only if the settings list it, its owner is a member, and it consents.

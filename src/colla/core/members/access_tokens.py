@@ -1,7 +1,7 @@
 """Access tokens, with which a phone or a visitor without a node uses services on a member's behalf.
 
 A token is a key pair derived from a password. A record publishes its public key, its scope and its expiry;
-the password is stored nowhere. See decision 0043.
+the password is stored nowhere. A signed token that carried all this would be too long to type on a phone.
 
 Invariants:
 - A token is valid while the issuing node belongs to the group or was retired, until it expires by the

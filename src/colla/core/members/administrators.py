@@ -1,7 +1,8 @@
 """Whether the group could still be administered if one node were lost.
 
 Any node of an administrator can act in that role, so two such nodes are enough, whoever owns them. Otherwise
-the group needs a recovery file, which holds a join token for a new node of the administrator (decision 0070).
+the group needs a recovery file, which holds a join token for a new node of the administrator. It holds no key
+of a node, because a token can be revoked, and the new node cannot fork the lost one's log.
 """
 
 from __future__ import annotations

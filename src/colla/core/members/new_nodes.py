@@ -1,7 +1,7 @@
 """Tells a member of each new node of their own, and everyone of each node that an administrator recovered.
 
 Every node derives this from the membership records and its own clock, so the node that added the other one
-can neither suppress nor backdate the notice. See decision 0118.
+can neither suppress nor backdate the notice. See decision 0014.
 """
 
 from __future__ import annotations

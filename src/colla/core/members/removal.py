@@ -1,4 +1,4 @@
-"""Finds the nodes and members that are removed together with a member or a node. See decision 0118.
+"""Finds the nodes and members that are removed together with a member or a node. See decision 0014.
 
 This is reachability in the graph of admissions, as in a tracing garbage collector: a node stays if some chain
 of valid admissions leads to it without passing through what is removed. Following only the preferred

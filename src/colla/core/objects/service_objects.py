@@ -1,4 +1,4 @@
-"""Objects that services store: encryption with service keys, quotas, and cleanup (decision 0033).
+"""Objects that services store: encryption with service keys, quotas, and cleanup.
 
 `names` decides which name records are valid. This module prepares them, and writes these follow-up records:
 - If an allowed node lacks a service key, any node that has the key wraps it for that node.

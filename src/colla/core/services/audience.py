@@ -1,4 +1,4 @@
-"""Who may use a service, and whose nodes may read its variables (decision 0157).
+"""Who may use a service, and whose nodes may read its variables (decision 0031).
 
 The node that runs a replica applies `may_use` to every connection. Gateways and the dashboard apply it too,
 but only to explain a refusal and to hide what would be refused.

@@ -1,4 +1,4 @@
-"""Reads the records of deploy keys and of their deployments, for the service catalog (decision 0097).
+"""Reads the records of deploy keys and of their deployments, for the service catalog.
 
 - `deploy_key`: the owner registers a key. Its subject is the service's id followed by the public key.
 - `deploy_key_revoked`: the owner or an administrator revokes it for good. It has the same subject and no

@@ -625,7 +625,8 @@ class ReplicaLifecycle:
     def stop(self, local: LocalReplica, drain_s: float, why: str, now: Instant) -> None:
         """Stop a replica after gateways had `drain_s` seconds to turn to others. `why` is shown to users.
 
-        Unless `drain_s` is 0, a ready replica may then finish its requests in progress (decision 0128).
+        Unless `drain_s` is 0, a ready replica may then finish its requests in progress, because many
+        programs exit at once on SIGTERM, and a gateway cannot repeat a POST.
         A replica with a volume skips the first delay, and one that was never launched is simply removed.
         Nothing happens if the replica is already stopping.
         """

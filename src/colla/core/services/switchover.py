@@ -1,7 +1,8 @@
 """Planned switchovers: moves a service to a named node, for a user or because that node is its preferred one.
 
 The requester repeats a `MoveQuery` until the master reports a result. The master offers a replica to the
-target and treats the source as draining, so the move itself is that of a drain (decision 0130).
+target and treats the source as draining, so the move itself is that of a drain. The target is in no record,
+so an interrupted move cannot leave a service pinned.
 
 Invariants:
 - A move is a lease. It ends `move_lease_s` after the last query, and leaves no state that affects placement.

@@ -1,7 +1,8 @@
 """Decides which ballots of a volume a node believes, so that every ballot that it accepts can be outbid.
 
-Decision 0032 ends an excessive term with a new epoch. A volume's epoch is a forced failover, which can lose
-writes, so here the limit itself rises instead, with the receiver's wall clock. See decision 0158.
+A new epoch ends a master's excessive term (decision 0009). A volume's epoch is a forced failover, which can
+lose writes, so here the limit itself rises instead, with the receiver's wall clock. A fixed limit would not
+do, because an attacker would claim the last term below it.
 
 Invariants:
 - A message with an excessive term is dropped whole, like a lost one, so safety never depends on a clock.

@@ -564,7 +564,8 @@ def deny_namespace_creation(seccomp_profile: bytes) -> bytes:
 def deny_write_leases(seccomp_profile: bytes) -> bytes:
     """Return Podman's seccomp profile (JSON), changed so that a request for a write lease gets EINVAL.
 
-    Source: decision 0153.
+    The capture sidecar must open a program's files. With a write lease, the kernel would then end the program
+    with SIGIO, or make the sidecar wait for 45 seconds.
     """
     profile = msgspec.json.decode(seccomp_profile)
     calls = ["fcntl", "fcntl64"]

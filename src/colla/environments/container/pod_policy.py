@@ -7,7 +7,9 @@ Invariants:
 - Only the main container decides whether a pod is ready, except that an update must prove itself first.
 - Nothing is concluded from an image's name or metadata.
 
-Source: Docker's restart policies and health checks. Decision 0161 lists the differences.
+Source: Docker's restart policies and health checks. Unlike in Compose, the default policy is `on-failure`,
+and the replica fails if what its main container needs stays down. Nobody may be there to repair it, and
+another node may succeed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""API routes for the local member's subscriptions to alerts (decision 0093)."""
+"""API routes for the local member's subscriptions to alerts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""API routes for backups: schedules, runs, restore, and those of other members (decisions 0073, 0137)."""
+"""API routes for backups: schedules, runs, restore, and those of other members (decision 0073)."""
 
 from __future__ import annotations
 

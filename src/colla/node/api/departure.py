@@ -1,4 +1,4 @@
-"""Takes a node out of its group without losing data that only it stores (decision 0079).
+"""Takes a node out of its group without losing data that only it stores.
 
 The node drains, waits until other nodes have its volumes, snapshots and objects, gives up its roles in
 volumes, checks again, and only then tells the group.

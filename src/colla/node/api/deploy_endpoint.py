@@ -1,4 +1,4 @@
-"""Serves the holders of deploy keys on the gateways that other computers can reach (decision 0097).
+"""Serves the holders of deploy keys on the gateways that other computers can reach.
 
 `api/deploy_keys.py` describes the requests. This module is loaded when the first one arrives. Its checks
 protect this node's disk and give the sender a clear error. The group does not rely on them, because every

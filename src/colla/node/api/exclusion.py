@@ -1,8 +1,8 @@
 """Warnings for the changes that exclude a node which may still be acknowledging writes to a volume.
 
 A node that is cut off cannot learn that it was removed or disallowed, and a switch to `consistent` mode no
-longer waits for it (decision 0149). Call each function before its change is submitted, because afterward the
-volume's other nodes forget the excluded one.
+longer waits for it. The change is not refused, because a stolen computer must be removable at once. Call each
+function before its change is submitted, because afterward the volume's other nodes forget the excluded one.
 """
 
 from __future__ import annotations

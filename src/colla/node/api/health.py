@@ -1,4 +1,4 @@
-"""The API route for the group's health, which `colla status` and the dashboard show (decision 0141).
+"""The API route for the group's health, which `colla status` and the dashboard show.
 
 Invariant: a finding is left out only if `colla why` shows it, and either a cause is shown for the same
 service or the finding does not change how safe the service is.

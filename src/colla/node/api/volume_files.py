@@ -1,4 +1,4 @@
-"""The API routes that copy local data into a volume (decisions 0076 and 0136)."""
+"""The API routes that copy local data into a volume."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""API routes for volumes: status, snapshots, restore, export and forced failover (decision 0051).
+"""API routes for volumes: status, snapshots, restore, export and forced failover (decision 0077).
 
 Every route works on any authorized node. An operation that needs a volume replica or the primary is sent to
 that node as an RPC.

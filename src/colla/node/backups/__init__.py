@@ -1,4 +1,4 @@
-"""Scheduled backups of stateful services to restic repositories (decisions 0073 and 0137).
+"""Scheduled backups of stateful services to restic repositories (decision 0073).
 
 | file | owns |
 | --- | --- |

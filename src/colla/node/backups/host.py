@@ -1,4 +1,4 @@
-"""Serves the repositories that this node stores for other members to those members' nodes (decision 0137).
+"""Serves the repositories that this node stores for other members to those members' nodes (decision 0073).
 
 Invariants:
 - The calling node's member selects the repository. No request can name another one.

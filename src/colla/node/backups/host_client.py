@@ -1,4 +1,4 @@
-"""Finds the local member's repository on another member's node, and lets restic reach it (decision 0137).
+"""Finds the local member's repository on another member's node, and lets restic reach it (decision 0073).
 
 For each restic process, this node serves restic's REST protocol on loopback and forwards it by RPC.
 

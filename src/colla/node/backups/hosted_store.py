@@ -2,7 +2,8 @@
 
 A repository is a plain restic directory, `MEMBER/repository/`. A deleted file moves to `MEMBER/deleted/`,
 with the time of its deletion in its name. A file's mtime is when it was added, so the two directories
-together hold every state of the last 30 days (decision 0137).
+together hold every state of the last 30 days. A thief of one of the owner's nodes thus cannot destroy the
+backups (decision 0073).
 
 Invariants, whatever the owner's nodes request:
 - No file is overwritten, and only time or this node's owner destroys one. Locks are the exception.

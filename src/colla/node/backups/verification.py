@@ -1,4 +1,4 @@
-"""Checks and repairs a repository, and tags the backups that stay damaged (decision 0107).
+"""Checks and repairs a repository, and tags the backups that stay damaged (decision 0073).
 
 Invariants:
 - Only exit codes, hashes and restic's JSON decide what is damaged.

@@ -1,4 +1,4 @@
-"""HTTPS for the group's domains, on the nodes that are their gateways (decisions 0085 and 0086).
+"""HTTPS for the group's domains, on the nodes that are their gateways (decision 0086).
 
 - `service`: starts and stops everything below as the domains and the contribution change.
 - `public_ports`: ports 80 and 443, their mappings on the router, and the public addresses.

@@ -2,7 +2,7 @@
 
 Caddy can limit neither a client's connections nor the 250 requests that each HTTP/2 connection may hold open.
 The node cannot see those requests either, because it relays encrypted bytes. It therefore bounds them by
-offering HTTP/2 on only a few connections of each client. See decision 0122.
+offering HTTP/2 on only a few connections of each client. See decision 0086.
 
 Invariants:
 - A client has at most `client_connections` connections, of which one in `HTTP2_DIVISOR` may use HTTP/2. The

@@ -1,4 +1,8 @@
-"""The local URL at which a program reaches itself from inside its sandbox (decision 0129)."""
+"""The local URL at which a program reaches itself from inside its sandbox.
+
+Apps such as WordPress request their own pages, and some copy their visitor's headers when they do. Such a
+request therefore passes through the identity proxy, with the service as its caller.
+"""
 
 from __future__ import annotations
 

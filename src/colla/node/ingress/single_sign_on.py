@@ -1,6 +1,9 @@
-"""Single sign-on at the node that runs a replica: the trusted header and OpenID Connect (decision 0090).
+"""Single sign-on at the node that runs a replica: the trusted header and OpenID Connect.
 
 Both build on the identity that this node has verified itself, so they trust no gateway.
+
+Each service has its own provider. This node can already read the service's data, so it gains no power, and no
+key opens all of the group's apps.
 
 Invariants:
 - No client's copy of the trusted header, or of the headers that apps read along with it, reaches the replica.

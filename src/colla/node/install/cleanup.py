@@ -1,4 +1,4 @@
-"""Removes what a stopped node has created on this computer, after it has left its group (decision 0079).
+"""Removes what a stopped node has created on this computer, after it has left its group.
 
 That is its service unit, leftover processes and containers, its images, its files in temporary directories,
 and its group directory. All functions block.

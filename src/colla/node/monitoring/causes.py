@@ -1,6 +1,6 @@
 """Finds out why a service is down or has no spare, and words each cause once for all services that share it.
 
-`status`, `why`, the dashboard and alerts take their sentences from here (decision 0141).
+`status`, `why`, the dashboard and alerts take their sentences from here, so that they cannot disagree.
 
 Invariant: whether a service is at risk comes only from `forecast_failure`. This module chooses the obstacle
 that a person should remove first. Another one may appear after that.

@@ -1,7 +1,9 @@
-"""Keeps the memory that replicas use within the node's contribution and each member's share (decision 0162).
+"""Keeps the memory that replicas use within the node's contribution and each member's share.
 
 This is the node-pressure eviction of Kubernetes, with the contribution in place of the computer's memory. The
 kernel limits each replica on its own, so only the totals are polled here.
+
+An estimated reservation is not a limit, because no estimate fits every app.
 
 Invariants:
 - A replica that stays within its reservation, or that has a limit of its own, is never evicted.

@@ -1,7 +1,9 @@
-"""Keeps this node ready to start the services that may fail over to it (decision 0126).
+"""Keeps this node ready to start the services that may fail over to it.
 
 A standby unpacks a service's files, and has its environment install the packages or load the images. The
 artifact is pinned, and the environment keeps its results for as long as the artifact exists.
+
+Without this, the fault-tolerance report could promise a failover to a node that cannot start the service.
 
 Invariants: the node reports a service as prepared only after that has succeeded for the current version. Pins
 use only contributed disk space that nothing else needs, and end when that space is needed.

@@ -3,7 +3,7 @@
 A chunk is one 64 KiB block of a file, or the file's shorter last block, named by the block's hash. Files,
 versions and snapshots that contain the same block share one chunk. A chunk can also be *staged*: stored ahead
 of the version that will need it. Chunks live in the store's SQLite file, so a synced version implies that its
-chunks are synced too (decision 0072).
+chunks are synced too (decision 0049).
 
 Invariants:
 - `refs` is the number of rows in `items` that name the chunk, and both change in the same transaction.

@@ -6,8 +6,6 @@ only if it keeps the same content across several flush barriers, and none of the
 Invariant: the scrub never writes to the live directories or to the store. It repairs by a planned restart,
 which captures the program's last writes, and the next start writes the blocks again from the store as it is
 then. A wrong verdict therefore costs a restart, and never a captured write.
-
-Source: decision 0116.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides which parts of a response to GET or HEAD may leave the output gate while the volume is lagging.
 
 A GET can carry an acknowledgment: in long polling and in server-sent events, one request hands over work and
-another one, which was waiting, reports that it is stored. Only two things are exempt (decision 0106):
+another one, which was waiting, reports that it is stored. Only two things are exempt (decision 0052):
 
 - The body of a download, once its head has left.
 - The prompt response to a request that arrived after the lag began.

@@ -46,7 +46,7 @@ COMMIT_NOTICE_DELAY_S = 0.2
 SEGMENT_HONEST_MAX = 2**40
 """A peer's segment number may exceed this by the Unix time in microseconds.
 
-As for terms (decision 0158), the limit rises, so that the next primary can always count on.
+As for terms (`core/volumes/ballots.py`), the limit rises, so that the next primary can always count on.
 """
 
 

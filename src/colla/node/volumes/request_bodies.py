@@ -5,7 +5,7 @@ The node that runs the primary finds the files in a body and pre-copies their bl
 chunks that the standbys already have. It makes no difference how the program buffers, copies or renames them.
 
 A body of known length is first spooled to disk, as nginx does, and the program gets it only when the pre-copy
-is done. Until then the volume does not change, so other requests do not wait for the upload (decision 0072).
+is done. Until then the volume does not change, so other requests do not wait for the upload (decision 0049).
 A chunked body may be an endless stream, so it is passed on as it arrives.
 
 Invariants:

@@ -1,4 +1,4 @@
-"""The retention rules that snapshots and backups share (decision 0107).
+"""The retention rules that snapshots and backups share (decision 0073).
 
 Each function takes the Unix times of a history in the order of its sequence numbers, newest first. None reads
 the clock, so only a new entry can make an old one expire.

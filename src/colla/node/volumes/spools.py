@@ -1,6 +1,6 @@
 """Accounts for the request bodies that wait on disk for a stateful replica, and chooses which to evict.
 
-An unfinished body reserves no space in the volume, because its client may never finish it (decision 0106).
+An unfinished body reserves no space in the volume, because its client may never finish it.
 """
 
 from __future__ import annotations

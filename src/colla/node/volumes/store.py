@@ -9,8 +9,7 @@ here.
 
 The `owner` of an entry's row is its path, and that of a page's row is the `number` of its file. The entry
 holds the sum of the hashes of those rows, and the digest is the sum of the hashes of the entries. A rename
-therefore rewrites only entries, and the digest does not depend on the numbers, which are local (decision
-0159).
+therefore rewrites only entries, and the digest does not depend on the numbers, which are local.
 
 A 64 KiB block that is written whole is one row that names a shared chunk (see `chunks.py`). When part of it
 changes later, it is split into one row per page, so a database keeps its small deltas. The form is each

@@ -1,7 +1,9 @@
-"""Writes an initial import straight into the primary's store, while no program runs (decision 0136).
+"""Writes an initial import straight into the primary's store, while no program runs.
 
 The steps and verdicts are those of `colla.capture.file_import`, but each target becomes an exact copy of its
 source. Every call is committed, so the volume itself records the progress.
+
+The marker is part of the data, so no failover can start a program on half of an import.
 
 Invariants: a target is written only if it is empty or has the marker of an unfinished import, so a program's
 data is never replaced. Every state that has a part of a target also has that marker.

@@ -1,4 +1,4 @@
-"""Upgrades of this node's program. See decisions 0080 and 0081.
+"""Upgrades of this node's program. See decision 0080.
 
 - `consent.py`: the owner's policy, and the release that the owner has accepted.
 - `release_store.py`: publishes releases, and fetches and verifies their files.

@@ -1,7 +1,7 @@
 """The restore points in the archived directory of an earlier node of this computer in the same group.
 
 An administrator can remove every node that stores a service, and a removed node returns only as a new one.
-The new node therefore offers what its predecessors had (decision 0160).
+The new node therefore offers what its predecessors had (decision 0156).
 
 Invariant: nothing moves out of an archive, and its restore points never expire.
 """

@@ -1,4 +1,4 @@
-"""Records the key-value store of a service in the definition that its restore points get (decision 0160)."""
+"""Records the key-value store of a service in the definition that its restore points get (decision 0156)."""
 
 from __future__ import annotations
 

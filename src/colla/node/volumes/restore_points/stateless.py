@@ -1,7 +1,7 @@
 """The restore points of services without a volume, which hold only a definition and its program.
 
 A node that contributes disk space begins to take them once it has a service's files, because it runs the
-service or stores a copy. Each service has one small file (decision 0160).
+service or stores a copy. Each service has one small file (decision 0156).
 """
 
 from __future__ import annotations

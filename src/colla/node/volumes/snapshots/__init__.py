@@ -1,4 +1,4 @@
-"""Snapshots, export and restore of volumes (decisions 0051, 0077 and 0138).
+"""Snapshots, export and restore of volumes (decision 0077).
 
 | file | owns |
 | --- | --- |
