@@ -230,7 +230,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 raise CollaError(
                     "bad_scenario",
                     f"config: {name!r} is not a known setting.",
-                    "The settings are listed in docs/reference/limits.md.",
+                    "The settings are defined in src/colla/core/contract/config.py.",
                 )
             found[entry] = value
         try:

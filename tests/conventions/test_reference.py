@@ -34,17 +34,17 @@ def test_the_reference_is_up_to_date() -> None:
 
 
 @pytest.mark.extended
-def test_added_or_removed_event_kind_is_detected(tool: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = "Before.\n<!-- generated: node events -->\nold\n<!-- end -->\nAfter.\n"
+def test_added_or_removed_setting_is_detected(tool: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = "Before.\n<!-- generated: settings -->\nold\n<!-- end -->\nAfter.\n"
     new = tool.regenerate(page)
-    assert new.startswith("Before.\n") and new.endswith("After.\n") and "`master_elected`" in new
+    assert new.startswith("Before.\n") and new.endswith("After.\n") and "`gateway_port`" in new
     assert tool.regenerate(new) == new
-    monkeypatch.setitem(tool.words.NODE_EVENTS, "no_such_kind", "Nothing.")
-    with pytest.raises(tool.IncompleteReferenceError, match="no longer exist: no_such_kind"):
+    monkeypatch.setitem(tool.words.SETTINGS, "no_such_key", "Nothing.")
+    with pytest.raises(tool.IncompleteReferenceError, match="no longer exist: no_such_key"):
         tool.regenerate(page)
-    monkeypatch.delitem(tool.words.NODE_EVENTS, "no_such_kind")
-    monkeypatch.delitem(tool.words.NODE_EVENTS, "master_elected")
-    with pytest.raises(tool.IncompleteReferenceError, match="has no description for: master_elected"):
+    monkeypatch.delitem(tool.words.SETTINGS, "no_such_key")
+    monkeypatch.delitem(tool.words.SETTINGS, "gateway_port")
+    with pytest.raises(tool.IncompleteReferenceError, match="has no description for: gateway_port"):
         tool.regenerate(page)
 
 

@@ -22,7 +22,6 @@ COINED_WORDS = re.compile(
 EXEMPT_PATHS = (
     "CHANGELOG.md",
     "docs/decisions/",
-    "docs/reference/glossary.md",
     "fuzz/corpus/",
     "tests/conventions/test_vocabulary.py",
     "tests/golden/0",

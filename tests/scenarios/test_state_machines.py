@@ -2,16 +2,15 @@
 
 After each step of each node in a chaotic simulation, every state change must be a path in its table; one step
 may take several transitions. Every state of every table must also be reached, so that no table describes a
-state that does not exist. `tools/diagrams.py` reads the same tables.
+state that does not exist. tests/support/transition_tables.py reads the tables.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from pathlib import Path
 
 import pytest
+from transition_tables import NO_STATE, VOLUME_ROLES, StateMachine, find_state_machines, format_role
 from volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import Effect
@@ -29,9 +28,6 @@ from sim.group import SimGroup
 from sim.host import HostObserver, SimHost
 from sim.network import NetworkProfile
 from sim.scenario_actions import ScenarioContext
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "tools"))
-from diagrams import NO_STATE, VOLUME_ROLES, StateMachine, find_state_machines, format_role
 
 States = Mapping[Hashable, str]
 SEEDS = range(2)

@@ -1,9 +1,9 @@
-"""Generate state diagrams from the transition tables in the core's docstrings.
+"""Read the transition tables in the core's docstrings.
 
 A table follows a line `Transitions of …:` in a module or class docstring. Each row is one transition, with
 columns separated by at least two spaces: source states, event, `->`, target states and an optional remark.
-The state `-` means that the thing does not exist. A scenario test checks the running code against these
-tables, and `reference.py` writes the diagrams to docs/reference/state-machines.md.
+The state `-` means that the thing does not exist. tests/scenarios/test_state_machines.py checks the
+running code against these tables.
 
 The table of a volume's roles is not in a docstring, because the core enforces it. It is imported instead.
 """
@@ -13,13 +13,12 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
-from typing import get_args
 
 from colla.core.volumes import roles
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 CORE = ROOT / "src" / "colla" / "core"
 TITLE = re.compile(r"^(?:.*: )?[Tt]ransitions of (?P<what>.+):$")
 ROW = re.compile(
@@ -45,30 +44,10 @@ class Transition:
 
 @dataclass(frozen=True)
 class StateMachine:
-    """One transition table.
+    """One transition table. `what` names the thing that changes state."""
 
-    `module` is its file, relative to `src/colla/core`. `what` names the thing that changes state, and
-    `summary` is the first paragraph of the docstring. The states `substates` are drawn inside one state that
-    is called `superstate`.
-    """
-
-    module: str
     what: str
-    summary: str
     transitions: tuple[Transition, ...]
-    superstate: str = ""
-    substates: tuple[str, ...] = ()
-
-    @property
-    def merged_transitions(self) -> list[Transition]:
-        """The transitions, with those that all substates share given once, for the superstate."""
-        merged: list[Transition] = []
-        for transition in self.transitions:
-            is_shared = transition.before in self.substates and all(
-                replace(transition, before=state) in self.transitions for state in self.substates
-            )
-            merged.append(replace(transition, before=self.superstate) if is_shared else transition)
-        return list(dict.fromkeys(merged))
 
     @property
     def states(self) -> tuple[str, ...]:
@@ -106,9 +85,7 @@ def _describe_volume_roles() -> StateMachine:
                 for after in row.after
             ]
     transitions.append(Transition("retired", "its data are deleted", NO_STATE, ""))
-    summary = (roles.__doc__ or "").partition("\n")[0]
-    primary = tuple(map(format_role, get_args(roles.PrimaryRole)))
-    return StateMachine("volumes/roles.py", VOLUME_ROLES, summary, tuple(transitions), "primary", primary)
+    return StateMachine(VOLUME_ROLES, tuple(transitions))
 
 
 def docstrings(tree: ast.Module) -> Iterator[str]:
@@ -133,11 +110,7 @@ def parse_state_machines(module: str, doc: str) -> list[StateMachine]:
             if not row.strip():
                 break
             transitions += _transitions(module, row)
-        found.append(
-            StateMachine(
-                module, title["what"], " ".join(doc.partition("\n\n")[0].split()), tuple(transitions)
-            )
-        )
+        found.append(StateMachine(title["what"], tuple(transitions)))
     return found
 
 
@@ -158,47 +131,3 @@ def _transitions(module: str, row: str) -> list[Transition]:
         for before in states[0]
         for after in states[1]
     ]
-
-
-# -- Mermaid -------------------------------------------------------------------------------------------------
-
-
-def render_mermaid(machine: StateMachine) -> str:
-    """Return a Mermaid state diagram. Events between the same two states share one arrow."""
-    arrows: dict[tuple[str, str], list[str]] = {}
-    for transition in machine.merged_transitions:
-        if transition.before == transition.after == NO_STATE:
-            continue
-        events = arrows.setdefault((transition.before, transition.after), [])
-        if transition.event not in events:
-            events.append(transition.event)
-    lines = ["stateDiagram-v2"]
-    if machine.superstate:
-        lines.append(f"    state {machine.superstate} {{")
-        lines += [f"        {state}" for state in machine.substates]
-        lines.append("    }")
-    for (before, after), events in arrows.items():
-        text = "; ".join(events).replace("`", "").replace(":", " –")
-        # Mermaid ends a statement at a semicolon.
-        lines.append(f"    {_node(before)} --> {_node(after)}: {text.replace('; ', ' / ')}")
-    return "\n".join(lines)
-
-
-def _node(state: str) -> str:
-    return "[*]" if state == NO_STATE else state
-
-
-def render_state_machines() -> str:
-    """Return the Markdown for all state machines, each with its diagram and its table."""
-    parts: list[str] = []
-    for machine in find_state_machines():
-        parts.append(f"## {machine.what[0].upper()}{machine.what[1:]}\n")
-        parts.append(f"{machine.summary} Source: `core/{machine.module}`.\n")
-        parts.append(f"```mermaid\n{render_mermaid(machine)}\n```\n")
-        rows = [
-            f"| {transition.before} | {transition.event} | {transition.after} | {transition.remark} |"
-            for transition in machine.merged_transitions
-        ]
-        rows = [row.replace("| - |", "| – |") for row in rows]
-        parts.append("| From | Event | To | Notes |\n| --- | --- | --- | --- |\n" + "\n".join(rows) + "\n")
-    return "\n".join(parts)
