@@ -87,9 +87,20 @@ def assert_named_tests_exist(text: str) -> None:
     assert named and not named - set(re.findall(r"def (test_\w+)", code))
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/explanation/guarantees.md"])
-def test_tests_that_support_a_guarantee_exist(page: str) -> None:
-    assert_named_tests_exist(" ".join(re.findall(r"<!--([^>]*)-->", (ROOT / page).read_text("utf-8"))))
+def read_section(page: str, title: str) -> str:
+    """Return a section of a page, with each list item on one line."""
+    section = (ROOT / page).read_text("utf-8").split(f"\n## {title}\n")[1].split("\n## ")[0]
+    return section.replace("\n  ", " ")
+
+
+def test_each_guarantee_names_tests_that_exist() -> None:
+    promises = read_section("docs/explanation/guarantees.md", "What colla guarantees")
+    guarantees = re.findall(r"^- \*\*([^*]+?)\.?\*\*", promises, re.MULTILINE)
+    evidence = read_section("docs/explanation/testing.md", "The tests behind each guarantee")
+    tested = re.findall(r"^- \*\*([^*]+):\*\*\s+`test_", evidence, re.MULTILINE)
+    assert len(guarantees) == promises.count("\n- ") > 0
+    assert not [guarantee for guarantee in guarantees if guarantee not in tested]
+    assert_named_tests_exist(evidence)
 
 
 def test_each_thing_that_an_inside_attacker_cannot_do_names_a_test() -> None:

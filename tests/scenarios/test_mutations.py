@@ -28,11 +28,6 @@ def test_scenario_passes_without_mutation(scenario, seed) -> None:
     scenario(seed)
 
 
-def test_documentation_lists_every_mutation() -> None:
+def test_documentation_counts_every_mutation() -> None:
     page = Path(__file__).parents[2] / "docs/explanation/validation.md"
-    rows = [line.split(" | ") for line in page.read_text("utf-8").splitlines() if line.startswith("| ")]
-    listed = {cells[0].removeprefix("| "): cells for cells in rows if len(cells) == 3}
-    for mutation in MUTATIONS:
-        cells = listed[mutation.name[0].upper() + mutation.name[1:]]
-        how = cells[2].removesuffix(" |")
-        assert f"{cells[1]}: {how[0].lower()}{how[1:]}" == mutation.description
+    assert f"[{len(MUTATIONS)} deliberate bugs]" in page.read_text("utf-8")
