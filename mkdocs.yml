@@ -8,6 +8,8 @@ theme:
   name: readthedocs
   highlightjs: false
   navigation_depth: 2
+extra_css:
+  - site.css
 hooks:
   - tools/mkdocs_hooks.py
 validation:
