@@ -106,7 +106,7 @@ def test_each_guarantee_names_tests_that_exist() -> None:
 def test_each_thing_that_an_inside_attacker_cannot_do_names_a_test() -> None:
     section = (ROOT / "SECURITY.md").read_text("utf-8").split("## Attackers inside the group\n")[1]
     table = section.split("\n#")[0]
-    header, _, *rows = [line.split(" | ") for line in table.splitlines() if line.startswith("|")]
+    header, _, *rows = [line.strip("| ").split(" | ") for line in table.splitlines() if line.startswith("|")]
     claims = [sentence for row in rows for sentence in row[header.index("Cannot")].split(". ")]
     assert not [claim for claim in claims if "`test_" not in claim]
     assert_named_tests_exist(" ".join(claims))

@@ -5,7 +5,7 @@ object only if it points to a file inside the same tree. Other links, sockets, p
 so that an object never includes data from outside. A file that changes while it is read causes an error.
 
 A running program can replace a directory during a walk, so its volume needs `capture/file_tree.py` instead,
-which works only on Linux. SECURITY.md lists the callers of both.
+which works only on Linux.
 """
 
 from __future__ import annotations
