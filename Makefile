@@ -21,6 +21,8 @@ help: $(INSTALLED) ## install everything into .venv and list the targets
 install: $(INSTALLED) ## install colla for the current user, as ~/.local/bin/colla
 	@$(BIN)/python tools/bundle.py dist/install/colla.sh
 	@sh dist/install/colla.sh
+	@echo "Your invites install colla on computers like this one. For friends with a Raspberry Pi, Windows or a Mac,"
+	@echo "install micromamba (and nsis for Windows), then run 'make bundle' and the command that it prints."
 
 demo: $(INSTALLED) ## kill nodes under a wiki and a website, and watch both survive (VERBOSE=1, KEEP=1, SITE=directory, LONG=1)
 	@$(BIN)/python -m demo $(if $(filter-out 0 no false,$(KEEP)),--keep) $(if $(filter-out 0 no false,$(LONG)),--long) \
