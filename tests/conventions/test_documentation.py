@@ -1,4 +1,4 @@
-"""Every shell block of the README and the tutorial runs, and every relative link resolves."""
+"""The commands of the README and the tutorial run, those of the guides exist, and every link resolves."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ from typing import Any
 import documents
 import psutil
 import pytest
+from advice import Suggestion
+
+from colla.cli.command_table import COMMANDS
 
 ROOT = Path(__file__).resolve().parents[2]
 # The only commands allowed in a skipped block. They fetch and install the project, run all tests (including
@@ -21,8 +24,10 @@ SKIPPABLE_COMMAND = re.compile(
     r"|make( (install|bundle|demo|test|check|bench|clean)( \w+=\S+)*)?)\s*(#.*)?"
 )
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
-# The README's quick start downloads an application from PyPI and runs it in a sandbox.
-README_MARKS = (pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),)
+PAGES_WITH_PROGRAMS = ("README.md", "docs/tutorial/program.md")
+SANDBOX_MARKS = (pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),)
+# A command ends where its code span, its line or its place in a pipeline does.
+COLLA_COMMAND = re.compile(r"(?:^|`|\| )colla ([a-z][^`|#<>\n]*)", re.MULTILINE)
 
 
 def pages() -> list[Path]:
@@ -34,7 +39,7 @@ def blocks() -> Iterator[Any]:
         name = page.relative_to(ROOT).as_posix()
         for block in documents.read_blocks(name, page.read_text("utf-8")):
             skip = [pytest.mark.skip(reason=f"not run: {block.not_run}")] if block.not_run else []
-            marks = [*skip, *(README_MARKS if name == "README.md" else ())]
+            marks = [*skip, *(SANDBOX_MARKS if name in PAGES_WITH_PROGRAMS else ())]
             yield pytest.param(name, block, marks=marks, id=f"{name}:{block.line}")
 
 
@@ -68,6 +73,42 @@ def test_only_permitted_commands_are_skipped() -> None:
         if block.not_run and line.strip() and not SKIPPABLE_COMMAND.fullmatch(line.strip())
     ]
     assert not left_out, "these commands may not be left out"
+
+
+def find_unknown_commands(page: str) -> list[str]:
+    """Return the `colla` command lines in a page's shell blocks and code spans that the CLI does not know.
+
+    A line may leave out arguments, or have placeholders for them. Its command and its options must exist.
+    """
+    commands = [block.commands for block in documents.read_blocks("", page)]
+    prose = documents.FENCE.sub("", page)
+    spans = [" ".join(span.split()) for span in re.findall(r"`[^`]+`", prose)]
+    unknown = []
+    for line in COLLA_COMMAND.findall("\n".join([*commands, *spans])):
+        suggestion = Suggestion("", line.rstrip(" \\"))
+        if suggestion.command in ("run", "exec"):  # Their lines also have the options of another program.
+            continue
+        if suggestion.command:
+            is_known = not suggestion.list_unknown_options()
+        else:
+            is_known = any(name.startswith(f"{suggestion.line} ") for name in COMMANDS)
+        if not is_known:
+            unknown.append(suggestion.line)
+    return unknown
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("guide", sorted((ROOT / "docs" / "how-to").glob("*.md")), ids=lambda path: path.name)
+def test_commands_of_a_guide_exist(guide: Path) -> None:
+    assert not find_unknown_commands(guide.read_text("utf-8"))
+
+
+@pytest.mark.extended
+def test_unknown_commands_and_options_are_found() -> None:
+    page = (
+        "Run `colla env`, `colla\nnothing` or `colla scale NAME N`.\n```sh\necho | colla ls --nothing\n```\n"
+    )
+    assert find_unknown_commands(page) == ["ls --nothing", "nothing"]
 
 
 def test_relative_links_resolve() -> None:

@@ -48,10 +48,22 @@ class Suggestion(NamedTuple):
     def parse(self) -> dict[str, Any]:
         """Parse the line as the CLI does, without running it, and return the parameters. Raises as Click."""
         name, arguments = _split_command(self.words)
-        command = _load_cli()
-        for word in name.split():
-            command = command.commands[word]
-        return dict(command.make_context(name, arguments).params)
+        return dict(_find_command(name).make_context(name, arguments).params)
+
+    def list_unknown_options(self) -> list[str]:
+        """Return the long options in the line that its command does not have. The command must exist."""
+        parameters = _find_command(self.command).params
+        known = [
+            option for parameter in parameters for option in (*parameter.opts, *parameter.secondary_opts)
+        ]
+        return [word for word in self.form.split() if word.startswith("--") and word not in known]
+
+
+def _find_command(name: str) -> Any:
+    command = _load_cli()
+    for word in name.split():
+        command = command.commands[word]
+    return command
 
 
 @functools.cache
