@@ -2,10 +2,10 @@
 
     PYTHONPATH=. python tools/reference.py [--check]      (or `make docs`)
 
-This tool owns the text between `<!-- generated: NAME -->` and `<!-- end -->` in docs/reference/*.md and
-docs/decisions/index.md. The rest of those pages is written by hand. `--check` writes nothing, lists what is
-out of date and exits with 1; tests/conventions runs it. The descriptions of settings are in
-`reference_words.py`. A missing or obsolete description is an error.
+This tool owns the text between `<!-- generated: NAME -->` and `<!-- end -->` in docs/reference/*.md. The rest
+of those pages is written by hand. `--check` writes nothing, lists what is out of date and exits with 1;
+tests/conventions runs it. The descriptions of settings are in `reference_words.py`. A missing or obsolete
+description is an error.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from colla.project import deploy_plan, wheels
 from colla.project.volumes import VolumeSettings
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = ("docs/reference", "docs/decisions/index.md")
+PAGES = ROOT / "docs" / "reference"
 REGION = re.compile(r"(?P<begin><!-- generated: (?P<name>[^\n]+?) -->\n).*?(?P<end><!-- end -->)", re.DOTALL)
 
 
@@ -231,15 +231,6 @@ def body_text(kind: Any) -> str:
     return type_text(kind)
 
 
-def decisions() -> str:
-    rows = []
-    for path in sorted((ROOT / "docs/decisions").glob("[0-9]*.md")):
-        number = path.name[:4]
-        title = path.read_text("utf-8").partition("\n")[0].lstrip("# ")
-        rows.append((f"[{number}]({path.name})", re.sub(r"^\d+[.:]?\s*", "", title)))
-    return table(("record", "decision"), rows)
-
-
 PARTS: dict[str, Callable[[], str]] = {
     "commands": command_line,
     "exit codes": exit_codes,
@@ -256,16 +247,11 @@ PARTS: dict[str, Callable[[], str]] = {
     "colla.toml python": lambda: settings_table(wheels.PythonSettings, words.PYTHON),
     "environment calls": lambda: environment_calls(protocol.CALLS),
     "workload API calls": lambda: environment_calls(workload_api.WORKLOAD_API_CALLS),
-    "decisions": decisions,
 }
 
 
 def pages() -> list[Path]:
-    return [
-        page
-        for place in PAGES
-        for page in ([ROOT / place] if place.endswith(".md") else sorted((ROOT / place).glob("*.md")))
-    ]
+    return sorted(PAGES.glob("*.md"))
 
 
 def render_part(name: str) -> str:
