@@ -367,4 +367,6 @@ async def test_helpers_that_cannot_run_are_only_warnings(bench: ContainerHarness
     assert "after depends on typo" in after and "could not start the container typo" in typo
     assert "part exited with code 3" in stranded and "only with the whole service" in stranded
     assert await page(place.endpoint) == "web" and lines(bench, place).count("part | ran") == 1
-    assert replica.measure_work().io_bytes > 0
+    work = replica.measure_work()
+    # The kernel shows the I/O counters of a root daemon's containers only to root.
+    assert work.cpu_s > 0 if bench.engine.is_root_docker else work.io_bytes > 0
