@@ -12,6 +12,8 @@ from colla.node.api.routes import STATUS_OF_CODE, WRITE_ERRORS, ApiRoute, build_
 WRITES_NO_RECORD = (
     "connect",
     "backups/list",
+    "backups/search",
+    "recovery/start",  # It reports a failed write in its progress, and tries again.
     "operations/",
     "contribute",
     "/login-link",
