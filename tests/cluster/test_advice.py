@@ -493,6 +493,7 @@ WITHOUT_CASE = {
         "domain add", "domain add --gateway", "domain add --remove-gateway", "domain bind",
         "node contribute --https", "node contribute --no-https",
     ),
+    "The problem needs a domain. `test_domain_setup.py` runs this command.": ("domain add --phone",),
     "The problem needs a domain. `test_public_ports.py` runs these commands.": (
         "node contribute --public-ports", "deploy --public-port",
     ),
