@@ -41,7 +41,9 @@ from colla.model.service import EGRESS_USE, SignedSpecification
 from colla.node.ingress.service_access import GatewayListeners, parse_gateway_address
 from colla.node.replicas.workload_api import EgressServer
 
-NO_TOKENS = SimpleNamespace(multicast=False, list_accessible_services=dict)
+NO_TOKENS = SimpleNamespace(
+    multicast=False, list_accessible_services=dict, lan_name="colla-test.local", home_port=19_200
+)
 
 
 class FakeResolver:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import shutil
-import tarfile
 import tempfile
 import zipfile
 from pathlib import Path
@@ -87,6 +86,8 @@ async def download_package(target: BinaryIO) -> None:
 
 def unpack_program(package: BinaryIO, program: Path) -> None:
     """Write the Caddy of a verified package to `program`, in place of any earlier one. Raises `OSError`."""
+    import tarfile
+
     import zstandard
 
     partial = program.with_name(f".{program.name}.partial")
