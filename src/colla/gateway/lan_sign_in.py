@@ -57,7 +57,7 @@ from colla.gateway.token_auth import (
     list_passwords,
 )
 from colla.gateway.token_sessions import create_session, read_session
-from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor
+from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor, has_proxy_headers
 from colla.model.ids import ServiceId
 from colla.model.lan import preferred_port
 
@@ -69,8 +69,6 @@ OUTSIDE_LAN = GatewayErrorPage(
     "Connect to that network, or use the group's https address. For a VPN, the gateway's owner must name "
     "its address with --vpn-address.",
 )
-
-_FORWARDED = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-Ip")
 
 
 class LanPortTable:
@@ -245,7 +243,7 @@ def list_service_urls(names: Mapping[ServiceId, str], holder: TokenHolder, host:
 def _is_from_lan(request: web.BaseRequest, visitor: Visitor, *, via_vpn: bool) -> bool:
     """Return whether the request has come directly from a private network."""
     # A proxy or tunnel has a private address, whoever its visitor is. That holds also if it is not trusted.
-    if visitor.is_proxied or any(name in request.headers for name in _FORWARDED):
+    if visitor.is_proxied or has_proxy_headers(request):
         return False
     if visitor.address == UNKNOWN_ADDRESS:
         return False

@@ -18,6 +18,7 @@ from aiohttp import web
 
 UNIX_PEER = "unix"
 """In a list of trusted proxies, stands for every client of a Unix socket. Its file permissions decide who."""
+_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-Ip")
 UNKNOWN_ADDRESS = "unknown"
 HOPS_MAX = 8
 """The most entries of `X-Forwarded-For` that are examined."""
@@ -94,3 +95,8 @@ def normalize_address(text: str) -> str:
     except ValueError:
         return UNKNOWN_ADDRESS
     return str((isinstance(address, IPv6Address) and address.ipv4_mapped) or address)
+
+
+def has_proxy_headers(request: web.BaseRequest) -> bool:
+    """Return whether a request says that a proxy has forwarded it, whether or not that proxy is trusted."""
+    return any(name in request.headers for name in _PROXY_HEADERS)

@@ -31,6 +31,7 @@ import msgspec
 from aiohttp import web
 
 from colla.api.dashboard import DashboardDeployRequest, DashboardFileRequest, DashboardSession
+from colla.gateway.visitors import has_proxy_headers
 from colla.model.errors import CollaError
 from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_error, serve_route
 from colla.tasks import spawn_awaited
@@ -51,8 +52,6 @@ RESTORE_POINT_ARCHIVE_PATH: Final = "restore-point-archive"
 TERMINAL_PATH: Final = "terminal"
 SESSION_PATH: Final = "session"
 CSRF_HEADER: Final = "X-Colla-Dashboard"
-PROXY_HEADERS: Final = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
-"""A proxy that runs as the member looks like the member's browser, apart from these."""
 CONTENT_TYPES: Final = {
     ".html": "text/html",
     ".css": "text/css",
@@ -97,7 +96,8 @@ def _check_sender(request: web.BaseRequest, session: DashboardSession, *, is_web
 
 def _require_local_browser(request: web.BaseRequest, session: DashboardSession) -> None:
     """Raise `not_allowed` for a device with an access token, and for a request that a proxy has forwarded."""
-    if session.member or any(name in request.headers for name in PROXY_HEADERS):
+    # A proxy that runs as the member looks like the member's browser, apart from its headers.
+    if session.member or has_proxy_headers(request):
         raise CollaError(
             "not_allowed",
             "Only a browser on the node's own computer may do this.",
