@@ -397,6 +397,11 @@ class RolloutMonitor:
         elif now - self._last_viable_s >= REFUSAL_GRACE_S:
             await self._check_capacity(why, now - self._last_viable_s)
 
+    async def is_older_version_serving(self) -> bool:
+        """Return whether the service's master reports a serving replica of an earlier version."""
+        why = await self._explain()
+        return why is not None and any(version < self._report.version for version in why.serving_versions)
+
     def _report_warnings(self, why: WhyResponse) -> None:
         if any(version != self._report.version for version in why.serving_versions):
             return
@@ -517,7 +522,12 @@ async def wait_for_replicas(
 
     async def fetch() -> ServiceInfo:
         await monitor.check()
-        return await client.get_service(name)
+        report = await client.get_service(name)
+        replicas = {item.replica for item in report.locations}
+        # A replica of the old version that became ready after `old_replicas` was listed is not among them.
+        if replicas and replicas.isdisjoint(old_replicas) and await monitor.is_older_version_serving():
+            return msgspec.structs.replace(report, locations=())
+        return report
 
     began_s = time.monotonic()
 

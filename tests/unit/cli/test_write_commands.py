@@ -90,6 +90,19 @@ def test_an_update_waits_until_no_old_replica_is_left(
     assert result.exit_code == 0 and msgspec.json.decode(result.stdout, type=ServiceInfo) == new
 
 
+def test_an_old_replica_that_starts_during_the_upload_is_not_reported_as_the_update(
+    colla: RunColla, prepared: Any, samples: Any, site: Path
+) -> None:
+    old = samples.service("blog", "aa", version=2, desired_replicas=1)
+    new = samples.service("blog", "bb", version=2, desired_replicas=1)
+    why = WhyResponse("blog", "aa", 1, 1, 1, (), (), serving_versions=(1,))
+    prepared.respond("POST services", ServiceChangeResponse("11" * 16, "blog", 2))
+    prepared.respond("GET services/blog", samples.service("blog"), samples.service("blog"), old, old, new)
+    prepared.respond("GET services/blog/why", why, msgspec.structs.replace(why, serving_versions=(2,)))
+    result = colla("deploy", site, "--name", "blog")
+    assert result.exit_code == 0 and "s, on bb." in result.stderr
+
+
 @pytest.mark.parametrize(("asked", "replicas"), [((), None), (("--replicas", "2"), 2)])
 def test_an_update_leaves_the_replica_count_to_the_node(
     colla: RunColla, prepared: Any, samples: Any, site: Path, asked: tuple[str, ...], replicas: int | None
