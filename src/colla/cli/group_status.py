@@ -85,15 +85,14 @@ async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> 
 
 def _show_status(context: CommandContext, report: GroupStatusResponse, health: HealthResponse) -> None:
     out = context.out
-    nodes = [node for node in report.nodes if node.status != "left"]
-    online = sum(node.status == "online" for node in nodes)
+    online = sum(node.status == "online" for node in report.nodes)
     by_status: dict[str, list[str]] = {}
     for node_report in report.nodes:
         by_status.setdefault(format_node_status(node_report), []).append(node_report.name)
     unusual = "; ".join(f"{key}: {format_list(names)}" for key, names in by_status.items() if key != "online")
     remark = f" ({unusual})" if unusual else ""
     out.print_text(
-        f"{report.node.group_name}: {online} of {format_count(len(nodes), 'node')} online"
+        f"{report.node.group_name}: {online} of {format_count(len(report.nodes), 'node')} online"
         f"{remark}. This node is {report.node.name}."
     )
     if health.services:

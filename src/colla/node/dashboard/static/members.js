@@ -13,7 +13,7 @@ const labels = texts.members
 
 export function MembersView({ name, status, members: response, invites, tokens, refresh }) {
   const members = listOrEmpty(response)
-  const nodeCount = status.nodes.filter(node => node.status !== 'left' || node.me).length
+  const nodeCount = status.nodes.length
   const me = members.find(member => member.me)
   // A member's row is replaced when the role changes, so the warnings about that change are kept here.
   const [findings, setFindings] = useState([])

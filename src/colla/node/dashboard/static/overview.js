@@ -91,7 +91,7 @@ export function Overview({ status, activity, trash, refresh }) {
     .filter(({ code }) => ![...UPGRADE_CODES, ...LOSS_CODES].includes(code))
   // Only the most urgent finding may push the apps down, and only if an app's tile shows its effect.
   const isUrgent = apps.some(app => app.safety !== 'safe' && findings[0]?.services.includes(app.service.name))
-  const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
+  const { nodes } = status
   return html`
     <h1 aria-live="polite" aria-atomic="true"><em class=${severity}>${headline}</em> ${detail}</h1>
     <p class="subtitle">${labels.summary(apps.length, nodes.filter(isUp).length, nodes.length)}</p>
