@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import html
 import re
 from collections.abc import AsyncIterator, Iterator
@@ -15,6 +16,7 @@ from recipe_process import run_recipe
 pytestmark = pytest.mark.nightly
 
 ROUNDS = 20
+PIXEL = base64.b64decode("R0lGODlhAQABAIAAAAAAAP///yH5BAEAAAAALAAAAAABAAEAAAIBRAA7")
 
 
 @pytest.fixture(scope="module")
@@ -74,6 +76,31 @@ async def test_two_people_who_save_at_once_both_keep_their_edits(
     for name, path in paths.items():
         lines = (await open_form(anna, path))["content"].splitlines()
         assert [line for line in lines if name in line] == [f"{name} {number}" for number in range(ROUNDS)]
+
+
+async def test_an_image_that_is_uploaded_during_an_edit_does_not_hide_a_conflict(
+    people: dict[str, aiohttp.ClientSession],
+) -> None:
+    anna = people["anna"]
+    ben = people["ben"]
+    path = "/trip/_edit/"
+    form = await open_form(anna, "/_create/") | {"title": "trip", "slug": "trip", "content": "Notes"}
+    assert await submit(anna, "/_create/", form) is None
+    draft = await open_form(anna, path)
+    assert await submit(ben, path, await open_form(ben, path) | {"content": "Notes\r\nben"}) is None
+
+    upload = aiohttp.FormData()
+    upload.add_field("csrfmiddlewaretoken", draft["csrfmiddlewaretoken"])
+    upload.add_field("unsaved_article_title", "trip")
+    upload.add_field("unsaved_article_content", "Notes\r\nanna")
+    upload.add_field("image", PIXEL, filename="pixel.gif")
+    async with anna.post(f"{path}?f=form0", data=upload, raise_for_status=True) as response:
+        assert response.history, "the wiki has accepted the image"
+        draft = read_form(await response.text())
+
+    review = await submit(anna, path, draft)
+    assert review is not None
+    assert set(review["content"].split()) == {"Notes", "anna", "ben"}
 
 
 @needs_browser

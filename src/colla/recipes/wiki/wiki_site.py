@@ -103,11 +103,30 @@ django.setup()
 from wiki import forms  # noqa: E402 - models need the settings
 from wiki.core.diff import simple_merge  # noqa: E402
 from wiki.models import URLPath  # noqa: E402
+from wiki.views.article import Edit  # noqa: E402
 
 # Without the line breaks, the merge of two edits would join their last lines.
 forms.simple_merge = lambda *texts: simple_merge(*(text.rstrip() + "\r\n" for text in texts))
 forms.CreateForm.base_fields["slug"].label = "Address"
 forms.CreateForm.base_fields["slug"].help_text = "The end of the page's link: letters, digits and hyphens."
+
+
+def load_draft(view, load_text=Edit.get_initial):
+    """Return the editor's initial values. A draft keeps the revision on which it is based.
+
+    The upload of an image reloads the editor with the draft. django-wiki would give that the newest revision,
+    and then save it over what someone else has written meanwhile.
+    """
+    initial = load_text(view)
+    key = f"draft_revision_{view.article.id}"
+    if "content" in initial:
+        initial["current_revision"] = view.request.session.get(key)
+    else:
+        view.request.session[key] = view.article.current_revision.id
+    return initial
+
+
+Edit.get_initial = load_draft
 
 
 def require_user(get_response):
