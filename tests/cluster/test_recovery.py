@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -107,6 +108,9 @@ async def opens_with_restic(file: Path, repository: Path | str) -> bool:
         stderr=asyncio.subprocess.PIPE,
     )
     errors = (await process.communicate())[1]
+    if re.search(rb"Fatal: open \S+/keys/\w+: no such file", errors):
+        # The node has removed a key between restic's listing and its read. That can happen once per key.
+        return await opens_with_restic(file, repository)
     assert process.returncode == 0 or b"wrong password" in errors, errors
     return process.returncode == 0
 
