@@ -129,7 +129,7 @@ async def open_browser(
         if message.text.startswith("Failed to load resource"):
             print(message.text, message.location["url"])  # pytest shows this if the test fails.
         elif message.type == "error":
-            errors.append(message.text)
+            errors.append(f"{message.text} at {message.location['url']}")
 
     async with async_playwright() as playwright:
         arguments = ["--no-sandbox", "--no-proxy-server", "--disable-gpu", *options]
@@ -140,7 +140,7 @@ async def open_browser(
         context.set_default_timeout(ACTION_TIMEOUT_MS)
         browser = DashboardBrowser(await context.new_page())
         browser.tab.on("console", record)
-        browser.tab.on("pageerror", lambda error: errors.append(str(error)))
+        browser.tab.on("pageerror", lambda error: errors.append(error.stack or error.message))
         await browser.set_screen(*SCREENS[0])
         try:
             yield browser
@@ -148,7 +148,7 @@ async def open_browser(
             error.add_note(f"Errors in the browser: {errors}")
             raise
         await chromium.close()
-    assert not errors
+    assert not errors, errors
 
 
 @asynccontextmanager
