@@ -51,7 +51,9 @@ listener = socket.create_server(("", int(sys.argv[1])))
 print(flush=True)
 sys.stdin.read()
 """
-FETCH_UNCACHED = "ms => fetch('/', {cache: 'no-store', signal: AbortSignal.timeout(ms)}).then(r => r.text())"
+FETCH_UNCACHED = """ms => location.protocol === 'chrome-error:' ? ''
+    : fetch('/', {cache: 'no-store', signal: AbortSignal.timeout(ms)}).then(r => r.text())"""
+"""Returns the page's text from its server. On Chromium's error page, a request would log a script error."""
 PATIENCE_MS = 15_000
 """After how long the phone's user gives up on a page, and tries again."""
 SINGLE_GATEWAY = "answers phones on this LAN"
