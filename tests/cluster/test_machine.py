@@ -81,6 +81,8 @@ async def set_up(group: MachineGroup) -> None:
     own = oci.write_archive(group.base / "own.tar", oci.image(["true"], {"mine": b"Ben's"}))
     group.machine.copy_in(own)
     await group.shell("podman load -qi own.tar; mkdir -p .local/share/notes; echo mine >.local/share/notes/a")
+    # Podman creates a lock file of its own the first time that it looks for an image that it lacks.
+    await group.shell("podman image exists absent || true")
     (group.base / "files").write_text(await group.shell(LIST_FILES))
     (group.base / "images").write_text(await group.shell(LIST_IMAGES))
     await join(group)

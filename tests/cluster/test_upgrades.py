@@ -24,6 +24,8 @@ from colla.host.bundle import read_bundle_header
 from colla.host.installation import CURRENT, PREVIOUS, Installation, read_program_state
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
+from colla.node.storage.settings import SETTINGS_VERSION
+from colla.node.volumes.store import STORE_VERSION
 from colla.node.volumes.volume_replica import STORE_FILE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(1200)]
@@ -118,7 +120,7 @@ async def test_a_group_upgrades_under_writes_as_each_owner_chooses(tmp_path: Pat
 
         # The declining node keeps its program and its formats, although the newer program now starts it.
         await declining.stop()
-        assert read_formats(declining) == ("format_version = 3", 3)
+        assert read_formats(declining) == (f"format_version = {SETTINGS_VERSION}", STORE_VERSION)
         assert (await declining.up()).version == first
         listed = json.loads((await declining.run_colla("node", "ls", "--json")).output)
         assert next(node["version"] for node in listed if node["me"]) == first

@@ -161,6 +161,7 @@ def check_contents(program: CapturedProgram) -> None:
     assert {path: hashlib.sha256(data).hexdigest() for path, data in program.files.items()} == found
 
 
+@pytest.mark.timeout(900)  # Each point hashes the whole tree, which keeps growing.
 @pytest.mark.parametrize("points", [100, pytest.param(2000, marks=pytest.mark.nightly)])
 def test_random_operations_match_a_plain_directory_and_the_copy(program, points):
     program.do(RANDOM_OPERATIONS)
