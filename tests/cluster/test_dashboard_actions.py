@@ -422,7 +422,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await club.check_accessibility("backups")
     await club.fill({"Name of the restored service": "old-diary"})
     await club.button("Restore backup").click()
-    await club.wait_for_text("The backup now runs as")
+    await club.wait_for_text("The backup was restored as")
     await wait_for_program(club, lambda it: it["entries"] == ["Monday", "Tuesday"], "old-diary")
     await attic.ask(lambda client: client.remove_service("old-diary", purge=True))
 

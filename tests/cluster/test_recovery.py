@@ -176,7 +176,7 @@ async def test_the_only_administrator_recovers_while_a_friends_node_survives(
         assert not await browser.button("Save a new recovery file").count()
         await browser.check_accessibility("recovery-steps")
         await browser.button("Restore backup").click()
-        await browser.wait_for_text("Its backups go on")
+        await browser.wait_for_text("It is running. Its backups go on")
         assert await eventually(lambda: request_rows(laptop, "wiki")) == ["the-minutes"]
 
         await browser.button("Remove desk").click()
@@ -235,8 +235,11 @@ async def test_a_member_who_was_alone_recovers_from_the_repository(
         await browser.button("Restore wiki: From before it was installed again").click()
         assert await browser.tab.get_by_label("Backup", exact=True).input_value() == lost.id
         await browser.check_accessibility("restore-backup")
+        await laptop.run_colla("node", "contribute", "--environments", "static")
         await browser.button("Restore backup").click()
-        await browser.wait_for_text("Its backups go on")
+        await browser.wait_for_text("It is not running yet: ")
+        await laptop.run_colla("node", "contribute", "--environments", "process")
+        await browser.wait_for_text("It is running. Its backups go on")
         await browser.wait_for_text("Already restored")
         assert await eventually(lambda: request_rows(laptop, "wiki")) == ["the-minutes"]
         assert "set-after-the-file" in (await laptop.run_colla("secret", "ls", "wiki", "--show")).output

@@ -48,6 +48,9 @@ const labels = {
   restoreTitle: '2. Restore the apps that were lost',
   restoreHint: 'An app that still runs on other nodes needs nothing.',
   noContribution: 'This computer runs no apps, so a restored app needs another node.',
+  noSandbox: 'This computer cannot run apps such as the wiki until bubblewrap is installed. '
+    + '“colla doctor” shows the command.',
+  down: 'These apps are down. If one has no backup below, its page says what it waits for:',
   contribute: 'Change what it contributes',
   removeTitle: '3. Remove the lost computers',
   removeHint: 'This ends the old file, so do it after the steps above. Keep a computer that is only off.',
@@ -160,6 +163,7 @@ function Steps({ progress, status, recovery, refresh, setOutcome }) {
   const { member_name: me, contribution } = status.node
   const lost = status.nodes.filter(node => node.member === me && !node.me && !isUp(node))
   const isNotLost = progress.is_valid && !lost.some(node => node.name === progress.node)
+  const down = status.services.filter(({ owner, state }) => owner === me && state.phase === 'down')
   return html`
     <${Card} title=${labels.keysTitle}><${Keys} progress=${progress} />
       ${!progress.is_same_group && html`<${StartButton} ...${{ refresh, setOutcome }} />`}<//>
@@ -167,6 +171,9 @@ function Steps({ progress, status, recovery, refresh, setOutcome }) {
       ${progress.is_same_group && html`<p>${labels.restoreHint}</p>`}
       ${!contribution.agents.includes('executor') && html`
         <p>${labels.noContribution} <a href="#/settings">${labels.contribute}</a></p>`}
+      ${contribution.awaits_sandbox && html`<div class="notice">${labels.noSandbox}</div>`}
+      ${down.length > 0 && html`<p>${labels.down} ${down.map(({ name }) => html`
+        <a href=${serviceHref(name)}>${name}</a>${' '}`)}</p>`}
       <${BackupList} isRecovering sources=${[progress.id, ...progress.backups]} ...${{ status, refresh }} />
     <//>
     <${Card} title=${labels.removeTitle}>

@@ -34,9 +34,11 @@ const labels = {
   name: 'Name of the restored app',
   replaces: name => `This replaces the current ${name}, which moves to the trash with its data. `
     + 'To keep both, choose another name.',
-  newerCopy: name => `Another node may have newer data than the backup. See the page of ${name} first.`,
+  newerCopy: name => `If another node still stores ${name}, it may have newer data. Its page lists the nodes.`,
   submit: 'Restore backup',
-  restored: 'The backup now runs as',
+  restored: 'The backup was restored as',
+  running: 'It is running.',
+  notRunning: reason => `It is not running yet${reason ? `: ${reason}` : ''}.`,
   continues: place => `Its backups go on (${place}).`,
   noBackups: 'It has no backups until you turn them on.',
   elsewhere: 'Look in another place',
@@ -83,10 +85,7 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
     search(found.repository)
   }
   return html`
-    <div role="status">${restored.map(({ service, repository, findings }) => html`<div class="notice good">
-      <span>${labels.restored} <a href=${serviceHref(service)}>${service}</a>. ${
-        repository ? labels.continues(describeRepository(repository, status)) : labels.noBackups} ${
-        describeFindings(findings)}</span></div>`)}</div>
+    <div role="status">${restored.map(response => html`<${Restored} ...${response} status=${status} />`)}</div>
     <${ErrorNotice} error=${error} />
     ${found?.findings.map(({ text, hint }) => html`<${ErrorNotice} error=${{ message: text, hint }} />`)}
     ${found?.histories.length > 0 && html`<ul class="list divided" aria-label=${labels.title}>${
@@ -99,6 +98,16 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
         ${!isRecovering && html`<a class="button" href="#/recovery">${labels.useRecovery}</a>`}</p>`}
     <details class="spaced" open=${found?.histories.length === 0 || undefined}>
       <summary>${labels.elsewhere}</summary><${RepositoryForm} load=${load} /></details>`
+}
+
+/** The outcome of a restore. It follows the app's state, because no node may be able to start the app. */
+function Restored({ service, repository, findings, status }) {
+  const state = status.services.find(({ name }) => name === service)?.state
+  return html`<div class=${state?.is_serving ? 'notice good' : 'notice'}>
+    <span>${labels.restored} <a href=${serviceHref(service)}>${service}</a>. ${
+      state?.is_serving ? labels.running : labels.notRunning(state?.message)} ${
+      repository ? labels.continues(describeRepository(repository, status)) : labels.noBackups} ${
+      describeFindings(findings)}</span></div>`
 }
 
 function RepositoryForm({ load }) {

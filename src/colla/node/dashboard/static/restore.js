@@ -48,7 +48,7 @@ const labels = {
   copyName: 'Name of the restored service',
   copyHint: 'A backup is restored as a new service, so this one is not changed.',
   copySubmit: 'Restore backup',
-  copied: 'The backup now runs as',
+  copied: 'The backup was restored as',
   branches: 'Replaced data',
   branchesHint: 'A restore or a failover replaced this data. It is kept in case you need it.',
   branch: ({ reason, nodes, expires_at_s }) =>

@@ -383,6 +383,7 @@ export const texts = {
       static: 'Static sites', process: 'Processes', wasm: 'WebAssembly', container: 'Containers',
     },
     unavailable: 'not working on this node',
+    noSandbox: 'without bubblewrap, programs can see which files you have',
     exec: 'Allow commands and terminals for the owners of services',
     egress: 'Let alerts, and the services that request it, reach the Internet',
     ownOnly: 'Run only my own services',

@@ -102,6 +102,9 @@ function Slider({ label, value, format, save, ...range }) {
 function AllowedWorkloads({ contribution, environments, update }) {
   const isBroken = kind => listOrEmpty(environments).some(environment =>
     environment.kind === kind && environment.contributed && !environment.attached && environment.error)
+  const isWeak = kind => listOrEmpty(environments).some(environment =>
+    environment.kind === kind && ['landlock', 'none'].includes(environment.isolation))
+  const lacksSandbox = kind => kind === 'process' && (contribution.awaits_sandbox || isWeak(kind))
   const setAllowed = (kind, allowed) => update(current =>
     ({ environments: [...current.environments.filter(other => other !== kind), ...allowed ? [kind] : []] }))
   return html`<${Card} title=${labels.workloads}>
@@ -109,6 +112,7 @@ function AllowedWorkloads({ contribution, environments, update }) {
       <input type="checkbox" checked=${contribution.environments.includes(kind)}
         onChange=${event => setAllowed(kind, event.target.checked)} />
       ${label}${isBroken(kind) && html` <small>${labels.unavailable}</small>`}
+      ${lacksSandbox(kind) && html` <small>${labels.noSandbox}</small>`}
     </label>`)}
     <hr />
     <label class="choice">
