@@ -20,11 +20,11 @@ from colla.core.services.fault_tolerance import (
 )
 from colla.core.services.readiness import PUBLIC_RELAY
 from colla.core.services.requests import CreateService, ModifyService
-from colla.model.contribution import AgentKind, Contribution
-from colla.model.service import EGRESS_USE, VolumeSpec
+from colla.model.contribution import AgentKind, Contribution, PolicyRefusal
+from colla.model.service import EGRESS_USE, AllowedNodes, VolumeSpec
 from colla.model.text import ELSEWHERE
 from colla.node.api.health import SAFETY_TEXTS, _classify
-from colla.node.monitoring.causes import group_by_cause, list_risks
+from colla.node.monitoring.causes import _describe_refusal, group_by_cause, list_risks
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
 from colla.node.replicas import standby
 from sim.consistency import watch_active_services
@@ -444,6 +444,22 @@ async def test_services_that_share_an_obstacle_share_a_finding(
     )
     (cause,) = await list_causes(group)
     assert cause.startswith(expected)
+
+
+async def test_restricted_service_is_not_told_to_invite_a_friend() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, runs_on=AllowedNodes(nodes=("11" * 32,)))
+    (cause,) = await list_causes(group)
+    assert cause.startswith("Fewer than two of the allowed nodes") and "--my-node" in cause
+
+
+def test_node_without_a_sandbox_is_not_told_to_run_programs_anyway() -> None:
+    group = make_group(replace(DEFAULT_CONTRIBUTION, awaits_sandbox=True))
+    # Simulated nodes have no process environment, so no such service can be deployed.
+    program: Any = SimpleNamespace(specification=SimpleNamespace(environment="process"))
+    refusal = PolicyRefusal("environment_not_given", "")
+    cause = _describe_refusal(group[0].core.context, program, group[1].node, refusal)
+    assert cause.clause == "n1 lacks the sandbox bubblewrap"
+    assert [fix.action for fix in cause.fixes] == ["run_doctor"]
 
 
 @pytest.mark.parametrize("is_running", [True, False])

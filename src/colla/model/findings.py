@@ -96,7 +96,7 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "take_snapshot": "To try again, run `colla snapshot create {service}`.",
     "show_restore_points": "Run `colla snapshot ls {service}` to list its restore points.",
     "run_backup": "Run `colla backup run {service}`.",
-    "start_backups": "To make backups, run `colla backup enable {service} --to {value}`.",
+    "start_backups": "To choose a place for backups, run `colla backup enable {service} --to {value}`.",
     "enable_backups": "To resume them, its owner runs `colla backup enable {service} --to REPOSITORY`.",
     "disable_backups": "To do without them, run `colla backup disable {service}`.",
     "invite": "Run `colla invite` to add a node.",

@@ -81,6 +81,6 @@ def secret_rotation_warnings(core: Core) -> tuple[Finding, ...]:
             display_name = core.display_name(service)
             text = f"Secrets of {display_name} were readable on nodes that have left the group: {node_names}."
             fix = Fix("set_secrets", value=names)
-            hint = "Rotate the credentials first."
+            hint = "If another system accepts one of them, change it there first."
             warnings.append(warn_about_service(display_name, "secrets_exposed", text, fix, hint=hint))
     return tuple(warnings)

@@ -170,8 +170,12 @@ def _find_obstacle(
         return refusal
     if not is_about_volume and len(context.executors_for(service.id)) >= needed:
         return None
-    clause = f"Fewer than {'three' if needed > 2 else 'two'} nodes are available and usually on"
-    return RiskCause("few_nodes", clause, fixes=(Fix("invite"),))
+    too_few = f"Fewer than {'three' if needed > 2 else 'two'}"
+    if not service.specification.runs_on.allows_any:
+        clause = f"{too_few} of the allowed nodes are available and usually on"
+        hint = "`colla service runs-on SERVICE --add MEMBER` allows more."
+        return RiskCause("few_nodes", clause, hint, fixes=(Fix("invite_own_node"),))
+    return RiskCause("few_nodes", f"{too_few} nodes are available and usually on", fixes=(Fix("invite"),))
 
 
 def _find_refusing_node(context: Context, service: Service) -> RiskCause | None:
@@ -187,12 +191,17 @@ def _find_refusing_node(context: Context, service: Service) -> RiskCause | None:
 def _describe_refusal(context: Context, service: Service, node: NodeId, refusal: PolicyRefusal) -> RiskCause:
     name = context.node_name(node)
     specification = service.specification
+    entry = context.presence.entry(node)
+    lacks_processes = refusal.code == "environment_not_given" and specification.environment == "process"
+    if lacks_processes and entry and entry.announcement.contribution.awaits_sandbox:
+        clause = f"{name} lacks the sandbox bubblewrap"
+        return RiskCause("runtime_missing", clause, fixes=(Fix("run_doctor", node=name),), node=name)
     if refusal.code in REFUSAL_FIXES:
         predicate, fix = REFUSAL_FIXES[refusal.code]
         value = specification.environment if fix.action == "allow_environment" else ""
         clause = f"{name} {predicate.format(environment=value)}"
         return RiskCause("node_setting", clause, fixes=(replace(fix, node=name, value=value),), node=name)
-    if refusal.code == "runtime" and (entry := context.presence.entry(node)):
+    if refusal.code == "runtime" and entry:
         required = specification.runtimes or {}
         missing = describe_missing_runtimes(entry.announcement.contribution.runtimes, required)
         hint = f"Install it there. {explain_runtime_search(required)}".strip()

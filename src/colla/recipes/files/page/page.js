@@ -22,6 +22,7 @@
     fd_ok: 'Deleted',
     mk_noname: 'Type a name first.',
     frb_apply: 'Rename',
+    u_nav_m: 'What do you want to upload?',  // Phones skip this question.
   })
   ebi('op_mkdir').querySelector('[name=name]').placeholder = 'Name of the folder'
   ebi('op_mkdir').querySelector('[type=submit]').value = 'Create'
