@@ -240,6 +240,8 @@ async def wait_for_roles(at: RealNode, name: str, **roles: str) -> VolumeStatusR
 @pytest.mark.parametrize(("role", "copies"), [("witness", 2), ("voter", 3)])
 async def test_windows_vote_decides_a_failover(group: MixedGroup, role: str, copies: int) -> None:
     laptop = group.laptop
+    # At a site of its own, the laptop would get the second copy whenever its uptime makes it count as stable.
+    await laptop.colla("node", "contribute", "--label", "site=anna")
     name = f"wiki-{role}"
     directory = write_files(group.bundle.parent / name, {"wiki.py": WIKI})
     volume = VolumeSpec(consistency="consistent", replicas=copies)
