@@ -34,7 +34,8 @@ const labels = {
   name: 'Name of the restored app',
   replaces: name => `This replaces the current ${name}, which moves to the trash with its data. `
     + 'To keep both, choose another name.',
-  newerCopy: name => `If another node still stores ${name}, it may have newer data. Its page lists the nodes.`,
+  newerCopy: name =>
+    `If another node still stores ${name}, it may have newer data. Its page lists the nodes.`,
   submit: 'Restore backup',
   restored: 'The backup was restored as',
   running: 'It is running.',
@@ -85,7 +86,8 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
     search(found.repository)
   }
   return html`
-    <div role="status">${restored.map(response => html`<${Restored} ...${response} status=${status} />`)}</div>
+    <div role="status">${restored.map(response => html`
+      <${Restored} ...${response} status=${status} />`)}</div>
     <${ErrorNotice} error=${error} />
     ${found?.findings.map(({ text, hint }) => html`<${ErrorNotice} error=${{ message: text, hint }} />`)}
     ${found?.histories.length > 0 && html`<ul class="list divided" aria-label=${labels.title}>${
