@@ -15,7 +15,7 @@ import signal
 import sqlite3
 import sys
 import tarfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from random import Random
 from subprocess import PIPE, STDOUT
@@ -29,7 +29,7 @@ from real_nodes import RealNode, everything, sees_nodes
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
-from colla.api.volumes import VolumeStatusResponse
+from colla.api.volumes import RestorePointInfo, VolumeStatusResponse
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.node.daemon import VOLUMES_DIRECTORY
 from demo import wiki
@@ -287,6 +287,36 @@ async def test_large_volume_round_trips_and_snapshots_deduplicate(cluster: Snaps
             assert tar.extractfile("data/film").read() == film
 
 
+async def check_that_other_members_are_refused(cluster: SnapshotCluster) -> None:
+    """Check that Ben, whose node stores the wiki, gets only his own restore point, and Eve gets nothing."""
+    cellar = cluster.nodes["cellar"]
+
+    async def list_points() -> Sequence[RestorePointInfo]:
+        return (await cellar.ask(lambda client: client.list_restore_points("wiki"))).points
+
+    points = await eventually(list_points, "cellar has a restore point")
+    assert {point.node for point in points} == {"cellar"}
+    assert not any(point.restores_in_place for point in points)
+    exported = await cluster.colla(f"volume export wiki {cluster.base}", "cellar")
+    assert "This is restore point" in exported and "on cellar" in exported
+    for line in (f"volume export wiki {cluster.base}", "restore wiki@0s --yes", "restore wiki --clone"):
+        await cluster.colla(line, "shed", code=1)
+    for line in (f"volume export wiki@{points[0].id} {cluster.base}", f"restore wiki@{points[0].id} --yes"):
+        assert "No online node has a restore point" in await cluster.colla(line, "shed", code=4)
+    snapshot = (await cluster.get_volume()).snapshots[0].name
+    for at in ("cellar", "shed"):
+        for line in (
+            f"volume export wiki@{snapshot} {cluster.base}/snapshot.tar",
+            f"restore wiki@{snapshot} --yes",
+            f"restore wiki@{snapshot} --clone",
+            f"snapshot rm wiki@{snapshot} --yes",
+            "snapshot create wiki",
+            "rollback wiki",
+            "failover wiki --force --yes",
+        ):
+            await cluster.colla(line, at, code=1)
+
+
 @pytest.mark.nightly
 async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: SnapshotCluster) -> None:
     await cluster.join("cellar", "ben")
@@ -296,17 +326,7 @@ async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: Snap
     writer = (await cluster.laptop.ask(lambda client: client.get_service("wiki"))).locations[0].node
     await cluster.deploy("--env NEW=1")
     await cluster.until(lambda now: now.snapshots)
-    for at in ("cellar", "shed"):
-        for line in (
-            f"volume export wiki {cluster.base}",
-            "restore wiki@0s --yes",
-            "restore wiki --clone",
-            "snapshot create wiki",
-            "snapshot rm wiki@0s --yes",
-            "rollback wiki",
-            "failover wiki --force --yes",
-        ):
-            await cluster.colla(line, at, code=1)
+    await check_that_other_members_are_refused(cluster)
     assert "needs no failover" in await cluster.colla("failover wiki --force", code=1)
     await cluster.until(
         lambda now: sorted(replica.role for replica in now.replicas) == ["voter", "voter", "witness"]
