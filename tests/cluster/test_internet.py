@@ -74,6 +74,15 @@ async def wait_for_refusal(internet: SmallInternet, gateway: str) -> None:
     await eventually(is_refused, f"{gateway} refuses connections")
 
 
+async def wait_for_http2(internet: SmallInternet) -> None:
+    """A client has two HTTP/2 connections, and a closed one counts until the gateway stops lingering."""
+
+    async def uses_http2() -> bool:
+        return (await internet.fetch(URL, "-o", "/dev/null", "-w", "%{http_version}")).stdout == "2"
+
+    await eventually(uses_http2, "the page is served over HTTP/2")
+
+
 def find_caddy(node: RealNode) -> psutil.Process:
     (caddy,) = (process for process in node.find_processes() if process.name() == "caddy")
     return caddy
@@ -104,7 +113,7 @@ async def test_three_gateways_share_challenges_and_outlive_each_other(tmp_path: 
         assert (
             len({certificate.public_key().public_numbers().x for certificate in certificates.values()}) == 3
         )
-        assert (await internet.fetch(URL, "-o", "/dev/null", "-w", "%{http_version}")).stdout == "2"
+        await wait_for_http2(internet)
         assert ":8643 " in (await internet.run("attic", "ss", "-ltn")).stdout, "it needed no low port"
 
         internet.set_records(*(f"*.{DOMAIN}. A {internet.addresses[name]}" for name in internet.nodes))
