@@ -17,6 +17,7 @@ from homes import Home, HomeInternet, HomeKind, open_internet
 from public_relay import RelayFault
 from waiting import LoadAwareDeadline, eventually
 
+from colla.core.members.admission import NO_RESPONSE
 from colla.model.service import VolumeSpec
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nat]
@@ -189,7 +190,13 @@ async def test_stopping_all_relays_interrupts_no_direct_link(internet: HomeInter
 async def test_faulty_relays_break_no_direct_link_and_gain_no_member(internet: HomeInternet) -> None:
     for relay in internet.relays:
         relay.set_fault(RelayFault.REPLAY)  # The relays also see and repeat the packets of each join.
-    await internet.start_group(*CLOSED_HOMES)
+    founder, *others = [await internet.add_home(kind) for kind in CLOSED_HOMES]
+    await internet.found_group(founder)
+    for home in others:
+        # A faulty relay can delay a join beyond the first attempt. `colla join` then waits too.
+        home.node.tolerated_join_errors.append(NO_RESPONSE)
+    await asyncio.gather(*(internet.join_group(home, founder) for home in others))
+    await internet.wait_until_connected()
     await start_wiki(internet)
     await internet.wait_for_paths("direct")
     for fault in (RelayFault.REPLAY, RelayFault.DELAY, RelayFault.DROP):

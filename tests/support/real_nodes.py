@@ -64,6 +64,7 @@ class RealNode:
         marks_commands: Whether commands count as processes of the node, so that `cut_power` also kills a node
             that a command has started.
         command_timeout_s: The time limit of `run_colla`, or None.
+        tolerated_join_errors: The codes of failed attempts to join after which `up` waits for the next one.
     """
 
     def __init__(self, base: Path, name: str, prefix: Sequence[str] = ()) -> None:
@@ -76,6 +77,8 @@ class RealNode:
         self.home_in_environment = False
         self.marks_commands = False
         self.command_timeout_s: float | None = None
+        # A removed node's dials can use up the handshakes of its address for a minute.
+        self.tolerated_join_errors = ["busy"]
         self._mark = f"{NODE_MARKER_ENV}={self.home}"
 
     def create_group(
@@ -141,9 +144,8 @@ class RealNode:
                 report = await client.get_node()
         except CollaError:
             return None
-        # A removed node's dials can use up the handshakes of its address for a minute.
-        is_rate_limited = report.join_retrying and report.join_error_code == "busy"
-        if report.join_error and not is_rate_limited:
+        is_tolerated = report.join_retrying and report.join_error_code in self.tolerated_join_errors
+        if report.join_error and not is_tolerated:
             raise AssertionError(f"{self.name} could not join: {report.join_error}")
         return report if report.joined else None
 
