@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,8 @@ import msgspec
 import pytest
 
 from colla.core.contract.views import ElectionKind
+from colla.core.records.anti_entropy import AntiEntropySessions
+from colla.core.records.gossip import Multicast
 from lab import paper as report
 from lab.paper import (
     NEVER,
@@ -25,6 +28,7 @@ from lab.paper import (
     run_case,
 )
 from sim.consistency import find_failing_conditions
+from sim.network import MessageLossRule
 
 pytestmark = pytest.mark.extended
 
@@ -197,8 +201,42 @@ def test_formerly_slow_seeds_converge_in_one_iteration(election: ElectionKind, n
     assert found.reached in (0, 1), found
 
 
+@pytest.mark.parametrize("election", list(ElectionKind))
+def test_a_missed_multicast_delays_only_the_catalog_by_one_iteration(election: ElectionKind) -> None:
+    """A node misses a record and its session, in the same iteration in which a replica must be replaced."""
+    run = PaperRun(case(election=election, nodes=6))
+    run.start_hosts()
+    group = run.group
+    iteration_s = SHORT.tick_s
+    web = group.deploy("web", replicas=2, at=group[0])
+    group.run(-group.world.now_s % iteration_s + 2 * iteration_s)
+    assert find_failing_conditions(group, group.hosts) == ("", [])
+
+    record_messages = (*Multicast.MESSAGES, *AntiEntropySessions.MESSAGES)
+    loss = group.network.add_rule(MessageLossRule(record_messages, targets=[group[5].name]))
+    group.deploy("blog", at=group[0], active=False)
+    holder = next(host for host in group.hosts if host.environment.get_replicas(web))
+    holder.environment.crash(web)
+    assert "c" in find_failing_conditions(group, group.hosts)[0]
+    group.run(-group.world.now_s % iteration_s)
+    group.network.remove_rule(loss)
+
+    found = run.run_quiet_phase()
+    assert found.failing == ("a", "", "", ""), found
+
+
 @pytest.mark.nightly
-def test_a_missed_multicast_delays_only_the_catalog_by_one_iteration() -> None:
-    """In this formerly slow seed, a node misses records that spread 0.1 s after its only session."""
+def test_formerly_slow_seed_with_a_returning_master_converges_in_two_iterations() -> None:
+    """Two events of this seed each need the second iteration, and neither affects masters or locations.
+
+    A node misses records that spread just after its only session. A former master returns, and starts a
+    surplus replica before it learns of its successor.
+    """
     found = run_case(PaperCase(PaperProfile.PAPER, ElectionKind.CONTENTION, PaperSetting.USUAL, 20, 40, 1))
-    assert found.failing[1] in ("", "a") and not any(found.failing[2:]), found
+    assert found.failing[1] in ("", "a", "c", "ac"), found
+    assert not any(found.failing[2:]), found
+    replica_problems = [problem for problem in found.problems if problem.startswith("(c)")]
+    for problem in replica_problems:
+        counts = re.search(r"(?P<healthy>\d+) healthy of \d+ replicas, (?P<desired>\d+) desired", problem)
+        assert counts is not None, problem
+        assert int(counts["healthy"]) > int(counts["desired"]), "no service may lack a replica"
