@@ -140,10 +140,12 @@ async def test_address_learned_during_dial_is_tried_immediately(bind, silent) ->
 
 
 async def test_peer_is_listed_as_unreached_until_link_opens(bind, silent, monkeypatch) -> None:
-    monkeypatch.setattr(iroh_links, "DIAL_TIMEOUT_S", 0.2)
     (a, a_heard) = await bind(1)
     (b, _) = await bind(2)
-    assert not await a.dial(b.node_id, (silent,), timeout_s=0.5)
+    # Only the dial that must fail is shortened, because a real handshake can take longer on a busy machine.
+    with monkeypatch.context() as patch:
+        patch.setattr(iroh_links, "DIAL_TIMEOUT_S", 0.2)
+        assert not await a.dial(b.node_id, (silent,))
     assert a.unreachable_peers() == (b.node_id,)
     assert await b.dial(a.node_id, (f"127.0.0.1:{a.port}",))
     await a_heard.until(lambda: b.node_id in a_heard.up)
