@@ -115,7 +115,11 @@ async def test_multi_manifest_directory_is_fetched(
     assert fetched.files == 1500
 
 
-async def test_fetch_is_spread_over_holders(stores: Any, net: Any, here: Any, large: Path) -> None:
+async def test_fetch_is_spread_over_holders(
+    stores: Any, net: Any, here: Any, large: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # On a busy machine, hedging would request a late chunk from a second holder and receive it twice.
+    monkeypatch.setattr(transfer_module, "HEDGE_AFTER_S", 1000.0)
     for node in (A, B, C):
         net.stores[node] = await stores.open(node.hex())
         stored = await net.stores[node].put(large)
