@@ -72,9 +72,10 @@ class MachineGroup(WikiCluster):
         await self.wait_for_volume(self.nodes[0], is_replicated, name)
 
     def print_logs(self) -> None:
-        """Print the ends of all nodes' logs."""
+        """Print the ends of all nodes' logs, and the containers in the machine."""
         print(*(node.log_tail(25) for node in self.nodes), sep="\n")
         print(self.machine.attempt(f"tail -n 40 {DIRECTORY}/node.log", user="root").stdout)
+        print(self.machine.attempt("podman ps --all --external --no-trunc").stdout)
 
 
 @asynccontextmanager

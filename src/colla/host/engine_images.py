@@ -25,6 +25,8 @@ from colla.platforms import get_user_id
 
 ENGINE_TIMEOUT_S = 300.0
 SIZE_UNITS = {"B": 1, "kB": 10**3, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
+LIVE_CONTAINER_STATES = ("running", "up", "paused")
+"""How the state of a container with processes begins. Podman 4.3 prints "Up 5 seconds ago" for "running"."""
 
 
 class TaggedImage(NamedTuple):
@@ -152,19 +154,21 @@ def remove_image(image: TaggedImage) -> None:
     try:
         run_engine(image.engine, "rmi", image.name)
     except CollaError:
-        if image.engine != "podman" or not (containers := _list_incomplete_containers(image)):
+        # Podman refuses only to remove the last tag, so no other node needs this image or its containers.
+        if image.engine != "podman" or not (containers := _list_leftover_containers(image)):
             raise
-        run_engine("podman", "rm", "--force", *containers)
+        run_engine("podman", "rm", "--force", "--volumes", *containers)
         run_engine("podman", "rmi", image.name)
 
 
-def _list_incomplete_containers(image: TaggedImage) -> list[str]:
-    """Return the names of colla's containers of this image that exist only in Podman's storage.
+def _list_leftover_containers(image: TaggedImage) -> list[str]:
+    """Return the names of colla's containers of this image that do not run, but keep it in use.
 
-    Podman leaves one if it is killed, or the power fails, while it creates or removes a container. Such a
-    container has no labels and is not listed with the others, but it keeps its image in use.
+    One remains if Podman is unavailable or fails while its replica ends. If Podman is killed, or the power
+    fails, while it creates or removes a container, that container exists only in Podman's storage. It then
+    has no labels and is not listed with the others.
     """
-    # Podman 4.3 applies no filter to these containers.
+    # Podman 4.3 applies no filter to the containers that exist only in its storage.
     listed = run_engine(
         "podman", "ps", "--all", "--external", "--format", "{{.Names}}|{{.ImageID}}|{{.State}}"
     )
@@ -174,5 +178,5 @@ def _list_incomplete_containers(image: TaggedImage) -> list[str]:
         for name, image_id, state in rows
         if re.match(r"colla-[0-9a-f]{32}-", name)
         and image_id.startswith(image.id)
-        and state.lower() == "storage"
+        and not state.lower().startswith(LIVE_CONTAINER_STATES)
     ]

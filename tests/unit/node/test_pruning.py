@@ -82,6 +82,36 @@ def test_a_half_created_container_keeps_no_image(tmp_path: Path, engine: Contain
     assert remaining == [images["the-users-own"].id] and len(problems) == 1
 
 
+@pytest.mark.extended
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
+@pytest.mark.parametrize("state", ["created", "exited", "running"])
+def test_only_a_running_container_of_a_forgotten_replica_keeps_its_image(
+    tmp_path: Path, engine: ContainerEngine, state: str
+) -> None:
+    """A node forgets a replica also when it could not remove the replica's containers."""
+    runtime = RuntimeDirectory(tmp_path / "club/run/container").path
+    image = read_image(oci.write_directory(tmp_path / "app", oci.image(["busybox", "sleep", "600"])))
+    engine.load(image, tmp_path, engine_images.build_image_name(runtime, Path("app"), image.id))
+    name = container_name("0" * 32, "app")
+    limits = ("--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024")
+    engine_images.run_engine("podman", "create", "--network=none", *limits, "--name", name, image.id)
+    try:
+        if state != "created":
+            engine_images.run_engine("podman", "start", name)
+        if state == "exited":
+            engine_images.run_engine("podman", "stop", "--time=0", name)
+
+        _, problems = remove_node(tmp_path / "club", archive=False)
+        containers = engine_images.run_engine("podman", "ps", "--all", "--format", "{{.Names}}").split()
+        images = engine_images.run_engine("podman", "images", "--no-trunc", "--quiet").split()
+    finally:
+        engine.remove(name)
+    if state == "running":
+        assert (containers, images, len(problems)) == ([name], [image.id], 1)
+    else:
+        assert (containers, images, problems) == ([], [], [])
+
+
 async def test_only_unused_versions_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     installation = Installation(tmp_path / "colla-program")
