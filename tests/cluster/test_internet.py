@@ -213,7 +213,12 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
             internet.forward_port("attic", port, local_port)
 
         finding = await wait_for_finding(vps, "warning", "No service has a name")
-        assert (await list_statuses(vps)) == {"attic": "serving"}
+
+        async def is_serving() -> bool:
+            return await list_statuses(vps) == {"attic": "serving"}
+
+        # The gateway orders the certificate of the sign-in page only once its ports are reachable.
+        await eventually(is_serving, "the gateway has its first certificate")
         assert (await internet.fetch(URL)).returncode != 0, "the member's claim has no certificate"
         checks = await vps.ask(lambda client: client.check_domain(DOMAIN))
         assert f"`colla domain bind {WIKI} wiki`" in checks[-1].advice
