@@ -154,7 +154,7 @@ def remove_image(image: TaggedImage) -> None:
     try:
         run_engine(image.engine, "rmi", image.name)
     except CollaError:
-        # Podman refuses only to remove the last tag, so no other node needs this image or its containers.
+        # Removal fails only for the last tag of an image, so no other node needs it or its containers.
         if image.engine != "podman" or not (containers := _list_leftover_containers(image)):
             raise
         run_engine("podman", "rm", "--force", "--volumes", *containers)
