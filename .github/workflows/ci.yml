@@ -29,7 +29,7 @@ jobs:
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.part == 'coverage' && 90 || 40 }}
+    timeout-minutes: 90
     container:
       image: node:22-bookworm
       options: --privileged --init --volume /tmp
