@@ -229,6 +229,18 @@ async def test_host_and_port(programs, get, listen):
     await programs.client.delete(spec.replica_id)
 
 
+async def test_the_kernel_does_not_give_the_assigned_port_to_other_sockets(programs):
+    program = """
+        import os, pathlib
+        first, last = map(int, pathlib.Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
+        print("ephemeral" if first <= int(os.environ["PORT"]) <= last else "not ephemeral")
+    """
+    spec = programs.make_spec(programs.artifact(app_py=program))
+    await programs.client.start(spec)
+    assert (await programs.exited(spec)).exit.last_lines == ("not ephemeral",)
+    await programs.client.delete(spec.replica_id)
+
+
 async def test_port_on_ipv6_loopback(programs, get):
     spec = programs.make_spec(programs.artifact(app_py=ON_IPV6))
     assert await get(await programs.start_until_ready(spec)) == (200, b"<h1>home</h1>")

@@ -50,7 +50,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from colla.capture.freezer import Freezer, is_stopped
 
 from . import HEALTH_CHECK_VARIABLE
-from .port_finder import PortFinder
+from .port_finder import PortFinder, choose_free_port
 
 if TYPE_CHECKING:
     from .terminal import TerminalRelay
@@ -83,7 +83,7 @@ class Shim:
         self.selector: selectors.BaseSelector = selectors.DefaultSelector()
         self.listener = socket.socket(fileno=config["listener"])
         self.log = LogSegments(config["logs"], config["log_bytes_max"])
-        self.port: int = config["port"] or find_free_port()
+        self.port: int = config["port"] or choose_free_port(os.getpid())
         self.env: dict[str, str] = config["env"] | {"PORT": str(self.port)}
         self.target: tuple[int, Any] | None = None
         self.finder = PortFinder(config, self.port, self.selector, self.write_status)
@@ -473,16 +473,6 @@ class Shim:
             sys.exit(128 - code)
         self.write_status(exited=code, signal=None)
         sys.exit(code)
-
-
-def find_free_port() -> int:
-    """Return a loopback TCP port that is free at this moment, for the program to listen on.
-
-    The port is not reserved, so another process could take it first.
-    """
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
 
 
 def main() -> NoReturn:

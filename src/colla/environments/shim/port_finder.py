@@ -3,7 +3,10 @@
 An open port does not prove that the program serves: gunicorn listens before it loads the application, and
 another port may belong to an embedded database. Each candidate is therefore probed once with `GET /`. At the
 assigned address any response counts; elsewhere it must be HTTP. Only sockets that the program's own processes
-hold are considered (proc(5)). This module uses only the standard library.
+hold are considered (proc(5)).
+
+This module also chooses `PORT` for a program that shares the computer's network. It uses only the standard
+library.
 """
 
 # Importing pathlib would add a fifth to the time until the program starts.
@@ -11,6 +14,7 @@ hold are considered (proc(5)). This module uses only the standard library.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import selectors
 import socket
@@ -19,6 +23,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+ASSIGNABLE_PORTS = range(11_000, 18_000)
+"""These are below the usual ephemeral ports, and below the ranges of the node's own listeners."""
+ASSIGNMENT_STEP = 997
+"""The distance between the ports that one seed tries, which keeps it from those of neighboring seeds."""
+ASSIGNMENT_TRIES_MAX = 64
 PORTS_MAX = 16
 PORT_SCAN_INTERVAL_S = 0.25
 """The interval between scans for ports that the program chose itself."""
@@ -175,6 +184,40 @@ class PortFinder:
                 probe.close()
 
         self.selector.register(probe, selectors.EVENT_READ, on_ready)
+
+
+def choose_free_port(seed: int) -> int:
+    """Return a free TCP port for a program that will bind it later.
+
+    The port cannot be held for the program, because the program's own `bind` might then fail. It is therefore
+    not an ephemeral port, which the kernel could give to any socket in the meantime, unless all others that
+    were tried are taken.
+
+    Args:
+        seed: Selects the port. Nearby seeds, such as the pids of processes that start together, select
+            different ports.
+
+    Raises:
+        OSError: No port can be bound.
+    """
+    for attempt in range(ASSIGNMENT_TRIES_MAX):
+        index = (seed + attempt * ASSIGNMENT_STEP) % len(ASSIGNABLE_PORTS)
+        try:
+            return _bind_and_release(ASSIGNABLE_PORTS[index])
+        except OSError as error:
+            if error.errno not in (errno.EADDRINUSE, errno.EACCES):
+                raise
+    return _bind_and_release(0)
+
+
+def _bind_and_release(port: int) -> int:
+    """Bind a TCP port on all addresses, since a program may listen on any, and return its number."""
+    is_dual_stack = socket.has_dualstack_ipv6()
+    with socket.socket(socket.AF_INET6 if is_dual_stack else socket.AF_INET) as probe:
+        if is_dual_stack:
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        probe.bind(("", port))
+        return int(probe.getsockname()[1])
 
 
 def list_listening_addresses(pids: list[int]) -> list[ListenAddress]:
