@@ -26,7 +26,6 @@ import asyncio
 import contextlib
 import os
 import secrets
-import socket
 import statistics
 import sys
 import tempfile
@@ -48,6 +47,7 @@ from colla.environments.client import EnvironmentClient
 from colla.environments.conformance.subject import make_replica_spec
 from colla.environments.protocol import ReplicaReadyEvent, ReplicaSpec, ReplicaUnixEndpoint
 from colla.environments.sandbox import Bubblewrap
+from colla.environments.shim.port_finder import choose_free_port
 from colla.model.service import HealthCheck, ResourceLimits
 
 BODY_BYTES = 10_240
@@ -260,13 +260,13 @@ class BenchmarkRun:
             await process.wait()
 
     async def bare_httpd(self) -> Measurement:
-        port = free_port()
+        port = choose_free_port(os.getpid())
         return await self.bare(
             [str(oci.BUSYBOX), "httpd", "-f", "-p", f"127.0.0.1:{port}", "-h", str(self.site)], port
         )
 
     async def bare_python(self) -> Measurement:
-        return await self.bare([sys.executable, str(self.app / "app.py")], free_port())
+        return await self.bare([sys.executable, str(self.app / "app.py")], choose_free_port(os.getpid()))
 
     async def bare_module(self) -> Measurement:
         (compiled,) = (self.directory / "wasm" / "compiled").glob("*.cwasm")
@@ -358,12 +358,6 @@ async def until_ready(client: EnvironmentClient, spec: ReplicaSpec) -> None:
         async for event in events:
             if isinstance(event, ReplicaReadyEvent) and event.replica == spec.replica:
                 return
-
-
-def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
 
 
 # -- the table -----------------------------------------------------------------------------------------------

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import socket
 import sys
 import tempfile
 import time
@@ -23,6 +22,7 @@ import msgspec
 from colla.api.invites import InviteRequest
 from colla.api.members import GroupStatusResponse
 from colla.environments.runtime import remove_tree
+from colla.environments.shim.port_finder import choose_free_port
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
 from demo.hosts import COMMAND_TIMEOUT_S, DemoHost
@@ -252,7 +252,7 @@ class DemoCluster:
     async def create_group(self) -> None:
         """Create the group, join all nodes, and start observing them."""
         contribution = self._choose_contribution()
-        port = str(_find_free_port())
+        port = str(choose_free_port(os.getpid()))
         self.gateway = f"127.0.0.1:{port}"
         self.screen.print_detail(
             f"The dashboard will be at http://localhost:{port}/ once {LAPTOP} has joined.", "bold cyan"
@@ -514,13 +514,6 @@ def join_names(names: Sequence[str]) -> str:
     """Return a phrase such as `a, b and c`."""
     *others, last = names
     return f"{', '.join(others)} and {last}" if others else last
-
-
-def _find_free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-    return port
 
 
 def create_root_directory() -> Path:

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 import pytest
 from advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
+from free_ports import pick_port
 from real_nodes import NODE_MARKER_ENV, RealNode, fetch_front_page, make_group
 from typer.testing import CliRunner, Result
 from waiting import eventually
@@ -395,11 +396,9 @@ def test_printed_advice_removes_the_problem(user: AdviceUser, name: str) -> None
 @on_real_nodes
 def test_refused_contribution_leaves_the_listeners(user: AdviceUser) -> None:
     with socket.create_server(("0.0.0.0", 0)) as taken:
-        with (
-            socket.create_server(("127.0.0.1", 0)) as first,
-            socket.create_server(("127.0.0.1", 0)) as second,
-        ):
-            old, new, used = (listener.getsockname()[1] for listener in (first, second, taken))
+        old = pick_port()
+        new = pick_port()
+        used = taken.getsockname()[1]
         user.run(f"node contribute --gateway 127.0.0.1:{old}")
         before = user.get_contribution()
         for gateway, relay in ((new, used), (used, new)):

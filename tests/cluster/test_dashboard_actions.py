@@ -31,6 +31,7 @@ from dashboard_group import (
     make_site,
     sign_guestbook,
 )
+from free_ports import pick_port
 from msgspec.structs import replace
 from playwright.async_api import Locator, Route
 from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
@@ -963,9 +964,8 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
 async def test_warnings_about_the_lan_gateway_and_tokens_have_buttons(club: DashboardGroup) -> None:
     tab = club.tab
     attic = club.nodes["attic"]
-    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        old = first.getsockname()[1]
-        new = second.getsockname()[1]
+    old = pick_port()
+    new = pick_port()
     await attic.ask(lambda client: client.contribute(replace(everything(), gateway=f"127.0.0.1:{old}")))
     async with show_warnings(
         club, offer(Fix("change_gateway_port"), Fix("restart_node"), Fix("show_domains"))

@@ -15,6 +15,7 @@ import msgspec
 import oci
 import pytest
 from dashboard_browser import needs_browser, open_dashboard
+from free_ports import pick_port
 from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
 from real_nodes import RealNode, deploy, everything, fetch_front_page, sees_nodes
 from registry import registry
@@ -116,9 +117,7 @@ async def test_repository_image_and_pod_are_deployed_and_their_variables_changed
 
 async def open_gateway(node: RealNode) -> int:
     """Let the node contribute a gateway on a free loopback port, and return the port."""
-    probe = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0)
-    port = probe.sockets[0].getsockname()[1]
-    probe.close()
+    port = pick_port()
     await node.run_colla("node", "contribute", "--gateway", f"127.0.0.1:{port}")
     return port
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import resource
-import socket
 import sys
 import time
 from pathlib import Path
 
 import pytest
+from free_ports import pick_port
 from msgspec.structs import replace
 from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
@@ -32,8 +32,7 @@ pytestmark = [
 async def test_members_are_served_and_nobody_suspects_the_node_during_a_flood(tmp_path: Path) -> None:
     gateway = RealNode(tmp_path, "gateway")
     peer = RealNode(tmp_path, "peer")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = pick_port()
     (site := tmp_path / "site").mkdir()
     (site / "index.html").write_text("hello")
     flood = None

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import resource
-import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import psutil
 import pytest
+from free_ports import pick_port
 from msgspec.structs import replace
 from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
@@ -74,8 +74,7 @@ class StreamCluster:
         self.runner = RealNode(base, "runner")
         self.writers: list[asyncio.StreamWriter] = []
         self.private_port = 0
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.public_port = probe.getsockname()[1]
+        self.public_port = pick_port()
 
     async def send(self, name: str, head: str, source: str = "127.0.0.1") -> asyncio.StreamReader:
         """Send the start of a request: to `blog` as an anonymous visitor, or to `wiki` as the member."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ import aiohttp
 import psutil
 import pytest
 from dashboard_browser import needs_browser, open_dashboard
+from free_ports import pick_port
 from real_nodes import (
     RealNode,
     deploy,
@@ -90,8 +90,7 @@ def run_prometheus(directory: Path, scrape_configs: list[str]) -> Iterator[str]:
     """Run Prometheus with the configurations that `colla metrics --enable` printed, and yield its URL."""
     jobs = "".join(config.removeprefix("scrape_configs:\n") for config in scrape_configs)
     (directory / "prometheus.yml").write_text(f"global:\n  scrape_interval: 3s\nscrape_configs:\n{jobs}")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = f"127.0.0.1:{pick_port()}"
     options = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"]
     with (directory / "prometheus.log").open("wb") as log:
         process = subprocess.Popen(["prometheus", *options], cwd=directory, stdout=log, stderr=log)

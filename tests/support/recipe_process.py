@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from free_ports import pick_port
 from waiting import eventually
 
 from colla.host.uv_program import find_uv
@@ -37,8 +38,7 @@ def run_recipe(name: str, directory: Path) -> Iterator[RecipeProcess]:
     uv = [str(find_uv()), "--quiet"]
     subprocess.run([*uv, "venv", "--python", sys.executable, directory / "venv"], check=True)
     subprocess.run([*uv, "pip", "sync", "--python", python, recipe / "requirements.lock"], check=True)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+    port = pick_port()
     (directory / "data").mkdir()
     variables = {
         "PATH": f"{python.parent}{os.pathsep}{os.defpath}",

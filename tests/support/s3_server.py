@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from free_ports import pick_port
 
 RCLONE = Path(sys.prefix) / "rclone" / "bin" / "rclone"
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "anna-access", "AWS_SECRET_ACCESS_KEY": "anna-secret-for-the-bucket"}
@@ -20,8 +20,7 @@ def serve_s3(directory: Path) -> Iterator[int]:
     """Serve a new directory to holders of `CREDENTIALS`, and yield the port. Skip the test without rclone."""
     if not RCLONE.exists():
         pytest.skip("rclone from conda-forge is not installed")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = pick_port()
     directory.mkdir()
     options = (f"--addr=127.0.0.1:{port}", f"--auth-key={','.join(CREDENTIALS.values())}", "--config=")
     with subprocess.Popen([RCLONE, "serve", "s3", *options, directory]) as server:

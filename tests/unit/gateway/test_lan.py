@@ -7,7 +7,6 @@ import re
 import socket
 from base64 import b64encode
 from collections.abc import AsyncIterator
-from contextlib import ExitStack
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +14,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
+from free_ports import pick_port
 
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
 from colla.gateway.lan import LAN_ADDRESS, LanGateway
@@ -64,8 +64,7 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
         fetch_icon=fetch_icon,
     )
     # Tests run in parallel, so they cannot use the fixed ports.
-    with ExitStack() as stack:
-        free = [stack.enter_context(socket.create_server((ON_LAN, 0))).getsockname()[1] for _ in range(4)]
+    free = [pick_port() for _ in range(4)]
     port, node.home_port = free[:2]
     ports = {b"wiki": free[2], b"diary": free[3], b"impostor": free[2]}
     for module in ("lan", "lan_sign_in"):

@@ -19,6 +19,7 @@ import aiohttp
 import dns.message
 import msgspec
 import pytest
+from free_ports import pick_port
 from waiting import eventually
 
 from colla.core.contract.effects import LocalEvent
@@ -83,13 +84,6 @@ class FakeResolver:
         raise TunnelError("unreachable")
 
 
-def free_port() -> int:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        port: int = taken.getsockname()[1]
-        return port
-
-
 async def get(port: int, host: str) -> tuple[int, str]:
     async with (
         aiohttp.ClientSession() as session,
@@ -101,7 +95,7 @@ async def get(port: int, host: str) -> tuple[int, str]:
 @pytest.mark.extended
 async def test_contributed_listener_follows_setting_and_hides_private_services() -> None:
     resolver = FakeResolver()
-    port = free_port()
+    port = pick_port()
     listeners = GatewayListeners(resolver, resolver, print, None, NO_TOKENS)
     try:
         await listeners.open_local(0, fixed=True)

@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 import pytest
 from blake3 import blake3
+from free_ports import pick_port
 from waiting import eventually
 
 from colla.model.contribution import Contribution
@@ -263,12 +264,6 @@ def occupy_port() -> tuple[socket.socket, int]:
     return other, other.getsockname()[1]
 
 
-def free_port() -> int:
-    other, port = occupy_port()
-    other.close()
-    return port
-
-
 async def is_listening(port: int) -> bool:
     try:
         _, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -298,8 +293,8 @@ async def test_owner_can_move_and_stop_relay(made: Any, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(RelayServer, "close", close_slowly)
     relays, _, _ = made
-    first = free_port()
-    second = free_port()
+    first = pick_port()
+    second = pick_port()
     await relays.start(f"http://127.0.0.1:{first}")
     assert await is_listening(first)
     await relays.set_relay_url(f"http://127.0.0.1:{second}")
@@ -310,7 +305,7 @@ async def test_owner_can_move_and_stop_relay(made: Any, monkeypatch: pytest.Monk
 
 async def test_invalid_relay_setting_keeps_old_relay_running(made: Any) -> None:
     relays, _, _ = made
-    first = free_port()
+    first = pick_port()
     await relays.start(f"http://127.0.0.1:{first}")
     other, port = occupy_port()
     with other, pytest.raises(CollaError) as error:
