@@ -961,6 +961,25 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
     await club.wait_for_text("cellar runs an old version of colla.")
 
 
+async def test_settings_say_what_programs_can_do_without_bubblewrap(club: DashboardGroup) -> None:
+    async def check(isolation: str, unsandboxed: bool, warning: str) -> None:
+        def set_consent(status: Any) -> Any:
+            status["node"]["contribution"]["unsandboxed"] = unsandboxed
+            return status
+
+        changes = {
+            "status": set_consent,
+            "environments": lambda found: [environment | {"isolation": isolation} for environment in found],
+        }
+        async with alter_responses(club, changes):
+            await club.visit("settings", "cellar")
+            await club.tab.locator("label", has_text="Processes").get_by_text(warning).wait_for()
+
+    await check("landlock", False, "can see which files you have")
+    await check("none", False, "no programs run here")
+    await check("none", True, "can read and change all your files")
+
+
 async def test_warnings_about_the_lan_gateway_and_tokens_have_buttons(club: DashboardGroup) -> None:
     tab = club.tab
     attic = club.nodes["attic"]

@@ -384,6 +384,8 @@ export const texts = {
     },
     unavailable: 'not working on this node',
     noSandbox: 'without bubblewrap, programs can see which files you have',
+    unsandboxed: 'without a sandbox, programs can read and change all your files',
+    sandboxRequired: 'no programs run here, because this computer has no sandbox',
     exec: 'Allow commands and terminals for the owners of services',
     egress: 'Let alerts, and the services that request it, reach the Internet',
     ownOnly: 'Run only my own services',

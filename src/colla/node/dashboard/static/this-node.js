@@ -99,12 +99,17 @@ function Slider({ label, value, format, save, ...range }) {
   </label>`
 }
 
+/** Return what programs could do without bubblewrap, given the process environment's `isolation`, or null. */
+function describeMissingSandbox(contribution, isolation) {
+  if (isolation === 'none') return contribution.unsandboxed ? labels.unsandboxed : labels.sandboxRequired
+  return contribution.awaits_sandbox || isolation === 'landlock' ? labels.noSandbox : null
+}
+
 function AllowedWorkloads({ contribution, environments, update }) {
   const isBroken = kind => listOrEmpty(environments).some(environment =>
     environment.kind === kind && environment.contributed && !environment.attached && environment.error)
-  const isWeak = kind => listOrEmpty(environments).some(environment =>
-    environment.kind === kind && ['landlock', 'none'].includes(environment.isolation))
-  const lacksSandbox = kind => kind === 'process' && (contribution.awaits_sandbox || isWeak(kind))
+  const isolation = listOrEmpty(environments).find(environment => environment.kind === 'process')?.isolation
+  const sandboxWarning = describeMissingSandbox(contribution, isolation)
   const setAllowed = (kind, allowed) => update(current =>
     ({ environments: [...current.environments.filter(other => other !== kind), ...allowed ? [kind] : []] }))
   return html`<${Card} title=${labels.workloads}>
@@ -112,7 +117,7 @@ function AllowedWorkloads({ contribution, environments, update }) {
       <input type="checkbox" checked=${contribution.environments.includes(kind)}
         onChange=${event => setAllowed(kind, event.target.checked)} />
       ${label}${isBroken(kind) && html` <small>${labels.unavailable}</small>`}
-      ${lacksSandbox(kind) && html` <small>${labels.noSandbox}</small>`}
+      ${kind === 'process' && sandboxWarning && html` <small>${sandboxWarning}</small>`}
     </label>`)}
     <hr />
     <label class="choice">
