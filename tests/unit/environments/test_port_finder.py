@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import selectors
 import socket
@@ -34,8 +35,8 @@ def test_a_taken_port_is_passed_over_without_taking_that_of_the_next_process(hos
     pid = port_finder.ASSIGNABLE_PORTS.index(taken)
     try:
         listener = socket.create_server((host, taken), family=family)
-    except OSError:
-        if family == socket.AF_INET:
+    except OSError as error:
+        if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
             raise
         pytest.skip("this machine has no IPv6 on loopback")
     with listener:
