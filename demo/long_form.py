@@ -89,6 +89,7 @@ async def run(cluster: DemoCluster, out: CommandOutput, *, verbose: bool) -> Non
         sum_outage_s(cluster.outages),
         tuple(list_missed_targets(cluster.acts)),
         time.time() - started_s,
+        cluster.machine_load,
         wiki_writes,
     )
     _print_result(out, result, verbose=verbose)
@@ -117,7 +118,11 @@ def check_result(result: DemoResult) -> None:
         raise CollaError("no_requests", "The load generator sent no requests, so the demo measured nothing.")
     if result.total.failed:
         text = f"{result.total.failed} of {result.total.sent} requests failed while a replica was running."
-        raise CollaError("requests_failed", text)
+        hint = (
+            "All six nodes share this computer, so requests become slow when it has no CPU time to spare. "
+            "If other programs were running, close them and run the demo again."
+        )
+        raise CollaError("requests_failed", text, hint)
 
 
 async def kill_and_await_recovery(cluster: DemoCluster, act: ActResult, *names: str) -> None:

@@ -250,6 +250,7 @@ class DemoResult(msgspec.Struct, frozen=True):
     outage_s: float
     missed_targets: tuple[str, ...]
     took_s: float
+    machine_load: MachineLoad
     wiki_writes: WikiWriteStats = WikiWriteStats()
 
 
