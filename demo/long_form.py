@@ -119,8 +119,8 @@ def check_result(result: DemoResult) -> None:
     if result.total.failed:
         text = f"{result.total.failed} of {result.total.sent} requests failed while a replica was running."
         hint = (
-            "All six nodes share this computer, so requests become slow when it has no CPU time to spare. "
-            "If other programs were running, close them and run the demo again."
+            "The report lists examples. If they were slow or timed out, run the demo again on an idle "
+            "computer, because all six nodes share its cores."
         )
         raise CollaError("requests_failed", text, hint)
 

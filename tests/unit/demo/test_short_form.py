@@ -124,7 +124,7 @@ def test_the_same_slowness_fails_the_long_form() -> None:
     total = summarize_requests(SLOW_REQUESTS, 0, 99)
     machine_load = MachineLoad(cores=2, before=4.0, peak=11.3)
     result = DemoResult((), (), total, 0.0, (), 240, machine_load)
-    with pytest.raises(CollaError, match=r"4 of 5 requests failed.*no CPU time to spare"):
+    with pytest.raises(CollaError, match=r"4 of 5 requests failed.*idle computer"):
         long_form.check_result(result)
 
 
