@@ -76,6 +76,7 @@ def serve_volume(live: Path, method: str, spare_bytes: int = 1 << 30) -> Iterato
         control=theirs.fileno(),
         owners=False,
         filter="",
+        code=sandbox.list_capture_code(),
         folders=["data"],
         ignore=[],
         spare_bytes=spare_bytes,

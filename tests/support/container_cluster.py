@@ -27,7 +27,7 @@ from unprivileged_user import unprivileged_user
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
-from colla.environments.container.jail import NAMESPACES, system_call
+from colla.capture.jail import NAMESPACES, system_call
 from colla.environments.container.plan import REPORT_FILE, ROOT_HOST_ID, get_secrets_dir, read_report
 from colla.environments.container.processes import set_frozen
 from colla.model.contribution import full_contribution

@@ -8,10 +8,10 @@ There are three methods:
 - `CURRENT` mounts in the namespaces of the caller, which must be root there. A container engine can then bind
   the mount, which stays until the owner of the mount point removes it.
 
-The server keeps no descriptor of the launch. It has the live directory as its root and no network, or with
-`FUSERMOUNT` is limited by Landlock where the kernel allows. It runs as the owner of that directory, and has
-no capabilities, except those for files if it serves several users. This module uses only the standard
-library.
+The server keeps no descriptor of the launch. It has no network, and sees only the live directory and,
+read-only, the system's and Python's code. With `FUSERMOUNT`, Landlock enforces that where the kernel allows.
+It runs as the owner of the live directory, and has no capabilities, except those for files if it serves
+several users. This module uses only the standard library.
 """
 
 # ruff: noqa: PTH116, PTH123, PTH208
@@ -25,9 +25,10 @@ import resource
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from typing import Final, NoReturn, TypedDict
 
-from . import landlock
+from . import jail, landlock
 from .file_tree import FileTree, VolumeScope
 from .tracking_fs import TrackingFileSystem
 from .tracking_quota import VolumeQuota
@@ -66,6 +67,7 @@ class MountConfig(TypedDict):
         control: The descriptor of the server's end of its control socket (see `tracker`).
         owners: Whether the files belong to several users, as in a container.
         filter: The server's seccomp filter in hexadecimal, or "" if there is none for this processor.
+        code: The directories from which Python loads modules and libraries.
         folders: The persistent directories, as in `SidecarConfig`.
         ignore: The patterns of files that are not replicated.
         spare_bytes: How far the disk use may exceed the volume's size limit before the program is killed.
@@ -77,6 +79,7 @@ class MountConfig(TypedDict):
     control: int
     owners: bool
     filter: str
+    code: list[str]
     folders: list[str]
     ignore: list[str]
     spare_bytes: int
@@ -165,25 +168,31 @@ def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
 
 
 def _confine(config: MountConfig) -> FileTree:
-    """Restrict this process to the live directory, and return that."""
-    # The program can create any path below the new root, so Python must never load a module from there.
-    sys.meta_path.clear()
-    os.umask(0)
+    """Restrict this process to the live directory, and return that.
+
+    The standard library imports modules at any time, for example to print a traceback, so its code stays
+    readable. The program fills the live directory, which is thus neither the root nor the working directory.
+    """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_DATA, (SERVER_BYTES_MAX, SERVER_BYTES_MAX))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    os.chdir(config["live"])
+    os.chdir("/")
+    live = config["live"]
     if config["method"] != FUSERMOUNT:
         _check(_libc.unshare(CLONE_NEWNET), "unshare")
-        os.chroot(".")
-        _become_owner(os.stat("."))
+        root = Path("/proc")  # It always exists, and covering it hides nothing that the new root needs.
+        jail.build_root(root, live, config["code"])
+        jail.enter_root(root)
+        live = jail.VOLUME_ROOT
+        _become_owner(os.stat(live))
     elif config["filter"] and landlock.get_landlock_abi() >= landlock.ABI_MIN:
-        policy = {"read": [], "write": ["."], "ways": [], "connect": False, "filter": config["filter"]}
-        landlock.apply_landlock(policy, 0)
+        paths = {"read": config["code"], "write": [live]}
+        landlock.apply_landlock({**paths, "ways": [], "connect": False, "filter": config["filter"]}, 0)
+    os.umask(0)
     landlock.drop_capabilities(FILE_CAPABILITIES if config["owners"] else 0)
     if config["filter"]:
         landlock.apply_seccomp(config["filter"])
-    return FileTree(".", config["owners"])
+    return FileTree(live, config["owners"])
 
 
 def _become_owner(directory: os.stat_result) -> None:

@@ -208,6 +208,12 @@ def get_import_root() -> Path:
     return Path(main.__file__).resolve().parents[3]
 
 
+def list_capture_code() -> list[str]:
+    """Return the directories from which the `capture` package and the standard library load their code."""
+    system = (name for name in ("/usr", *SYSTEM_DIRECTORIES) if Path(name).is_dir())
+    return [*system, *map(str, interpreter_directories()), str(get_import_root() / "colla/capture")]
+
+
 def build_shim_command(import_root: Path) -> list[str]:
     """Return the command that starts the shim, without its arguments.
 
@@ -488,7 +494,8 @@ class Landlock:
         """
         calls = build_seccomp_filter(os.uname().machine, for_landlock=True, sockets=False)
         assert calls is not None
-        return program_policy | {"write": [volume_dir], "connect": False, "ways": [], "filter": calls.hex()}
+        read = [*program_policy["read"], *list_capture_code()]
+        return {"read": read, "write": [volume_dir], "connect": False, "ways": [], "filter": calls.hex()}
 
 
 # -- the seccomp filter --

@@ -8,6 +8,7 @@ import errno
 import hashlib
 import itertools
 import os
+import shutil
 import signal
 import struct
 import subprocess
@@ -20,10 +21,12 @@ from capture_methods import CAN_MOUNT
 from captured_program import CapturedProgram
 from waiting import eventually
 
-from colla.capture import tracking_server
+from colla.capture import landlock, tracking_server
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, PageWrite, WorkloadExited
 from colla.capture.tracker import LENGTH_BYTES_MAX
 from colla.capture.tracking_fs import DIRECTORIES_MAX
+from colla.capture.tracking_mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, MOUNT_BOOTSTRAP, NAMESPACE
+from colla.environments import volume_mounts
 from colla.environments.process import SCRATCH_BYTES_MAX, ProcessDriver
 from colla.environments.runtime import RuntimeDirectory, list_process_tree
 
@@ -467,8 +470,38 @@ def test_links_that_are_swapped_in_behind_the_mount_lead_nowhere(program, tmp_pa
     assert program.files["data/after"] == b"word"
 
 
+LATE_IMPORTS = """
+import os
+from colla.capture.tracking_server import TrackingServer
+def run(*arguments, run=TrackingServer.run):
+    import decimal, lzma, sqlite3, ssl, traceback, unicodedata
+    "text".encode("shift_jis")
+    for path, flags in (os.__file__, os.O_WRONLY), ("/planted.py", os.O_CREAT), ("/etc/passwd", os.O_RDONLY):
+        try: os.open(path, flags)
+        except OSError: continue
+        sys.exit(f"the server can open {path}")
+    run(*arguments)
+TrackingServer.run = run
+main()
+"""
+
+
+@pytest.mark.parametrize("method", [pytest.param(NAMESPACE, marks=pytest.mark.standard), FUSERMOUNT])
+def test_confined_server_can_import_the_standard_library_but_not_change_it(program, monkeypatch, method):
+    if method != program.driver._mount_method and not (CAN_MOUNT and shutil.which(FUSERMOUNT_PROGRAM)):
+        pytest.skip("only root can mount here")
+    if method == FUSERMOUNT and landlock.get_landlock_abi() < landlock.ABI_MIN:
+        pytest.skip("the kernel's Landlock is too old")
+    program.stop()
+    monkeypatch.setattr(program.driver, "_mount_method", method)
+    monkeypatch.setattr(volume_mounts, "MOUNT_BOOTSTRAP", MOUNT_BOOTSTRAP.replace("main()", LATE_IMPORTS))
+    program.start()
+    program.confirm('(data / "file").write_text("word")')
+    assert program.files == {"data/file": b"word"}
+
+
 def test_crashing_server_runs_no_code_from_the_volume(program):
-    """The volume is the server's root, where Python would look for source files and their encodings."""
+    """If the volume were the server's root, Python would look there for source files and their encodings."""
     planted = {
         tracking_server.__file__: "# coding: planted\n",
         str(Path(encodings.__file__).with_name("planted.py")): "open('/escaped', 'w')",

@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman, shell
 
-from colla.environments.container import jail
+from colla.capture import jail
 from colla.environments.container.engine import container_name
 from colla.environments.container.image import read_image
 from colla.environments.container.plan import ID_COUNT, ROOT_HOST_ID, WORKLOAD_API_DIR_NAME

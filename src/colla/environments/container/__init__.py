@@ -15,5 +15,4 @@ Unlike in a Kubernetes pod, each container has its own network address.
 - `network`: addresses, DNS, and inbound and outbound connections.
 - `mounts`: volumes, file mounts and disk quotas.
 - `processes`: entering namespaces, and measuring and freezing cgroups.
-- `jail`: the sandbox of the capture sidecar.
 """

@@ -21,7 +21,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from colla.environments.container.jail import NAMESPACES, system_call
+from colla.capture.jail import NAMESPACES, system_call
 from colla.environments.runtime import log_warning
 from colla.environments.shim import interception
 from colla.environments.shim.direct_egress import DirectEgress

@@ -28,12 +28,12 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from colla.capture import jail
 from colla.capture.freezer import Freezer, is_stopped
 from colla.capture.protocol import OVERFULL_MARKER, SIZE_LIMIT_FILE, to_volume_path
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
 from colla.environments.container import (
     docker,
-    jail,
     mounts,
     network,
     plan,
@@ -1088,19 +1088,13 @@ class Pod:
         )
         if self.plan.is_tracked:
             sidecar_config["tracking"] = self._mount_volume(root, sidecar_config), jail.MOUNT_ROOT
-        system = (Path(name) for name in ("/usr", *sandbox.SYSTEM_DIRECTORIES) if Path(name).is_dir())
-        visible_paths = (
-            *system,
-            *sandbox.interpreter_directories(),
-            sandbox.get_import_root() / "colla/capture",
-        )
         words = (
             self.root_host_id,
             plan.ID_COUNT if self.docker is None else plan.DOCKER_ID_COUNT,
             root,
             self._paths.mount if self.plan.is_tracked else "",
             make_private_directory(self._paths.scratch / "jail"),
-            *visible_paths,
+            *sandbox.list_capture_code(),
         )
         before = [sys.executable, "-I", "-S", jail.__file__, *map(str, words), "--"]
         return CaptureSupervisor(

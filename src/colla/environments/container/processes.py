@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psutil
 
+from colla.capture.jail import NAMESPACES, system_call
 from colla.environments.cgroups import FREEZER_FILES, ROOT, read_used_memory
-from colla.environments.container.jail import NAMESPACES, system_call
 from colla.platforms.process_identity import ProcessIdentity
 
 

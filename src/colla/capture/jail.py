@@ -4,7 +4,8 @@
 
 The pod runner starts it as root of the host, or as root of the engine's user namespace, in which case
 ROOT_HOST_ID is 0. The sidecar reads untrusted databases, so it gets no network, sees no other processes, and
-keeps only the capabilities needed to preserve owners and modes. This module uses only the standard library.
+keeps only the capabilities needed to preserve owners and modes. The server of a volume's file system shares
+`build_root` and `enter_root`. This module uses only the standard library.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import ctypes
 import os
 import signal
+import struct
 import sys
 from pathlib import Path
 from typing import Final, NoReturn
@@ -35,10 +37,12 @@ REMOUNT = 0x20
 BIND = 0x1000
 MOVE = 0x2000
 ALL_PRIVATE = 0x4_4000
+MOUNT_SETATTR = 442
+AT_RECURSIVE = 0x8000
 END_WITH_PARENT = 1
 DROP_CAPABILITY = 24
 NO_NEW_PRIVILEGES = 38
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+_LIBC: Final = ctypes.CDLL(None if os.name == "posix" else "msvcrt", use_errno=True)  # Windows imports this.
 
 
 def system_call(name: str, *arguments: object) -> None:
@@ -60,13 +64,35 @@ def _bind_mount(source: str, target: Path, flags: int) -> None:
     _mount("", target, REMOUNT | BIND | NO_SUID | NO_DEVICES | flags | os.statvfs(target).f_flag & NO_EXEC)
 
 
-def _change_root(root: Path, volume_dir: str, mount_dir: str, visible_paths: list[str]) -> None:
+def build_root(root: Path, volume_dir: str, visible_paths: list[str]) -> None:
+    """Enter a new mount namespace, and cover the directory `root` with a tree for `enter_root`.
+
+    The tree has the volume at `VOLUME_ROOT`, and the visible directories read-only at their usual paths.
+    Raises `OSError`.
+    """
+    system_call("unshare", NAMESPACES["mnt"])
     os.umask(0o022)
     _mount("", Path("/"), ALL_PRIVATE)
     _mount("tmpfs", root, NO_SUID, b"tmpfs")
     for directory in visible_paths:
         _bind_mount(directory, root / directory[1:], READ_ONLY)
+        # Only this call also reaches the mounts below the directory. It has no effect before Linux 5.12.
+        attributes = struct.pack("Q24x", READ_ONLY)
+        size = ctypes.c_size_t(len(attributes))
+        _LIBC.syscall(MOUNT_SETATTR, -1, bytes(root / directory[1:]), AT_RECURSIVE, attributes, size)
     _bind_mount(volume_dir, root / VOLUME_ROOT[1:], 0)
+
+
+def enter_root(root: Path) -> None:
+    """Make the tree of `build_root` this process's read-only root and working directory. Raises `OSError`."""
+    _mount("", root, REMOUNT | BIND | NO_SUID | READ_ONLY)
+    os.chdir(root)
+    _mount(".", Path("/"), MOVE)
+    os.chroot(".")
+
+
+def _change_root(root: Path, volume_dir: str, mount_dir: str, visible_paths: list[str]) -> None:
+    build_root(root, volume_dir, visible_paths)
     if mount_dir:
         _bind_mount(mount_dir, root / MOUNT_ROOT[1:], 0)
     for directory in ("dev", "proc"):
@@ -75,10 +101,7 @@ def _change_root(root: Path, volume_dir: str, mount_dir: str, visible_paths: lis
         (root / device).touch()
         _mount(f"/{device}", root / device, BIND)
     _mount("proc", root / "proc", READ_ONLY | NO_SUID | NO_DEVICES | NO_EXEC, b"proc")
-    _mount("", root, REMOUNT | BIND | NO_SUID | READ_ONLY)
-    os.chdir(root)
-    _mount(".", Path("/"), MOVE)
-    os.chroot(".")
+    enter_root(root)
 
 
 def _exec_confined(command: list[str], map_ids: bool, ready_write_fd: int, ack_read_fd: int) -> NoReturn:
@@ -120,7 +143,6 @@ def main(arguments: list[str]) -> int:
     child = os.fork()
     if not child:
         os.close(ack_write_fd)
-        system_call("unshare", NAMESPACES["mnt"])
         _change_root(Path(empty), volume_dir, mount_dir, visible_paths)
         _exec_confined(command, root_host_id != "0", ready_write_fd, ack_read_fd)
     os.close(ready_write_fd)
