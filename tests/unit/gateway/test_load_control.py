@@ -299,9 +299,10 @@ async def test_load_is_shed_while_the_event_loop_lags_but_not_after_one_stall(op
     await lag(3.0, 1)
     await lag(0.0, 2)
     assert not controller.is_overloaded and await visit(access, "203.0.113.1") == (200, "")
-    await lag(0.6, 5)
+    # One task causes all of the lag, because a single idle iteration ends an overload.
     lagging = asyncio.create_task(lag(0.6, 10_000))
-    await asyncio.sleep(0)
+    await asyncio.sleep(3 * load_control.LAG_INTERVAL_S)
+    assert controller.is_overloaded
     assert controller.admit(controller.find_client("203.0.113.7"), now_s()) == 0
     assert await visit(access, "203.0.113.1") == (503, "overloaded")
     lagging.cancel()
