@@ -38,3 +38,35 @@ install_packages() {
   echo "ci: installing ${missing[*]}"
   timeout 300 apt-get update -qq && timeout 900 apt-get install -y -qq --no-install-recommends "${missing[@]}"
 }
+
+# The supported versions of CPython, oldest first. The README names the same range.
+# shellcheck disable=SC2034
+PYTHONS=(3.11 3.12 3.13 3.14 3.15)
+
+# Install conda-forge's build of the Python VERSION unless it is cached, and print the path of its program.
+install_python() {
+  local prefix=${XDG_CACHE_HOME:-$HOME/.cache}/colla-tests/python-$1
+  if [ ! -e "$prefix/.installed" ]; then
+    command -v micromamba >/dev/null || {
+      echo "ci: micromamba is needed to install Python $1. See https://mamba.readthedocs.io" >&2
+      return 1
+    }
+    rm -rf "$prefix"
+    micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "python=$1" >&2 || return 1
+    touch "$prefix/.installed"
+  fi
+  echo "$prefix/bin/python3"
+}
+
+# Usage: run_with_python VERSION COMMAND...
+# Run the command in a fresh copy of the checkout, in which `make` uses that version of Python.
+run_with_python() (
+  python=$(install_python "$1") || exit 1
+  shift
+  copy=$(mktemp -d) || exit 1
+  trap 'rm -rf "$copy"' EXIT
+  chmod a+rx "$copy"
+  tar --create --exclude=./.venv --exclude=./dist --exclude='./.*_cache' --exclude=__pycache__ . |
+    tar --extract --directory "$copy" || exit 1
+  cd "$copy" && PYTHON=$python "$@"
+)

@@ -15,7 +15,7 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 40
+    timeout-minutes: 60
     # This image is Debian 12 with Python 3.11, make and a current Node.js. The tests create namespaces,
     # cgroups and containers, which needs privileges and a /tmp that is not on overlayfs.
     container:
@@ -23,6 +23,7 @@ jobs:
       options: --privileged --init --volume /tmp
     steps:
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
       - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/run
 

@@ -149,18 +149,24 @@ def test_skipped_tests_are_listed_with_reasons(project: Path) -> None:
     assert re.search(r"SKIPPED .*test_long.*--tier nightly", printed)
 
 
-@pytest.mark.parametrize("flaky_target", ["none", "test-extended", "test"])
+@pytest.mark.parametrize("flaky_target", ["none", "test-extended/new", "test/old", "test/new"])
 def test_ci_runs_both_tiers_and_fails_if_either_fails_once(
     tmp_path: Path, root: Path, flaky_target: str
 ) -> None:
-    """The fake `make` fails only the first time that it is given the flaky target."""
+    """The fake `make` fails only the first time that it is given the flaky target and Python."""
+    fakes = (
+        "PYTHONS=(old middle new)",
+        "install_python() { echo $1; }",
+        "install_packages() { :; }",
+        "install_test_internet() { :; }",
+    )
     files = {
         ".ci/run": (root / ".ci/run").read_text("utf-8"),
-        ".ci/common.sh": "TEST_PACKAGES=(); install_packages() { :; }; install_test_internet() { :; }",
+        ".ci/common.sh": (root / ".ci/common.sh").read_text("utf-8") + "\n".join(fakes),
         ".venv/bin/python": "#!/bin/sh",
         ".pytest_cache/v/cache/lastfailed": '{"test_it.py::test_race": true}',
         "README.md": (root / "README.md").read_text("utf-8"),
-        "make": f'#!/bin/sh\necho "made $1"; [ "$1" != {flaky_target} ] || ! mkdir failed',
+        "make": f'#!/bin/sh\necho "made $1/$PYTHON"; [ "$1/$PYTHON" != {flaky_target} ] || ! mkdir failed',
     }
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -169,7 +175,7 @@ def test_ci_runs_both_tiers_and_fails_if_either_fails_once(
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     ended = subprocess.run([tmp_path / ".ci/run"], env=environment, capture_output=True, text=True)
     assert ended.returncode == (0 if flaky_target == "none" else 1), ended.stderr
-    assert re.findall(r"made (test.*)", ended.stdout) == ["test-extended", "test"]
+    assert re.findall(r"made (test.*)", ended.stdout) == ["test-extended/new", "test/old", "test/new"]
 
 
 @pytest.mark.extended
