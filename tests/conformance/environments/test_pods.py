@@ -334,7 +334,6 @@ async def test_full_volume_fails_a_write_and_a_kill_for_disk_use_drops_excluded_
     place.clear_scratch()
 
 
-@pytest.mark.nightly
 async def test_the_services_own_url_leads_to_the_node(bench: ContainerHarness) -> None:
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + await reader.readuntil(b"\r\n\r\n"))

@@ -924,14 +924,16 @@ class Pod:
             socket.socket(fileno=self._listeners.endpoint): self._on_endpoint_connection,
             socket.socket(fileno=self._listeners.ports): self._on_port_connection,
         }
+        # Since Python 3.13, `start_unix_server` looks up the path to which a socket was bound. That path was
+        # only valid in the process that created the socket.
         for listener, serve in listeners.items():
-            await asyncio.start_unix_server(
+            await asyncio.start_server(
                 self._inbound.limit(serve), sock=listener, backlog=network.INBOUND_CONNECTIONS_MAX
             )
         if self.spec.workload_api is None:
             return None
         listener = socket.socket(fileno=self._listeners.workload_api)
-        await asyncio.start_unix_server(self.outbound.proxy_to(self.spec.workload_api.socket), sock=listener)
+        await asyncio.start_server(self.outbound.proxy_to(self.spec.workload_api.socket), sock=listener)
         return self._paths.path / plan.WORKLOAD_API_DIR_NAME
 
     async def _on_endpoint_connection(
