@@ -38,9 +38,11 @@ address = ("127.0.0.1", int(os.environ["PORT"]))
 http.server.HTTPServer(address, http.server.SimpleHTTPRequestHandler).serve_forever()
 """
 EATS = """
-import os, signal
+import ctypes, os, signal
 piece = b"x" * (1 << 20)
-heap, shared, nameless = piece * 40, os.open("/dev/shm/x", os.O_CREAT | os.O_WRONLY), os.memfd_create("x")
+heap = piece * 40
+shared = os.open("/dev/shm/x", os.O_CREAT | os.O_WRONLY)
+nameless = ctypes.CDLL(None).memfd_create(b"x", 0)
 for file in (shared, nameless) * 40:
     os.write(file, piece)
 signal.pause()

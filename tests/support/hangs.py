@@ -14,6 +14,8 @@ from pathlib import Path
 import psutil
 from real_nodes import RealNode
 
+from colla.platforms.processes import open_pidfd
+
 MODULES = {
     "file-system": "colla.capture.tracking_mount",
     "sidecar": "colla.capture.sidecar",
@@ -70,7 +72,8 @@ def take_fuse_device(server: psutil.Process) -> Iterator[int]:
     """Yield a duplicate of a FUSE server's device, which keeps the mount connected after its death."""
     descriptors = Path(f"/proc/{server.pid}/fd").iterdir()
     (number,) = (int(path.name) for path in descriptors if path.readlink().name == "fuse")
-    pidfd = os.pidfd_open(server.pid)
+    pidfd = open_pidfd(server.pid)
+    assert pidfd is not None
     device = ctypes.CDLL(None).syscall(PIDFD_GETFD, pidfd, number, 0)
     os.close(pidfd)
     assert device >= 0

@@ -101,7 +101,7 @@ async def serve_egress(
     ports_refused: Collection[int] = PORTS_REFUSED,
     block_reason: str = "",
 ) -> None:
-    """Serve one proxy connection from a replica until it ends.
+    """Serve one proxy connection from a replica until it ends. The caller then closes `writer`.
 
     The egress proxy is the HTTP proxy through which sandboxed replicas reach the Internet. It connects
     only to public addresses.

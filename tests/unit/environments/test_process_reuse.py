@@ -81,7 +81,7 @@ async def test_exit_is_noticed_without_a_pidfd(
     def refuse(pid: int) -> int:
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(os, "pidfd_open", refuse)
+    monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)  # conda-forge's Python lacks it.
     waiting = asyncio.create_task(
         wait_for_process_exit(cast(ProcessIdentity, ProcessIdentity.of(stranger.pid)))
     )
@@ -183,9 +183,9 @@ def test_health_check_that_something_else_kills_has_failed() -> None:
     assert written == ["", "the health check command was killed, probably for lack of memory"]
 
 
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this system has no pidfd")
+@pytest.mark.skipif(sys.platform != "linux", reason="this system has no pidfd")
 def test_a_python_without_pidfd_functions_still_uses_a_pidfd(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "pidfd_open")
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
     with subprocess.Popen(["sleep", "60"]) as child:
         pidfd = open_pidfd(child.pid)
         signal_process(child.pid, pidfd, signal.SIGKILL)

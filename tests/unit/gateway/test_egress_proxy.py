@@ -8,6 +8,7 @@ import ipaddress
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -110,11 +111,15 @@ def test_malformed_requests_are_rejected(head: bytes) -> None:
         parse_egress_request(head + b"\r\n\r\n")
 
 
+async def serve_and_close(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, **options: Any) -> None:
+    """Close the connection as the node does, because leaving a server's block waits for that since 3.12."""
+    with closing(writer):
+        await serve_egress(reader, writer, **options)
+
+
 async def send_to_proxy(head: bytes, home: tuple[str, ...] = ()) -> bytes:
     """Return the response of a proxy on a node whose public addresses are `home`."""
-    server = await asyncio.start_server(
-        lambda reader, writer: serve_egress(reader, writer, home), "127.0.0.1", 0
-    )
+    server = await asyncio.start_server(partial(serve_and_close, public_addresses=home), "127.0.0.1", 0)
     async with server:
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
         writer.write(head)
@@ -147,7 +152,7 @@ async def test_bytes_flow_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(destinations, "is_external_address", lambda address, own: address == "127.0.0.1")
     far = await asyncio.start_server(shout, "127.0.0.1", 0)
-    near = await asyncio.start_server(serve_egress, "127.0.0.1", 0)
+    near = await asyncio.start_server(serve_and_close, "127.0.0.1", 0)
     async with far, near:
         reader, writer = await asyncio.open_connection(*near.sockets[0].getsockname())
         writer.write(f"CONNECT 127.0.0.1:{far.sockets[0].getsockname()[1]} HTTP/1.1\r\n\r\n".encode())
@@ -158,7 +163,7 @@ async def test_bytes_flow_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_name_that_cannot_be_encoded_gets_an_error_response() -> None:
-    async with await asyncio.start_server(serve_egress, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(serve_and_close, "127.0.0.1", 0) as server:
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
         writer.write(b"CONNECT a..b:443 HTTP/1.1\r\n\r\n")
         assert (await reader.readline()).startswith(b"HTTP/1.1 400")
@@ -194,7 +199,7 @@ async def test_connection_to_an_address_needs_no_shared_thread() -> None:
     done = threading.Event()
     busy.submit(done.wait)
     asyncio.get_running_loop().set_default_executor(busy)
-    serve = partial(serve_egress, public_addresses=["93.184.216.34"], resolver_threads=busy)
+    serve = partial(serve_and_close, public_addresses=["93.184.216.34"], resolver_threads=busy)
     try:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
@@ -215,7 +220,7 @@ async def test_dead_host_is_noticed_and_ends_the_connection(monkeypatch: pytest.
         return upstreams[0]
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        ended.set_result(*await asyncio.gather(serve_egress(reader, writer), return_exceptions=True))
+        ended.set_result(*await asyncio.gather(serve_and_close(reader, writer), return_exceptions=True))
 
     monkeypatch.setattr(egress_proxy, "_connect", note)
     monkeypatch.setattr(destinations, "is_external_address", lambda address, own: True)

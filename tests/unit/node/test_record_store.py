@@ -280,9 +280,8 @@ def flip_in_record(path: Path) -> None:
 
 
 def flip_in_text(path: Path) -> None:
-    data = path.read_bytes()
-    position = data.index(b"cell 77")
-    path.write_bytes(data[:position] + b"\xff" + data[position + 1 :])
+    """Corrupt a name everywhere, because some builds of SQLite leave old copies in unused parts of a page."""
+    path.write_bytes(path.read_bytes().replace(b"cell 77", b"\xffell 77"))
 
 
 def flip_in_index(path: Path) -> None:
