@@ -43,9 +43,13 @@ def read_form(page: str) -> dict[str, str]:
     return form | {"content": html.unescape(content).strip(), "save": "1"}
 
 
-async def open_form(person: aiohttp.ClientSession, path: str) -> dict[str, str]:
+async def read_page(person: aiohttp.ClientSession, path: str) -> str:
     async with person.get(path, raise_for_status=True) as response:
-        return read_form(await response.text())
+        return await response.text()
+
+
+async def open_form(person: aiohttp.ClientSession, path: str) -> dict[str, str]:
+    return read_form(await read_page(person, path))
 
 
 async def submit(person: aiohttp.ClientSession, path: str, form: dict[str, str]) -> dict[str, str] | None:
@@ -101,6 +105,57 @@ async def test_an_image_that_is_uploaded_during_an_edit_does_not_hide_a_conflict
     review = await submit(anna, path, draft)
     assert review is not None
     assert set(review["content"].split()) == {"Notes", "anna", "ben"}
+
+    # A new size of the image makes the formatting write to the database.
+    async with anna.post("/trip/_preview/", data=review | {"content": "[image:1 size:large]"}) as preview:
+        assert 'src="/.media/cache/' in await preview.text()
+
+
+COSTLY_PAGES = {
+    "time": "`" * 8000,
+    "recursion": "- " * 2000 + "item",
+    "memory": "[a] " * 3000 + "\r\n\r\n[a]: http://example.org/" + "x" * 1_000_000,
+}
+
+
+@pytest.mark.parametrize("page", COSTLY_PAGES)
+async def test_a_page_that_cannot_be_formatted_is_shown_as_text_and_can_be_repaired(
+    people: dict[str, aiohttp.ClientSession], page: str
+) -> None:
+    anna = people["anna"]
+    content = f"needle <script>\r\n\r\n{COSTLY_PAGES[page]}"
+    form = await open_form(anna, "/_create/") | {"title": page, "slug": page, "content": content}
+    assert await submit(anna, "/_create/", form) is None
+
+    for view in await asyncio.gather(*(read_page(anna, f"/{page}/") for _ in range(10))):
+        assert "shown as plain text" in view
+        assert "needle &lt;script&gt;" in view
+    assert "<strong>needle</strong> &lt;script&gt;" in await read_page(anna, "/_search/?q=Needle")
+    form = await open_form(anna, f"/{page}/_edit/")
+    async with anna.post(f"/{page}/_preview/", data=form, raise_for_status=True) as preview:
+        assert "shown as plain text" in await preview.text()
+
+    assert await submit(anna, f"/{page}/_edit/", form | {"content": "*repaired*"}) is None
+    assert "<em>repaired</em>" in await read_page(anna, f"/{page}/")
+
+
+async def test_edits_that_are_too_costly_to_compare_are_both_kept(
+    people: dict[str, aiohttp.ClientSession],
+) -> None:
+    anna = people["anna"]
+    path = "/lists/_edit/"
+    texts = ["\r\n".join(f"{'0' * 150}{end}" for _ in range(5000)) for end in "xy"]
+    form = await open_form(anna, "/_create/") | {"title": "lists", "slug": "lists", "content": "Notes"}
+    assert await submit(anna, "/_create/", form) is None
+    form = await open_form(anna, path)
+    assert await submit(anna, path, form | {"content": texts[0]}) is None
+
+    review = await submit(anna, path, form | {"content": texts[1]})
+    assert review is not None
+    assert review["content"].count("0x") == review["content"].count("0y") == 5000
+    assert await submit(anna, path, review | {"content": texts[1]}) is None
+    revision = (await open_form(anna, path))["current_revision"]
+    assert (await read_page(anna, f"/_revision/diff/{revision}/")).count("0y") == 5000
 
 
 @needs_browser

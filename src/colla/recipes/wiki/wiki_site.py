@@ -1,5 +1,6 @@
 """A Django site with django-wiki, in which everyone whom colla has identified is an editor."""
 
+import difflib
 import os
 from pathlib import Path
 
@@ -11,7 +12,10 @@ from django.core.wsgi import get_wsgi_application
 from django.db import transaction
 from django.http import HttpResponse, HttpResponseForbidden
 from django.urls import include, path
+from django.utils import translation
+from django.utils.html import format_html
 from django.views.static import serve
+from limited_worker import LimitedWorker
 
 DATA = Path(os.environ["COLLA_DATA"])
 DJANGO_APPS = ("auth", "contenttypes", "sessions", "messages", "staticfiles", "sites", "humanize")
@@ -23,6 +27,11 @@ CONTEXT_PROCESSORS = [
     "django.template.context_processors.request",
     "sekizai.context_processors.sekizai",
 ]
+EXCERPT_MARGIN_CHARACTERS = 100
+UNFORMATTED_PAGE = (
+    '<p class="alert alert-warning">The wiki could not format this page within its limits, so it is shown as '
+    'plain text. If this persists, edit the page to simplify it.</p><pre class="unformatted">{}</pre>'
+)
 
 settings.configure(
     SECRET_KEY=os.environ["SECRET_KEY"],
@@ -102,7 +111,10 @@ django.setup()
 
 from wiki import forms  # noqa: E402 - models need the settings
 from wiki.core.diff import simple_merge  # noqa: E402
+from wiki.core.markdown import article_markdown  # noqa: E402
 from wiki.models import URLPath  # noqa: E402
+from wiki.models import article as article_module  # noqa: E402
+from wiki.templatetags import wiki_tags  # noqa: E402
 from wiki.views.article import Edit  # noqa: E402
 
 # Without the line breaks, the merge of two edits would join their last lines.
@@ -129,9 +141,47 @@ def load_draft(view, load_text=Edit.get_initial):
 Edit.get_initial = load_draft
 
 
+def format_page(text, article, language, options):
+    with translation.override(language):
+        return article_markdown(text, article, **options)
+
+
+def format_page_with_limits(text, article, **options):
+    """Return a page as HTML. If it cannot be formatted, its text is shown, so that it can be repaired."""
+    page = worker.call(text, format_page, text, article, translation.get_language(), options)
+    return format_html(UNFORMATTED_PAGE, text) if page is None else page
+
+
+def compare_lines(differ, old, new, compare=difflib.Differ.compare):
+    return list(compare(differ, old, new))
+
+
+def compare_lines_with_limits(differ, old, new):
+    """Return the changes for the history or a merge. If they cannot be found, all lines count as replaced."""
+    changes = worker.call("".join(old + new), compare_lines, differ, old, new)
+    return changes or [*(f"- {line}" for line in old), *(f"+ {line}" for line in new)]
+
+
+article_module.article_markdown = format_page_with_limits
+difflib.Differ.compare = compare_lines_with_limits
+
+
+@wiki_tags.register.filter
+def quote_match(text, query):
+    """Return the text around a search's first match. django-wiki would format each page that it has found."""
+    start = text.lower().find(query.lower())
+    if start < 0:
+        return text[: 2 * EXCERPT_MARGIN_CHARACTERS]
+    end = start + len(query)
+    before = text[:start][-EXCERPT_MARGIN_CHARACTERS:]
+    after = text[end:][:EXCERPT_MARGIN_CHARACTERS]
+    return format_html("{}<strong>{}</strong>{}", before, text[start:end], after)
+
+
 def require_user(get_response):
     def middleware(request):
         if request.path == "/.health":
+            worker.check_health()
             return HttpResponse(URLPath.root().article.current_revision.revision_number)
         if not request.headers.get("X-Remote-User"):
             return HttpResponseForbidden("Only members of the group and their devices can use this wiki.")
@@ -152,7 +202,8 @@ def serialize_writes(get_response):
     """
 
     def middleware(request):
-        if request.method != "POST":
+        # A preview saves nothing, and waits for the worker, which may have to record a thumbnail.
+        if request.method != "POST" or request.path.endswith(("/_preview/", "/preview/")):
             return get_response(request)
         with transaction.atomic():
             response = get_response(request)
@@ -177,6 +228,10 @@ URLPath.create_root(
     content="Welcome to your group's wiki. Choose **Edit** to change this page, or **New page** to add one."
     "\n\n[article_list depth:2]",
 )
+worker = LimitedWorker()
 waitress.serve(
-    get_wsgi_application(), listen=f"127.0.0.1:{os.environ['PORT']}", clear_untrusted_proxy_headers=False
+    get_wsgi_application(),
+    listen=f"127.0.0.1:{os.environ['PORT']}",
+    clear_untrusted_proxy_headers=False,
+    threads=16,  # Requests that wait for the worker must leave threads for the editor and the health check.
 )
