@@ -1,16 +1,19 @@
-# Developer and CI tasks. Each target first creates .venv if it is missing or older than the lock file.
-# This needs only make and Python 3.11 or newer (see tools/bootstrap.py).
+# Developer and CI tasks. Each target first creates or updates the virtual environment that it needs.
+# This needs only make and Python (see tools/bootstrap.py). PYTHON=/path/to/python3 switches to that Python.
 
 BIN := .venv/bin
 INSTALLED := .venv/.installed
-PYTHON ?= python3
+BUILDER := dist/install/venv
+PYTHON_CANDIDATES := $(if $(PYTHON),"$(PYTHON)",python3 python3.15 python3.14 python3.13 python3.12 python3.11 python)
+# The advice for an unsuitable Python repeats these.
+export MAKE_GOALS := $(MAKECMDGOALS)
 # Many container images set this variable. Every process that a test starts would then recompile its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-extended test-nightly test-compose bundle bundle-test image check format lock clean
 .PHONY: install release golden docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
-.PHONY: chaos chaos-volumes chaos-membership chaos-byzantine
+.PHONY: chaos chaos-volumes chaos-membership chaos-byzantine $(INSTALLED) $(BUILDER)
 
 help: $(INSTALLED) ## install everything into .venv and list the targets
 	@echo "The development environment is ready. Targets:"
@@ -18,8 +21,8 @@ help: $(INSTALLED) ## install everything into .venv and list the targets
 	  printf '%-24s %s\n' "$$what" "$$why"; done
 	@echo 'To put colla on the PATH of this shell: export PATH="$(CURDIR)/$(BIN):$$PATH"'
 
-install: $(INSTALLED) ## install colla for the current user, as ~/.local/bin/colla
-	@$(BIN)/python tools/bundle.py dist/install/colla.sh
+install: $(BUILDER) ## install colla for the current user, as ~/.local/bin/colla
+	@PYTHONPATH=src $(BUILDER)/bin/python tools/bundle.py dist/install/colla.sh
 	@sh dist/install/colla.sh
 	@echo "Your invites install colla on computers like this one. For friends with a Raspberry Pi, Windows or a Mac,"
 	@echo "install micromamba (and nsis for Windows), then run 'make bundle' and the command that it prints."
@@ -119,10 +122,12 @@ clean: ## remove .venv, build output and caches
 	@rm -rf .venv dist htmlcov .coverage .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	@find src sim demo lab tests benchmarks tools -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(INSTALLED): requirements.lock pyproject.toml tools/bootstrap.py
-	@for python in "$(PYTHON)" python3.14 python3.13 python3.12 python3.11 python; do \
+$(INSTALLED): ACTION := install
+$(BUILDER): ACTION := install-builder
+$(INSTALLED) $(BUILDER):
+	@for python in $(PYTHON_CANDIDATES); do \
 	  if "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then \
-	    exec "$$python" tools/bootstrap.py install; \
+	    exec "$$python" tools/bootstrap.py $(ACTION) $(if $(PYTHON),--replace); \
 	  fi; \
 	done; \
-	echo "make: no Python 3.11 or newer found. Install one, or name it: make PYTHON=/path/to/python3" >&2; exit 1
+	echo "make: no Python 3.11 or newer found$(if $(PYTHON), as $(PYTHON)). Install one, or name it: make PYTHON=/path/to/python3" >&2; exit 1

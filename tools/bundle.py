@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+from bootstrap import UnsuitablePythonError, advise_other_python
 from bundle_linux import build_linux_bundle
 from bundle_macos import build_macos_bundle
 from bundle_parts import BuildUnavailableError
@@ -63,6 +64,8 @@ def main() -> None:
             )
         except BuildUnavailableError as error:
             missing[platform] = error
+        except UnsuitablePythonError as error:
+            sys.exit(advise_other_python(error, Path(sys.prefix)))
     for platform, why in missing.items():
         print(f"make: the bundle for {platform} was NOT built: {why}", file=sys.stderr)
     if not chosen.file and len(missing) < len(required or BUILDERS):

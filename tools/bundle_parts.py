@@ -10,7 +10,6 @@ import gzip
 import hashlib
 import io
 import json
-import re
 import shutil
 import subprocess
 import sys
@@ -29,7 +28,7 @@ from colla.version import write_version_stamp
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 CONDA_PYTHON = "3.11"
-"""The Python version that the files in `tools/pythons` pin."""
+"""The Python version that the files in `tools/pythons` pin: the newest that all platforms have."""
 # Tests, GUI modules, build tools, and modules that link to libraries under the GPL or a similar license.
 EXCLUDED = shutil.ignore_patterns(
     *(
@@ -40,13 +39,13 @@ EXCLUDED = shutil.ignore_patterns(
         "config-3*",
         "ensurepip",
         "lib2to3",
+        "instrumented",
     ),
     *("test", "tests", "_test*", "xx*", "_xx*", "idlelib", "tkinter", "_tkinter*", "turtle*", "pydoc_data"),
     *("readline.*", "_gdbm.*", "_dbm.*", "nis.*", "_crypt.*", "curses", "_curses*"),
 )
 UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".c", ".h")
 PACKED_AT_S = 1_700_000_000
-LOCK_ENTRY = re.compile(r"^((\S+)==.*\n(?:    --hash=.*\n)+)((?:    #.*\n)*)", re.MULTILINE)
 
 
 class BuildUnavailableError(Exception):
@@ -109,24 +108,21 @@ def install_packages(packages: Path, uv_platform: str, python_version: str, vers
         uv_platform: uv's name for the target, such as `aarch64-manylinux_2_28`.
         python_version: The target's Python version, such as "3.11".
         version: The version that the copy of colla reports.
+    Raises:
+        bootstrap.UnsuitablePythonError: The Python that runs this script cannot install these wheels.
+        BuildUnavailableError: uv failed for another reason.
     """
+    if bootstrap.IS_FREE_THREADED:  # uv would choose free-threaded wheels, whatever the target is.
+        raise bootstrap.UnsuitablePythonError("a free-threaded Python cannot install the bundle's wheels")
     # Do not copy from .venv, where test-only packages overwrite others.
-    install = [
-        bootstrap.UV,
-        "pip",
-        "install",
-        "--quiet",
-        "--no-deps",
-        *bootstrap.FROM_LOCK,
-        "--link-mode=copy",
-    ]
+    install = [str(Path(sys.executable).with_name("uv")), "pip", "install", "--no-deps", "--link-mode=copy"]
     install += ["--python", sys.executable, "--python-version", python_version]
-    subprocess.run(
-        [*install, "--python-platform", uv_platform, "--target", packages, "-r", "-"],
-        input=select_dependencies(bootstrap.LOCK.read_text("utf-8")).encode(),
-        env=bootstrap.uv_environment([sys.executable, "-m", "pip"], without=()),
-        check=True,
-    )
+    install += ["--python-platform", uv_platform, "--target", str(packages), "-r", "-"]
+    requirements = select_dependencies(bootstrap.LOCK.read_text("utf-8"))
+    environment = bootstrap.uv_environment([sys.executable, "-m", "pip"], without=())
+    target = f"Python {python_version} on {uv_platform}"
+    if not bootstrap.install_wheels(install, requirements, environment, target):
+        raise BuildUnavailableError("uv could not install its packages (see above)")
     shutil.copytree(ROOT / "src" / "colla", packages / "colla", ignore=shutil.ignore_patterns("__pycache__"))
     write_version_stamp(packages / "colla", version)
     # RECORD files contain the hashes of scripts, and those contain the path of this checkout.
@@ -142,7 +138,7 @@ def select_dependencies(lock: str) -> str:
     """
     entries = [
         (name, text, {line.strip(" #").removeprefix("via ") for line in comments.splitlines()})
-        for text, name, comments in LOCK_ENTRY.findall(lock)
+        for text, name, comments in bootstrap.LOCK_ENTRY.findall(lock)
     ]
     needed = {f"{PROJECT['name']} (pyproject.toml)"}
     while more := {name for name, _, dependents in entries if dependents & needed} - needed:
