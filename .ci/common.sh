@@ -58,6 +58,12 @@ install_python() {
   echo "$prefix/bin/python3"
 }
 
+# Copy the checkout into DIRECTORY, without what `make` has built.
+copy_checkout() {
+  tar --create --exclude=./.venv --exclude=./dist --exclude='./.*_cache' --exclude=__pycache__ . |
+    tar --extract --directory "$1"
+}
+
 # Usage: run_with_python VERSION COMMAND...
 # Run the command in a fresh copy of the checkout, in which `make` uses that version of Python.
 run_with_python() (
@@ -66,7 +72,6 @@ run_with_python() (
   copy=$(mktemp -d) || exit 1
   trap 'rm -rf "$copy"' EXIT
   chmod a+rx "$copy"
-  tar --create --exclude=./.venv --exclude=./dist --exclude='./.*_cache' --exclude=__pycache__ . |
-    tar --extract --directory "$copy" || exit 1
+  copy_checkout "$copy" || exit 1
   cd "$copy" && PYTHON=$python "$@"
 )

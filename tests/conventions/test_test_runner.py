@@ -216,8 +216,14 @@ def test_the_paths_of_the_nightly_parts_exist(root: Path) -> None:
 def test_the_script_and_the_workflow_run_every_nightly_part(root: Path) -> None:
     listed = subprocess.run([root / ".ci/nightly", "--list"], capture_output=True, text=True, check=True)
     workflow = yaml.safe_load((root / ".github/workflows/ci.yml").read_text("utf-8"))
-    assert listed.stdout.split() == [*PARTS, "chaos", "soak", "coverage"]
-    assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["part"] == [*PARTS, "chaos", "soak", "coverage"]
+    assert listed.stdout.split() == [*PARTS, "readme", "chaos", "soak", "coverage"]
+    assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["part"] == [
+        *PARTS,
+        "readme",
+        "chaos",
+        "soak",
+        "coverage",
+    ]
 
 
 @pytest.mark.extended
