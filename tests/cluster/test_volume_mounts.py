@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 
 import container_cluster
 import docker_daemon
@@ -56,14 +57,14 @@ async def count(node: ContainerNode) -> tuple[str, int]:
     return await eventually(attempt, "the service responds")
 
 
-def kill(node: ContainerNode, text: str) -> None:
+def kill(node: ContainerNode, text: str, number: int = signal.SIGKILL) -> None:
     """Kill the one process of the node whose command line contains `text`."""
     (process,) = {
         process
         for process in node.find_processes()
         if process.is_running() and text in " ".join(process.cmdline())
     }
-    process.kill()
+    process.send_signal(number)
 
 
 async def deploy_counter(cluster: ContainerCluster, way: str) -> None:
@@ -108,7 +109,10 @@ async def test_mount_survives_restarts_and_is_removed_after_crashes(way: str) ->
         assert same == replica and found > lines
         lines = found
 
-        kill(node, "tracking_mount")
+        kill(node, "tracking_mount", signal.SIGSEGV)
+        (log,) = node.home.glob("*/node.log")
+        texts = "tracking_server.py", "colla itself failed: Fatal Python error"
+        await eventually(lambda: all(text in log.read_text() for text in texts), "the log has the crash")
         await eventually(lambda: replica not in node.list_volume_mounts(), "the dead mount is gone")
         await assert_replaced()
         if engine:

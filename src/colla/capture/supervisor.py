@@ -145,6 +145,7 @@ class CaptureSupervisor:
         command_prefix: Sequence[str] = (),
         *,
         waits_for_seeding: bool = False,
+        stderr: int = 2,
     ) -> None:
         """Start the supervisor's thread.
 
@@ -154,9 +155,11 @@ class CaptureSupervisor:
                 must pass file descriptors through.
             waits_for_seeding: Whether the sidecar captures nothing until `begin_capture`. A volume that was
                 replicated with a part of its initial content would never get the rest.
+            stderr: The descriptor that gets the tracebacks of the sidecar and of this supervisor.
         """
         self._config = config
         self._listener = listener
+        self._stderr = stderr
         self._workload = workload
         self._command_prefix = command_prefix
         self._materialized = self._finished = False
@@ -218,13 +221,17 @@ class CaptureSupervisor:
         try:
             while not self._finished and not self.error:
                 if len(crash_times) >= CRASHES_MAX:
-                    self.error = "its capture sidecar keeps crashing; raise the service's memory limit"
+                    self.error = "its capture sidecar keeps crashing"
                     break
                 self._run_sidecar_once()
                 now = time.monotonic()
                 crash_times = [at for at in crash_times if now - at < CRASH_WINDOW_S] + [now]
         except Exception as error:
             self.error = f"change capture for its volume failed: {error}"
+            with contextlib.suppress(OSError):
+                import traceback  # Importing it earlier would delay every start.
+
+                os.write(self._stderr, traceback.format_exc().encode(errors="replace"))
         if self.error and self._materialized:
             self._workload.abort(self.error)
         self._startup_done.set()
@@ -248,6 +255,7 @@ class CaptureSupervisor:
                     "-I",
                     "-S",
                     "-B",
+                    "-Xfaulthandler",
                     "-c",
                     SIDECAR_BOOTSTRAP,
                     package_parent,
@@ -256,6 +264,7 @@ class CaptureSupervisor:
                 child = subprocess.Popen(
                     command,
                     stdin=self._exit_reader,
+                    stderr=self._stderr,
                     pass_fds=[*passed, *([tracking[0]] if tracking else [])],
                     start_new_session=True,
                 )

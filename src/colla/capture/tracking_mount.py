@@ -161,7 +161,10 @@ def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
 
     control = socket.socket(fileno=config["control"])
     scope = VolumeScope(config["folders"], config["ignore"])
-    tree = _confine(config)
+    try:
+        tree = _confine(config)
+    except PermissionError as error:  # The host's policy forbids this method, which is not a crash.
+        sys.exit(f"the volume's server could not be confined: {error}")
     files = TrackingFileSystem(tree, VolumeQuota(tree, scope, config["spare_bytes"]))
     TrackingServer(files, device, control).run(unmount_on_host)
     sys.exit(0)

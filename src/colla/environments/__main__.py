@@ -21,6 +21,7 @@ from typing import Final
 
 import msgspec
 
+from colla.crashes import CrashSpool
 from colla.environments import server
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
@@ -28,7 +29,7 @@ from colla.environments.server import EnvironmentDriver
 from colla.environments.static import StaticDriver
 from colla.model.errors import install_hint
 from colla.platforms import IS_LINUX, LINUX_HINT
-from colla.tasks import spawn_awaited
+from colla.tasks import format_traceback, spawn_awaited
 
 EXIT_ALREADY_RUNNING: Final = 75
 """The exit code when another server already uses the runtime directory (EX_TEMPFAIL)."""
@@ -144,6 +145,9 @@ def main(arguments: list[str] | None = None) -> int:
     except (EnvironmentCallError, OSError) as error:
         print(error, file=sys.stderr)
         return 1
+    except Exception as error:
+        CrashSpool(options.runtime).add(f"the environment {options.kind}", format_traceback(error))
+        raise
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 import aiohttp
 import msgspec
 
+from colla.crashes import FATAL_ERROR_START
 from colla.environments.protocol import (
     CALLS,
     LINE_BYTES_MAX,
@@ -239,6 +240,9 @@ class EnvironmentClient:
 
     def _popen(self) -> subprocess.Popen[bytes]:
         command = (*self._program, "--runtime", str(self._directory.path))
+        with suppress(FileNotFoundError):  # A server reports an exception by itself, but not a fatal signal.
+            _, start, rest = self._directory.log.read_text(errors="replace").partition(FATAL_ERROR_START)
+            self._directory.crashes.add(f"the environment {self._kind}", start + rest)
         with self._directory.log.open("wb") as log:
             pipe = subprocess.PIPE
             nothing = subprocess.DEVNULL
@@ -261,7 +265,8 @@ class EnvironmentClient:
             handshake = msgspec.json.decode(line, type=EnvironmentHandshake)
         except (TimeoutError, msgspec.DecodeError, ValueError):
             process.kill()
-            log_tail = self._directory.log.read_text(errors="replace").strip()[-500:]
+            output = self._directory.log.read_text(errors="replace").strip()
+            log_tail = self._directory.crashes.add(f"the environment {self._kind}", output) or output[-500:]
             raise EnvironmentCallError("handshake_failed", log_tail or "it printed no handshake") from None
         if handshake.colla_environment != PROTOCOL_VERSION:
             process.kill()

@@ -31,6 +31,7 @@ from typing import Final
 import msgspec
 import psutil
 
+from colla.crashes import CrashSpool
 from colla.environments.protocol import (
     PORTS_SUFFIX,
     EnvironmentCallError,
@@ -136,6 +137,7 @@ class RuntimeDirectory:
         self.lock = self.path / "program.lock"
         self.handshake = self.path / "program.json"
         self.log = self.path / "program.log"
+        self.crashes = CrashSpool(self.path)
 
     @property
     def sockets(self) -> Path:
@@ -209,6 +211,9 @@ class ReplicaPaths:
         self.mount = path / "mount"
         """Where the replica's volume is mounted through the tracking file system."""
         self.status = path / "status"
+        self.helper_errors = path / "launch.err"
+        """The standard error of colla's own processes around the program."""
+        self.crashes = CrashSpool(path.parent.parent)
         self.logs = (path / "log.0", path / "log.1")
         self.app_socket = endpoint.with_name(endpoint.name + ".app")
         """The Unix socket on which a program without a sandbox may listen."""

@@ -222,17 +222,26 @@ def build_shim_command(import_root: Path) -> list[str]:
     Args:
         import_root: The directory that contains `SHIM_PACKAGES`, as the shim sees it.
     """
-    return [str(interpreter()), "-I", "-S", "-B", "-c", SHIM_BOOTSTRAP, str(import_root)]
+    return [str(interpreter()), "-I", "-S", "-B", "-Xfaulthandler", "-c", SHIM_BOOTSTRAP, str(import_root)]
 
 
-def set_up_direct_egress(channel: socket.socket) -> None:
+def set_up_direct_egress(channel: socket.socket) -> str:
     """Set up the network of the sandbox whose shim has the other end of `channel`. This blocks.
 
     The shim learns the outcome from the channel. If this fails or times out, it sees the channel close.
+    The result is the standard error of the process that did the work.
     """
     command = [str(interpreter()), "-I", "-S", "-B", interception.__file__]
     with channel, suppress(OSError, subprocess.TimeoutExpired):
-        subprocess.run(command, stdin=channel.fileno(), timeout=EGRESS_SETUP_TIMEOUT_S, check=False)
+        done = subprocess.run(
+            command,
+            stdin=channel.fileno(),
+            stderr=subprocess.PIPE,
+            timeout=EGRESS_SETUP_TIMEOUT_S,
+            check=False,
+        )
+        return done.stderr.decode(errors="replace")
+    return ""
 
 
 def search_path() -> str:

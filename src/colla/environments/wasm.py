@@ -158,6 +158,7 @@ class WasmDriver:
         return self._processes.logs(paths, after)
 
     def _as_wasm(self, replica: ProcessReplica, spec: ReplicaSpec) -> ProcessReplica:
+        replica.is_runner = True
         limit_values = spec.specification.limits.bounds
         replica.limits_enforced = tuple(name for name in self.info.limits_enforced if name in limit_values)
         return replica

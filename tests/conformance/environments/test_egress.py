@@ -121,7 +121,7 @@ async def run_in_bubblewrap(tmp_path: Path, program: str, workload_api: Workload
 
 
 async def test_program_gets_the_proxy_if_its_network_cannot_be_set_up(tmp_path, workload_api, monkeypatch):
-    monkeypatch.setattr(sandbox, "set_up_direct_egress", lambda channel: channel.close())
+    monkeypatch.setattr(sandbox, "set_up_direct_egress", lambda channel: channel.close() or "")
     note, output = await run_in_bubblewrap(tmp_path, PROGRAM, workload_api)
     assert "only through the proxy in $HTTPS_PROXY" in note
     assert json.loads(output)["proxy"] == "tok network:internet | GET http://192.88.99.1/y HTTP/1.1"

@@ -207,7 +207,11 @@ class ContainerReplica:
         report = read_report(self._paths.path)
         if exit.abandoned or any(process.is_alive() for process in report.init_processes.values()):
             return ABANDONED_EXIT
-        return exit if report.exit is None or exit.reason == "stopped" else report.exit
+        if report.exit is None or exit.reason == "stopped":
+            return self._inner.explain_runner_exit(exit)
+        if report.exit.cause == "environment_failed":
+            return self._inner.crash_monitor.build_exit(report.exit.reason, report.exit.message)
+        return report.exit
 
     async def kill(self) -> None:
         """Kill the pod runner and its helpers. `wait_for_exit` then removes the containers."""

@@ -79,7 +79,7 @@ from colla.model.service import (
 from colla.model.volume import add_reserve
 from colla.platforms.local_sockets import listen_on
 from colla.platforms.process_identity import ProcessIdentity
-from colla.tasks import describe_failure, spawn
+from colla.tasks import describe_failure, format_traceback, spawn
 
 LISTENER: Final = 3
 """The descriptor of the inherited listening socket (systemd's LISTEN_FDS)."""
@@ -704,7 +704,11 @@ class Pod:
                 )
                 hint = f" {error.hint}" if isinstance(error, EnvironmentCallError) and error.hint else ""
                 message = f"The pod cannot run: {reason.rstrip('.')}.{_ids_hint(reason) or hint}"
-                self.end(ReplicaExit(reason="lost" if self._report.ready else "not_started", message=message))
+                exit = ReplicaExit(reason="lost" if self._report.ready else "not_started", message=message)
+                if isinstance(error, EnvironmentCallError | OSError):
+                    self.end(exit)
+                else:
+                    self._end_after_crash(exit, error)
 
         task = spawn(guarded())
         self._tasks.add(task)
@@ -717,7 +721,13 @@ class Pod:
         loop.default_exception_handler(context)
         error = context.get("exception")
         if error is not None and "handle" in context and not isinstance(error, OSError):
-            self.end(ReplicaExit(reason="lost", message=f"The pod cannot run: {describe_failure(error)}."))
+            message = f"The pod cannot run: {describe_failure(error)}."
+            self._end_after_crash(ReplicaExit(reason="lost", message=message), error)
+
+    def _end_after_crash(self, exit: ReplicaExit, error: BaseException) -> None:
+        with suppress(OSError), self._paths.helper_errors.open("a") as errors:
+            print(format_traceback(error), file=errors)
+        self.end(msgspec.structs.replace(exit, cause="environment_failed"))
 
     def end(self, exit: ReplicaExit, at_once: bool = False) -> None:
         """Begin to shut down all of the replica's containers, without waiting for them.
@@ -813,11 +823,8 @@ class Pod:
             )
             while not (self.ending.is_set() or await asyncio.to_thread(supervisor.wait_materialized, POLL_S)):
                 if supervisor.error:
-                    raise make_error(
-                        "not_started",
-                        f"the volume could not be set up, because {supervisor.error}",
-                        "Check the node's free disk space and the service's log.",
-                    )
+                    message = f"Its volume could not be set up, because {supervisor.error}."
+                    self.end(ReplicaExit(reason="not_started", message=message, cause="environment_failed"))
         if self.ending.is_set():
             return
         self._report.materialized = True
@@ -1088,8 +1095,9 @@ class Pod:
             owners=True,
             filter=(sandbox.build_seccomp_filter(os.uname().machine) or b"").hex(),
         )
+        errors = os.open(self._paths.helper_errors, os.O_WRONLY | os.O_APPEND)
         if self.plan.is_tracked:
-            sidecar_config["tracking"] = self._mount_volume(root, sidecar_config), jail.MOUNT_ROOT
+            sidecar_config["tracking"] = self._mount_volume(root, sidecar_config, errors), jail.MOUNT_ROOT
         words = (
             self.root_host_id,
             plan.ID_COUNT if self.docker is None else plan.DOCKER_ID_COUNT,
@@ -1100,10 +1108,10 @@ class Pod:
         )
         before = [sys.executable, "-I", "-S", jail.__file__, *map(str, words), "--"]
         return CaptureSupervisor(
-            sidecar_config, self._listeners.capture, self, before, waits_for_seeding=True
+            sidecar_config, self._listeners.capture, self, before, waits_for_seeding=True, stderr=errors
         )
 
-    def _mount_volume(self, root: Path, sidecar_config: SidecarConfig) -> int:
+    def _mount_volume(self, root: Path, sidecar_config: SidecarConfig, errors: int) -> int:
         """Mount the tracking file system, and return its control socket, which stays open until the exit."""
         from colla.capture.tracking_mount import CURRENT
         from colla.environments.volume_mounts import build_mount_command
@@ -1114,7 +1122,9 @@ class Pod:
                 CURRENT, root, self._paths.mount, theirs.fileno(), sidecar_config, self.plan.written_bytes_max
             )
             # The shim sends the service's signals to this process's whole group.
-            if subprocess.run(command, pass_fds=[theirs.fileno()], start_new_session=True).returncode:
+            done = subprocess.run(command, pass_fds=[theirs.fileno()], stderr=errors, start_new_session=True)
+            if done.returncode:
+                log_warning(self._paths.helper_errors.read_text(errors="replace"))
                 raise make_error(
                     "not_started", "its volume could not be mounted", "The service's log has the reason."
                 )
@@ -1222,9 +1232,10 @@ class Pod:
 
     def abort(self, reason: str) -> None:
         """Kill all containers immediately and report `reason`. This may be called from any thread."""
-        self._loop.call_soon_threadsafe(
-            self.end, ReplicaExit(reason="killed", message=f"It was killed because {reason}."), True
+        exit = ReplicaExit(
+            reason="killed", message=f"It was killed because {reason}.", cause="environment_failed"
         )
+        self._loop.call_soon_threadsafe(self.end, exit, True)
 
 
 async def _run(
@@ -1238,7 +1249,11 @@ def _run_in_own_container(pod_plan: plan.PodPlan, channel_path: str) -> int:
     endpoint, ports, *rest = descriptors
     capture = rest.pop(0) if pod_plan.spec.volume_dir else -1
     listeners = PodListeners(endpoint, ports, capture, rest[0] if rest else -1)
-    code = asyncio.run(_run(pod_plan, pod_plan.capabilities.remapped_root_id, listeners, channel))
+    try:
+        code = asyncio.run(_run(pod_plan, pod_plan.capabilities.remapped_root_id, listeners, channel))
+    except Exception as error:  # Without a code, the parent would report that this process was killed.
+        log_warning(format_traceback(error))
+        code = 1
     with suppress(ConnectionError):  # The parent was killed.
         channel.sendall(bytes([code & 0xFF]))
     return code

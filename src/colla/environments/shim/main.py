@@ -22,7 +22,7 @@ agent. It is started with `python -I -S -c` and reads its configuration from a f
 
 The status file holds JSON lines: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"silent":
 [port]}, {"not_http": [port]}, {"check": text}, {"failed": text}, {"overfull": text, "scratch_full": bool},
-{"unkept": directory}, {"exited": code|null, "signal": n|null}.
+{"capture_failed": text}, {"unkept": directory}, {"exited": code|null, "signal": n|null}.
 
 The shim uses only the standard library and the capture package; the rest of colla is not visible in the
 sandbox.
@@ -972,7 +972,7 @@ class ShimVolumeWorkload:
         self.supervisor = CaptureSupervisor(config["kept"], config["kept_files"][0], self)
         SIDECAR_PID_GETTERS.append(lambda: self.supervisor.pid)
         if not self.supervisor.wait_materialized():
-            shim.write_status(failed=self.supervisor.error)
+            shim.write_status(capture_failed=self.supervisor.error)
             sys.exit(127)
         if shim.scratch_quota.bytes_max:
             _thread.start_new_thread(self.enforce_quota, ())
@@ -1005,7 +1005,8 @@ class ShimVolumeWorkload:
         else:
             with contextlib.suppress(OSError):  # The program may have prevented this, to its own harm.
                 os.mkdir(f"{sidecar_config['root']}/{OVERFULL_MARKER.decode()}")  # noqa: PTH102
-            self.abort(f"it wrote {found[1]} to its volume directories")
+            self.shim.write_status(overfull=f"it wrote {found[1]} to its volume directories")
+            os.kill(os.getpid(), signal.SIGALRM)
 
     def list_pids(self) -> list[int]:
         return list_descendants()
@@ -1029,7 +1030,7 @@ class ShimVolumeWorkload:
         return is_alive
 
     def abort(self, reason: str) -> None:
-        self.shim.write_status(overfull=reason)
+        self.shim.write_status(capture_failed=reason)
         os.kill(os.getpid(), signal.SIGALRM)
 
 

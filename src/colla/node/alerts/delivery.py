@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from colla.crashes import log_crash
 from colla.model.errors import DECODE_ERRORS
 from colla.model.service import SecretText
 
@@ -71,18 +72,19 @@ async def run_delivery(job: DeliveryJob) -> DeliveryResult:
             *(sys.executable, "-P", "-m", "colla.node.alerts.worker"),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,  # A traceback could quote the URL.
+            stderr=asyncio.subprocess.PIPE,
             env=environment,
         )
     except OSError as error:
         return DeliveryResult(f"the delivery could not start ({error.strerror})")
     try:
         async with asyncio.timeout(DELIVERY_TIMEOUT_S):
-            output, _ = await process.communicate(msgspec.json.encode(job))
+            output, errors = await process.communicate(msgspec.json.encode(job))
         return msgspec.json.decode(output, type=DeliveryResult)
     except TimeoutError:
         return DeliveryResult("the delivery took too long")
     except DECODE_ERRORS:
+        log_crash("the delivery of an alert", errors)
         return DeliveryResult(f"the delivery process ended with exit code {process.returncode}")
     finally:
         if process.returncode is None:

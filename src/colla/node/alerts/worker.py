@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import logging
 import mimetypes
 import os
@@ -36,6 +37,7 @@ import msgspec
 import requests
 from urllib3.connection import HTTPConnection
 
+from colla.crashes import print_traceback
 from colla.http.destinations import SEND_EVENTS, DestinationGuard, DestinationRefusedError
 from colla.node.alerts.delivery import DELIVERY_TIMEOUT_S, DeliveryJob, DeliveryResult
 from colla.platforms.processes import limit_own_resources
@@ -342,10 +344,12 @@ def _attempt(job: DeliveryJob, guard: DeliveryGuard) -> DeliveryResult:
 
 def main() -> None:
     """Read one job from standard input, and write its result to standard output."""
+    sys.excepthook = print_traceback
     limit_s = int(DELIVERY_TIMEOUT_S) + 1  # The node that would end this process may have died.
     limit_own_resources(limit_s, MEMORY_BYTES_MAX, limit_s)
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=DeliveryJob)
-    with contextlib.redirect_stdout(sys.stderr):
+    # What a library prints could quote the URL.
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
         result = run(job)
     sys.stdout.buffer.write(msgspec.json.encode(result))
 

@@ -15,8 +15,10 @@ import msgspec
 from msgspec import Meta
 
 from colla.core.domains.registry import IssuedCertificate
+from colla.crashes import watch_for_crash
 from colla.model.errors import DECODE_ERRORS
 from colla.node.domains.caddy import kill_process
+from colla.tasks import spawn
 
 JOB_TIMEOUT_S = 900.0
 """This leaves time for a DNS provider to publish a challenge."""
@@ -103,8 +105,10 @@ async def run_job(job: AcmeJob, on_challenges: Callable[[AcmeChallenges], Awaita
         *(sys.executable, "-P", "-m", "colla.node.domains.acme_worker"),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
         limit=LINE_BYTES_MAX,
     )
+    spawn(watch_for_crash("the ACME client", process.stderr))
     assert process.stdin is not None and process.stdout is not None
     try:
         process.stdin.write(msgspec.json.encode(job) + b"\n")

@@ -33,6 +33,7 @@ from josepy.jwk import JWKEC
 
 import colla
 from colla.core.domains.registry import IssuedCertificate
+from colla.crashes import print_traceback
 from colla.http.destinations import DestinationGuard
 from colla.node.domains.acme_jobs import (
     AcmeChallenge,
@@ -306,4 +307,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    sys.excepthook = print_traceback
     main()

@@ -24,6 +24,7 @@ import msgspec
 
 from colla.core.domains.registry import GatewayState
 from colla.core.node import Core
+from colla.crashes import watch_for_crash
 from colla.model.contribution import Contribution
 from colla.model.domains import GroupDomain
 from colla.model.errors import CollaError
@@ -34,6 +35,7 @@ from colla.node.domains.challenges import ChallengeBoard
 from colla.node.domains.public_ports import LOW_PORTS_COMMAND
 from colla.node.links.addresses import host_names, is_public_ip, with_default_port
 from colla.node.links.port_mapping import default_routes
+from colla.tasks import spawn
 
 DNS_PORT = 53
 ADDRESS_TTL_S = 5
@@ -187,12 +189,15 @@ class NameServerProcess:
     async def _start(self, contribution: Contribution) -> asyncio.subprocess.Process:
         with contextlib.ExitStack() as stack:
             fds = [listener.fileno() for listener in _bind_sockets(contribution, stack)]
-            return await asyncio.create_subprocess_exec(
+            process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "colla.node.domains.name_server", *map(str, fds)),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE,
                 pass_fds=fds,
             )
+        spawn(watch_for_crash("the name server", process.stderr))
+        return process
 
     async def close(self) -> None:
         """Stop the process, if it runs."""

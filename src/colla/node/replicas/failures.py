@@ -1,15 +1,22 @@
-"""Translates the exits and errors that execution environments report into failure codes."""
+"""Translates the exits and errors that execution environments report into failure codes, and logs crashes."""
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import signal
+from pathlib import Path
 from typing import Final
 
+from colla.crashes import CrashSpool
 from colla.environments.protocol import ReplicaExit
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.kubernetes import KUBERNETES
 
+log = logging.getLogger(__name__)
+
+CRASH_POLL_S: Final = 1.0
 PROGRAM_FAULTS = (
     *("exec_failed", "not_started", "command_missing", "command_malformed", "command_too_long"),
     *("artifact_empty", "fallback_missing", "health_check_malformed", "health_path_malformed"),
@@ -39,6 +46,14 @@ EXEC_FAILURE_CODES: Final = (126, 127)
 """The exit codes that POSIX reserves for a command that is not executable or is not found."""
 
 
+async def log_crashes(runtime: Path) -> None:
+    """Log the crashes of the environment in the directory `runtime` and of its helpers, until canceled."""
+    while True:
+        for entry in await asyncio.to_thread(CrashSpool(runtime).take):
+            log.error("%s", entry)
+        await asyncio.sleep(CRASH_POLL_S)
+
+
 def classify_exit(replica_exit: ReplicaExit, kind: str) -> FailureCode:
     """Return the code of a replica's failure. `kind` is the environment that ran it."""
     reason = replica_exit.reason
@@ -51,6 +66,8 @@ def classify_exit(replica_exit: ReplicaExit, kind: str) -> FailureCode:
         return "not_ready"
     if kind == KUBERNETES and reason in ("lost", "not_started"):
         return "cluster_failed"
+    if reason == "lost":
+        return "node_failed"
     if reason == "exited" and code == 0:
         return "finished"
     if reason == "exited" and code in EXEC_FAILURE_CODES:

@@ -61,7 +61,7 @@ from colla.model.kubernetes import KUBERNETES, choose_environment
 from colla.model.service import SignedSpecification, Specification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.objects import ObjectStore
-from colla.node.replicas.failures import PROGRAM_FAULTS, classify_exit, classify_launch_error
+from colla.node.replicas.failures import PROGRAM_FAULTS, classify_exit, classify_launch_error, log_crashes
 from colla.node.replicas.hangs import HUNG_REASON, kill_hung_servers, wait_for_hung_replica
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.ingest import ChangeIngest
@@ -970,9 +970,11 @@ class ReplicaManager:
     async def _supervise_environment(self, kind: str) -> None:
         """Keep an environment running, and replace its server if that hangs."""
         watchdog = spawn_restarting(partial(kill_hung_servers, kind, self.runtime_directory(kind)))
+        crash_logger = spawn_restarting(partial(log_crashes, self.runtime_directory(kind)))
         try:
             await self._follow_environment(kind)
         finally:
+            crash_logger.cancel()
             watchdog.cancel()
 
     async def _follow_environment(self, kind: str) -> None:
@@ -1235,5 +1237,7 @@ def _summarize_exit(replica_exit: protocol.ReplicaExit) -> str:
         return not (separator and (label == RUN_LOG_LABEL or label.startswith(JOB_LOG_PREFIX)))
 
     text = replica_exit.message or replica_exit.reason
+    if replica_exit.cause == "environment_failed":
+        return text
     lines = list(filter(is_own, replica_exit.last_lines))
     return f"{text.rstrip('.')}: {lines[-1]}" if lines else text

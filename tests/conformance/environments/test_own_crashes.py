@@ -1,0 +1,139 @@
+"""A crash of one of colla's own processes leaves its traceback for the node, and never blames the program."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from contextlib import suppress
+
+import pytest
+from captured_program import CapturedProgram
+from waiting import eventually
+
+from colla.capture import supervisor
+from colla.environments import sandbox, volume_mounts
+from colla.environments.client import EnvironmentClient
+from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.process import ProcessDriver, make_runner_spec
+from colla.environments.protocol import EnvironmentCallError
+from colla.environments.runtime import ReplicaRecord, RuntimeDirectory
+from colla.model.service import ResourceLimits, VolumeSpec
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="programs run only on Linux")
+
+LAST_LINE = "ZeroDivisionError: division by zero"
+
+
+def plant(bootstrap: str, target: str, value: str = "lambda *_: 1 / 0") -> str:
+    return bootstrap.replace("main()", f"import colla.capture.supervisor; colla.{target} = {value}; main()")
+
+
+def plant_in_server(method: str) -> tuple[object, str, str]:
+    target = f"capture.tracking_server.TrackingServer.{method}"
+    return volume_mounts, "MOUNT_BOOTSTRAP", plant(volume_mounts.MOUNT_BOOTSTRAP, target)
+
+
+def plant_in_shim(*change: str) -> tuple[object, str, str]:
+    return sandbox, "SHIM_BOOTSTRAP", plant(sandbox.SHIM_BOOTSTRAP, *change)
+
+
+BROKEN_SIDECAR = plant(supervisor.SIDECAR_BOOTSTRAP, "capture.sidecar.CaptureSidecar.run")
+CRASHES = {
+    "server-at-once": plant_in_server("run"),
+    "server-later": plant_in_server("_accept"),
+    "sidecar": plant_in_shim("capture.supervisor.SIDECAR_BOOTSTRAP", repr(BROKEN_SIDECAR)),
+    "supervisor": plant_in_shim("capture.supervisor.CaptureSupervisor._run_sidecar_once"),
+    "shim": plant_in_shim("environments.shim.main.Shim.step_workers"),
+}
+
+
+@pytest.fixture(scope="module")
+def driver(tmp_path_factory):
+    found = ProcessDriver("instance", RuntimeDirectory(tmp_path_factory.mktemp("driver")))
+    if not found._mount_method:
+        pytest.skip("this user cannot mount FUSE around bubblewrap")
+    return found
+
+
+@pytest.fixture
+def runtime(tmp_path):
+    directory = RuntimeDirectory(tmp_path / "run")
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/file").touch()
+    yield directory
+    for paths in directory.list_replica_paths():
+        paths.delete()
+    directory.remove_sockets()
+
+
+async def launch(driver, runtime, spec):
+    paths = runtime.replica_paths(spec.replica_id)
+    paths.create(ReplicaRecord(spec=spec, started_at=0.0))
+    return await driver.launch(spec, paths)
+
+
+@pytest.mark.parametrize("crash", CRASHES)
+async def test_exit_names_the_crash_of_a_helper(driver, runtime, tmp_path, monkeypatch, crash):
+    monkeypatch.setattr(*CRASHES[crash])
+    volume = {} if crash == "shim" else {"volume_dir": str(tmp_path / "volume"), "volume": VolumeSpec()}
+    spec = make_replica_spec(tmp_path / "app", command=("sleep", "600"), **volume)
+    try:
+        ended = await (await launch(driver, runtime, spec)).wait_for_exit()
+    except EnvironmentCallError as error:
+        assert crash == "server-at-once" and error.code == "launch_failed"
+        message = error.message
+    else:
+        assert ended.cause == "environment_failed"
+        message = ended.message
+    assert LAST_LINE in message and "\n" not in message
+    assert LAST_LINE in "".join(runtime.crashes.take())
+    assert not runtime.crashes.take()
+
+
+@pytest.mark.parametrize("is_runner", [False, True])
+async def test_only_a_runners_traceback_is_a_crash_of_colla(runtime, tmp_path, is_runner):
+    spec = make_replica_spec(tmp_path / "app")
+    spec = make_runner_spec(spec, "timeit", {}, ResourceLimits(), "1 / 0")
+    replica = await launch(ProcessDriver("instance", runtime, "none"), runtime, spec)
+    replica.is_runner = is_runner
+    ended = await replica.wait_for_exit()
+    assert (ended.cause == "environment_failed") == (LAST_LINE in ended.message) == is_runner
+    assert bool(runtime.crashes.take()) == is_runner
+
+
+async def test_crash_of_a_sidecar_is_reported_while_the_replica_goes_on(driver, runtime, tmp_path):
+    program = CapturedProgram(driver, tmp_path)
+    await asyncio.to_thread(program.start)
+    ended = asyncio.create_task(program.replica.wait_for_exit())
+    try:
+        program.sidecar().send_signal(signal.SIGSEGV)
+        assert "Segmentation fault" in "".join(await eventually(runtime.crashes.take))
+        program.do("")
+    finally:
+        await program.replica.kill()
+        program.node.close()
+        program._line.close()
+    assert (await ended).reason == "stopped"
+    assert not runtime.crashes.take()
+
+
+def test_crash_in_the_probe_of_the_mount_is_reported(driver, runtime, monkeypatch):
+    monkeypatch.setattr(*CRASHES["server-at-once"])
+    assert not volume_mounts.find_mount_method(driver._bubblewrap, runtime)
+    assert LAST_LINE in "".join(runtime.crashes.take())
+
+
+async def test_crash_of_an_environment_server_is_reported(runtime):
+    with suppress(EnvironmentCallError):
+        await EnvironmentClient.launch("own", runtime.path, program=(sys.executable, "-c", "1/0"), attempts=1)
+    assert LAST_LINE in "".join(runtime.crashes.take())
+    client = await EnvironmentClient.launch("static", runtime.path)
+    try:
+        os.kill(client.pid, signal.SIGSEGV)
+        await eventually(lambda: not client._process.is_alive())
+        await client.list()
+        assert "Segmentation fault" in "".join(runtime.crashes.take())
+    finally:
+        await client.shut_down()
