@@ -27,14 +27,14 @@ async def demo(
         ElectionName, typer.Option("--election", help="How masters are elected: hashing or contention.")
     ] = ElectionName.HASHING,
     long: Annotated[
-        bool, typer.Option("--long", help="Run six nodes through more faults, with limits on latency.")
+        bool, typer.Option("--long", help="Run six nodes through more faults, and report latency.")
     ] = False,
 ) -> None:
     """Run four nodes, and kill some of them while clients use a wiki and a website.
 
     The nodes are real processes in a temporary directory. The demo fails if an acknowledged write is lost, an
-    answer is wrong, or a service does not come back. With --long, it also fails if a request is slow or is
-    turned away while a replica is running, so that form needs an idle computer.
+    answer is wrong, a process crashes, or a service does not come back. With --long, it also fails if a
+    request gets no answer while the computer has CPU time to spare.
 
     Examples:
         python -m demo --keep --verbose

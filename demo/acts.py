@@ -6,9 +6,11 @@ import asyncio
 import time
 
 from demo.cluster import DemoCluster
-from demo.metrics import ActResult
+from demo.metrics import ActResult, overlaps_outage
 from demo.observer import MASTER_CHANGED, MASTER_ELECTED
+from demo.wiki_clients import reject_wrong_answers
 
+ANSWERS_PER_WAIT = 5
 REPLICA_TARGET_S = 6.0
 """How long an idle computer takes at most to replace a replica whose master survives."""
 MASTER_TARGET_S = 8.0
@@ -21,6 +23,24 @@ async def begin_act(cluster: DemoCluster, name: str, target_s: float | None = No
     act = ActResult(name, time.time(), target_s=target_s)
     cluster.acts.append(act)
     return act
+
+
+async def wait_for_answers(cluster: DemoCluster) -> None:
+    """Wait until each service under load has correctly answered requests that were sent after this call.
+
+    Raises:
+        CollaError: `wrong_answer` or `timeout`.
+    """
+    since_s = time.time()
+    services = cluster.profile.services
+
+    async def have_answered() -> bool:
+        records = [record for record in cluster.log.records if not overlaps_outage(record, cluster.outages)]
+        reject_wrong_answers(records)
+        answered = [record.service for record in records if record.at_s >= since_s and not record.error]
+        return all(answered.count(service) >= ANSWERS_PER_WAIT for service in services)
+
+    await cluster.poll_until(f"the {' and the '.join(services)} to answer", have_answered)
 
 
 async def kill_and_measure_recovery(

@@ -25,9 +25,9 @@ from colla.environments.runtime import remove_tree
 from colla.environments.shim.port_finder import choose_free_port
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
-from demo.hosts import COMMAND_TIMEOUT_S, DemoHost
-from demo.load_generator import REQUEST_TIMEOUT_S, LoadPlan, LoadTarget, hash_body
-from demo.metrics import APP, SITE, ActResult, MachineLoad, RequestLog, TotalOutage
+from demo.hosts import DemoHost
+from demo.load_generator import LoadPlan, LoadTarget, hash_body
+from demo.metrics import APP, SITE, ActResult, IdleHistory, MachineLoad, RequestLog, TotalOutage
 from demo.observer import (
     KILLED,
     NODE_OFFLINE,
@@ -182,6 +182,8 @@ CONTRIBUTION_OPTIONS = (
     "static,process",
 )
 PROBE_INTERVAL_S = 0.2
+TIMEOUT_S = 300.0
+"""A service that takes longer has not come back. An idle computer needs about ten seconds."""
 
 T = TypeVar("T")
 
@@ -207,9 +209,9 @@ class DemoProfile(msgspec.Struct, frozen=True):
     site_pages: int
     request_interval_s: float
     status_interval_s: float
-    start_timeout_s: float
-    repair_timeout_s: float
-    command_timeout_s: float = COMMAND_TIMEOUT_S
+    start_timeout_s: float = TIMEOUT_S
+    repair_timeout_s: float = TIMEOUT_S
+    command_timeout_s: float = TIMEOUT_S
 
 
 class DemoCluster:
@@ -243,6 +245,7 @@ class DemoCluster:
         self.acts: list[ActResult] = []
         self.outages: list[TotalOutage] = []
         self.machine_load = MachineLoad.measure()
+        self.idle_history = IdleHistory()
         self.gateway = ""
         self._tasks: list[asyncio.Task[None]] = []
         self._load_generator: asyncio.subprocess.Process | None = None
@@ -373,6 +376,14 @@ class DemoCluster:
     def _start_task(self, work: Coroutine[None, None, None]) -> None:
         self._tasks.append(asyncio.create_task(work))
 
+    def check_own_parts(self) -> None:
+        """Raise the exception of a failed observer, or `CollaError` if the load generator has failed."""
+        for task in self._tasks:
+            if task.done():
+                task.result()
+        if self._load_generator is not None and (code := self._load_generator.returncode):
+            raise CollaError("crashed", f"The load generator ended with exit code {code}.")
+
     # -- operations for acts ---------------------------------------------------------------------------------
 
     @property
@@ -486,7 +497,7 @@ class DemoCluster:
             assert self._load_generator.stdin is not None
             self._load_generator.stdin.close()
             try:
-                await asyncio.wait_for(self._load_generator.wait(), REQUEST_TIMEOUT_S * 2)
+                await asyncio.wait_for(self._load_generator.wait(), self.profile.repair_timeout_s)
             except TimeoutError:
                 self._load_generator.kill()
                 await self._load_generator.wait()

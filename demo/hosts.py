@@ -12,9 +12,10 @@ from pathlib import Path
 import msgspec
 
 from colla.api.deploy_keys import KEY_VARIABLE
-from colla.api.paths import LOG_NAME
+from colla.api.paths import LOG_NAME, PID_NAME
 from colla.client.client import Client
 from colla.model.errors import CollaError
+from colla.platforms.process_identity import ProcessIdentity
 from demo.host_process import HostCommandResult, HostRequest
 
 LINE_BYTES_MAX = 16 << 20
@@ -43,6 +44,7 @@ class DemoHost:
         self._command_timeout_s = command_timeout_s
         self._process: asyncio.subprocess.Process | None = None
         self._reader: asyncio.Task[None] | None = None
+        self._node: ProcessIdentity | None = None
         self._ids = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[HostCommandResult]] = {}
 
@@ -53,6 +55,11 @@ class DemoHost:
         if not found:
             raise CollaError("no_group", f"{self.name} is in no group yet.")
         return found[0].parent
+
+    @property
+    def has_died(self) -> bool:
+        """Whether the node's process has ended although the host is on."""
+        return self.is_on and self._node is not None and not self._node.is_alive()
 
     def open_client(self) -> Client:
         """Return an API client for this host's node."""
@@ -73,6 +80,7 @@ class DemoHost:
             start_new_session=True,
         )
         self._reader = asyncio.create_task(self._read_results(self._process))
+        self._node = None
         self.is_on = True
 
     async def _read_results(self, process: asyncio.subprocess.Process) -> None:
@@ -112,6 +120,8 @@ class DemoHost:
             raise CollaError(
                 "failed", f"`colla {arguments[0]}` on {self.name} failed ({result.code}): {message}", hint
             )
+        for path in self.home.glob(f"*/{PID_NAME}"):
+            self._node = self._node or ProcessIdentity.of(int(path.read_text()))
         return result.output
 
     async def start_node(self) -> None:

@@ -1,8 +1,8 @@
-"""The long form of the demo: six nodes, nine acts, 60 requests per second, and limits on latency.
+"""The long form of the demo: six nodes, nine acts, and 60 requests per second.
 
-Each act injects one fault and waits until the group has recovered. A wait that times out fails the demo, and
-so does a request that is slow or gets no answer, so this form needs an idle computer. The nodes to kill are
-chosen from the current placement and are never fixed in advance.
+Each act injects one fault and waits until the group has recovered. What fails the short form also fails this
+one, and so does a request that gets no answer while the computer has CPU time to spare. Latency is only
+reported. The nodes to kill are chosen from the current placement and are never fixed in advance.
 """
 
 from __future__ import annotations
@@ -16,28 +16,35 @@ import aiohttp
 from colla.api.members import GroupStatusResponse
 from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
-from demo.acts import MASTER_TARGET_S, REPLICA_TARGET_S, begin_act, kill_and_measure_recovery
-from demo.cluster import FIRST_NODE, LAPTOP, DemoCluster, DemoProfile
-from demo.load_generator import NO_RESPONSE, REQUEST_TIMEOUT_S, hash_body, send_request
+from demo.acts import (
+    MASTER_TARGET_S,
+    REPLICA_TARGET_S,
+    begin_act,
+    kill_and_measure_recovery,
+    wait_for_answers,
+)
+from demo.cluster import FIRST_NODE, LAPTOP, TIMEOUT_S, DemoCluster, DemoProfile
+from demo.load_generator import NO_RESPONSE, REQUEST_TIMEOUT_S, RequestRecord, hash_body, send_request
 from demo.metrics import (
     APP,
     SITE,
     WIKI,
     ActResult,
     DemoResult,
+    IdleHistory,
     TotalOutage,
     WikiWriteStats,
     list_missed_targets,
+    overlaps_outage,
     print_report,
     sum_outage_s,
     summarize_acts,
     summarize_requests,
 )
 from demo.observer import find_service, list_running_nodes
-from demo.wiki_clients import WikiClients
+from demo.wiki_clients import WikiClients, reject_wrong_answers
 
 REPLICAS = 3
-REPAIR_TIMEOUT_S = 45.0
 PROFILE = DemoProfile(
     nodes={
         FIRST_NODE: "ana",
@@ -52,23 +59,18 @@ PROFILE = DemoProfile(
     site_pages=240,
     request_interval_s=0.02,
     status_interval_s=0.1,
-    start_timeout_s=60.0,
-    repair_timeout_s=REPAIR_TIMEOUT_S,
 )
 WIKI_KILLS = 3
 WRITES_BETWEEN_KILLS = 30
 WRITE_PAUSE_S = 0.2
 NOTES = "notes"
-FINAL_LOAD_S = 2.0
-"""How long the load continues after the last act, so that clients also observe the cold start."""
 
 
 async def run(cluster: DemoCluster, out: CommandOutput, *, verbose: bool) -> None:
     """Run all acts and print the report. `verbose` adds columns to it.
 
     Raises:
-        CollaError: If a service or an acknowledged write is lost, or a request fails while a replica is
-            running.
+        CollaError: If a service or an acknowledged write is lost, or as `check_requests`.
     """
     started_s = time.time()
     cluster.screen.print_act_title("Start a group of six nodes")
@@ -80,6 +82,8 @@ async def run(cluster: DemoCluster, out: CommandOutput, *, verbose: bool) -> Non
     wiki_writes = await kill_wiki_primaries(cluster)
     for act in STATELESS_ACTS:
         await act(cluster)
+        await wait_for_answers(cluster)
+        _check_load(cluster)
     await cluster.stop_load()
     cluster.screen.close()
     result = DemoResult(
@@ -93,7 +97,7 @@ async def run(cluster: DemoCluster, out: CommandOutput, *, verbose: bool) -> Non
         wiki_writes,
     )
     _print_result(out, result, verbose=verbose)
-    check_result(result)
+    _check_load(cluster)
     out.note(f"Both services survived every fault. The demo took {result.took_s:.0f} s.", "bold green")
 
 
@@ -103,31 +107,28 @@ def _print_result(out: CommandOutput, result: DemoResult, *, verbose: bool) -> N
         return
     print_report(out, result.acts, result.act_stats, result.total, result.outage_s, verbose=verbose)
     out.print_text(str(result.wiki_writes))
+    out.print_text(str(result.machine_load))
     for text in result.missed_targets:
         out.print_text(f"Missed a recovery target: {text}", "yellow")
 
 
-def check_result(result: DemoResult) -> None:
-    """Raise `CollaError` if a write was lost or a request failed.
+def check_requests(records: list[RequestRecord], idle_history: IdleHistory) -> None:
+    """Raise `CollaError` if an answer was wrong, or is missing although the computer was not overloaded."""
+    reject_wrong_answers(records)
+    if failed := [record for record in records if record.error and not idle_history.was_overloaded(record)]:
+        text = f"A request to the {failed[0].service} failed, and the computer was not overloaded"
+        raise CollaError("requests_failed", f"{text}: {failed[0].error}")
 
-    A lost service has already failed its act.
-    """
-    if result.wiki_writes.lost:
-        raise CollaError("writes_lost", str(result.wiki_writes))
-    if not result.total.sent:
-        raise CollaError("no_requests", "The load generator sent no requests, so the demo measured nothing.")
-    if result.total.failed:
-        text = f"{result.total.failed} of {result.total.sent} requests failed while a replica was running."
-        hint = (
-            "The report lists examples. If they were slow or timed out, run the demo again on an idle "
-            "computer, because all six nodes share its cores."
-        )
-        raise CollaError("requests_failed", text, hint)
+
+def _check_load(cluster: DemoCluster) -> None:
+    counted = [record for record in cluster.log.records if not overlaps_outage(record, cluster.outages)]
+    check_requests(counted, cluster.idle_history)
 
 
 async def kill_and_await_recovery(cluster: DemoCluster, act: ActResult, *names: str) -> None:
     """Kill the named nodes at once, and print how long the services took to recover without them."""
     await kill_and_measure_recovery(cluster, act, names, f"Killed {' and '.join(names)}.")
+    await wait_for_answers(cluster)
     summary = (
         f"All replicas are replaced after {act.recovered_s:.1f} s."
         if act.recovered_s
@@ -188,10 +189,11 @@ async def kill_wiki_primaries(cluster: DemoCluster) -> WikiWriteStats:
             cluster.screen.print_line(text, "bold green")
             await cluster.wait_for_replicas(killed_s)
         await wiki.wait_for_more_writes()
-    if dropped := [write for write in wiki.writes if write.status == NO_RESPONSE]:
-        raise CollaError("requests_failed", f"A write to the wiki got no response: {dropped[0].error}")
+    check_requests([write for write in wiki.writes if write.status == NO_RESPONSE], cluster.idle_history)
     stats = await wiki.count_writes()
-    cluster.screen.print_line(str(stats), "bold red" if stats.lost else "bold green")
+    if stats.lost:
+        raise CollaError("writes_lost", str(stats))
+    cluster.screen.print_line(str(stats), "bold green")
     await cluster.restart(*(item.name for item in cluster.nodes.values() if not item.is_on))
     # The later acts kill more nodes at once than a volume's quorum can tolerate.
     await cluster.laptop.run_colla("stop", WIKI)
@@ -276,14 +278,14 @@ async def manage_on_one_node(cluster: DemoCluster) -> None:
         lambda view: (
             (found := find_service(view, NOTES)) is not None and not found.active and not found.locations
         ),
-        REPAIR_TIMEOUT_S,
+        TIMEOUT_S,
     )
     await cluster.laptop.run_colla("start", NOTES)
     await _wait_for_notes(cluster, "notes, updated\n")
     cluster.screen.print_detail(f"The service {NOTES} is deactivated and activated again.", "green")
     await cluster.laptop.run_colla("rm", NOTES, "--yes")
     await cluster.observer.wait_for(
-        f"{NOTES} to be removed", lambda view: find_service(view, NOTES) is None, REPAIR_TIMEOUT_S
+        f"{NOTES} to be removed", lambda view: find_service(view, NOTES) is None, TIMEOUT_S
     )
     cluster.screen.print_line(
         f"The service {NOTES} was created, updated, stopped, started and removed.", "green"
@@ -330,7 +332,7 @@ async def drain_and_refuse(cluster: DemoCluster) -> None:
     )
     owner = cluster.nodes[name].owner
     cluster.screen.print_line(f"{owner} runs `colla node drain` on {name}.")
-    await cluster.nodes[name].run_colla("node", "drain", "--timeout", str(REPAIR_TIMEOUT_S))
+    await cluster.nodes[name].run_colla("node", "drain", "--timeout", str(TIMEOUT_S))
     act.recovered_s = await cluster.wait_for_replicas(act.started_s)
     act.ended_s = time.time()
     cluster.screen.print_line(f"{name} is empty. Its replicas now run on other nodes.", "bold green")
@@ -345,7 +347,7 @@ async def drain_and_refuse(cluster: DemoCluster) -> None:
     await cluster.observer.wait_for(
         f"{node_count - 1} replicas of {SITE}",
         lambda view: cluster.count_replicas(SITE, view) >= node_count - 1,
-        REPAIR_TIMEOUT_S,
+        TIMEOUT_S,
     )
     reason = await _fetch_refusal_reason(cluster, name)
     cluster.screen.print_line(
@@ -360,7 +362,7 @@ async def drain_and_refuse(cluster: DemoCluster) -> None:
 
 
 async def _fetch_refusal_reason(cluster: DemoCluster, name: str) -> str:
-    deadline = time.monotonic() + REPAIR_TIMEOUT_S
+    deadline = time.monotonic() + TIMEOUT_S
     while True:
         async with cluster.laptop.open_client() as client:
             report = await client.explain_placement(SITE)
@@ -389,7 +391,7 @@ async def kill_all_nodes(cluster: DemoCluster) -> None:
             (found := find_service(view, name)) is not None and list_running_nodes(found, cluster.nodes)
             for name in (SITE, APP)
         ),
-        REPAIR_TIMEOUT_S,
+        TIMEOUT_S,
     )
     await cluster.wait_for_replicas(restarted_s)
     act.ended_s = time.time()
@@ -397,7 +399,6 @@ async def kill_all_nodes(cluster: DemoCluster) -> None:
     cluster.screen.print_line(
         f"Both services have recovered {act.recovered_s:.1f} s after the last node started.", "bold green"
     )
-    await asyncio.sleep(FINAL_LOAD_S)
 
 
 STATELESS_ACTS = (

@@ -1,17 +1,20 @@
 """Reads the load generator's log, summarizes it per act, and prints the long form's final report.
 
-A request fails if its response is wrong, missing or slower than `LATENCY_MAX_S`. Requests that overlap a
-`TotalOutage`, in which all nodes were off, are excluded, and the outage is reported separately. A missed
-recovery target is only reported, but a failed request or a lost service fails the long form.
+A request fails if its response is wrong or missing, and is slow if it takes longer than `LATENCY_MAX_S`.
+Requests that overlap a `TotalOutage`, in which all nodes were off, are excluded, and the outage is reported
+separately.
 """
 
 from __future__ import annotations
 
 import os
+import time
+from bisect import bisect
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
+import psutil
 
 from colla.cli.output import CommandOutput, format_count
 from demo.load_generator import RequestRecord
@@ -22,6 +25,9 @@ WIKI = "wiki"
 LATENCY_MAX_S = {SITE: 2.0, APP: 5.0}
 """Requests to a program are sticky and move only when its node is suspected. Static files are hedged."""
 FAILURES_SHOWN = 3
+IDLE_SHARE_MIN = 0.1
+OVERLOAD_EFFECT_S = 3.0
+"""How long nodes may still suspect each other after they have lacked CPU time."""
 COLUMNS = ["ACT", "DETECTED", "RECOVERED", "TARGET", "REQUESTS", "FAILED"]
 VERBOSE_COLUMNS = ["NEW MASTER", "P99", "SLOWEST"]
 
@@ -38,6 +44,7 @@ class RequestStats(msgspec.Struct, frozen=True):
 
     sent: int = 0
     failed: int = 0
+    slow: int = 0
     p50_ms: float = 0.0
     p99_ms: float = 0.0
     longest_ms: float = 0.0
@@ -66,11 +73,31 @@ class RequestLog:
         return len(self.records)
 
 
-def describe_failure(record: RequestRecord) -> str:
-    """Return why the request counts as failed, or an empty string if it succeeded."""
-    if record.error:
-        return record.error
-    return f"responded after {record.took_s:.1f} s" if record.took_s > LATENCY_MAX_S[record.service] else ""
+class IdleHistory:
+    """When the cores that the demo may use were idle. Waiting for a disk does not count as idle.
+
+    Attributes:
+        samples: Pairs of a Unix time and the idle seconds of the average core until then.
+    """
+
+    def __init__(self) -> None:
+        self.samples: list[tuple[float, float]] = []
+
+    def sample(self) -> None:
+        """Add the current values."""
+        cores = psutil.cpu_times(percpu=True)
+        if hasattr(os, "sched_getaffinity"):
+            allowed = os.sched_getaffinity(0)
+            cores = [core for number, core in enumerate(cores) if number in allowed] or cores
+        self.samples.append((time.time(), sum(core.idle for core in cores) / len(cores)))
+
+    def was_overloaded(self, record: RequestRecord) -> bool:
+        """Return whether the cores were hardly ever idle from shortly before a request until its end."""
+        first = bisect(self.samples, (record.at_s - OVERLOAD_EFFECT_S,)) - 1
+        last = bisect(self.samples, (record.at_s + record.took_s,))
+        from_s, idle_before_s = self.samples[max(first, 0)]
+        until_s, idle_after_s = self.samples[min(last, len(self.samples) - 1)]
+        return idle_after_s - idle_before_s < IDLE_SHARE_MIN * (until_s - from_s)
 
 
 def overlaps_outage(record: RequestRecord, outages: Sequence[TotalOutage]) -> bool:
@@ -89,15 +116,16 @@ def summarize_requests(
     if not counted:
         return RequestStats()
     latencies_ms = sorted(item.took_s * 1000 for item in counted)
-    failures = [(item, reason) for item in counted if (reason := describe_failure(item))]
+    failures = [item for item in counted if item.error]
     return RequestStats(
         sent=len(counted),
         failed=len(failures),
+        slow=sum(not item.error and item.took_s > LATENCY_MAX_S[item.service] for item in counted),
         p50_ms=compute_quantile(latencies_ms, 0.50),
         p99_ms=compute_quantile(latencies_ms, 0.99),
         longest_ms=latencies_ms[-1],
         replicas=len({item.replica for item in counted if item.replica}),
-        examples=tuple(f"{item.service}: {reason}" for item, reason in failures[:FAILURES_SHOWN]),
+        examples=tuple(f"{item.service}: {item.error}" for item in failures[:FAILURES_SHOWN]),
     )
 
 
@@ -161,8 +189,9 @@ def print_report(
     out.print_text("DETECTED: the time until the killed node was declared offline.")
     out.print_text("RECOVERED: the time until all replicas ran again. Replacement starts before detection.")
     out.print_text(
-        f"{total.failed} of {total.sent} requests failed. Latency: median {total.p50_ms:.0f} ms, p99 "
-        f"{total.p99_ms:.0f} ms, maximum {total.longest_ms:.0f} ms."
+        f"{total.failed} of {total.sent} requests failed, and {total.slow} were slow. "
+        f"Latency: median {total.p50_ms:.0f} ms, p99 {total.p99_ms:.0f} ms, "
+        f"maximum {total.longest_ms:.0f} ms."
     )
     if outage_s:
         out.print_text(f"This excludes the {outage_s:.1f} s from killing all nodes until replicas ran again.")

@@ -10,6 +10,7 @@ from colla.model.errors import CollaError
 from colla.project.deploy_plan import STATIC, DeployOptions, plan_deploy
 from demo import long_form, short_form
 from demo.cluster import GROUP, DemoCluster, create_root_directory, list_site_paths
+from demo.failures import watch_processes, watch_services
 from demo.metrics import SITE, summarize_requests
 
 SAMPLE_INTERVAL_S = 0.5
@@ -33,7 +34,7 @@ async def run_demo(
         verbose: Print the event log.
         long: Run the long form instead of the short one.
     Raises:
-        CollaError: As `short_form.run` or `long_form.run`. The nodes' files are then kept.
+        CollaError: As `short_form.run`, `long_form.run` or `failures`. The nodes' files are then kept.
     """
     if site is not None:
         site = _validate_site(site)
@@ -74,14 +75,17 @@ async def _run_form(cluster: DemoCluster, out: CommandOutput, *, verbose: bool, 
     cluster.screen.get_status = lambda: cluster.observer.latest
     cluster.screen.format_counts = lambda: _format_counts(cluster)
     cluster.screen.open()
-    sampler = asyncio.create_task(_sample_forever(cluster))
+    form = long_form.run(cluster, out, verbose=verbose) if long else short_form.run(cluster, out)
+    parts = form, _sample_forever(cluster), watch_processes(cluster), watch_services(cluster)
+    tasks = [asyncio.create_task(part) for part in parts]
     try:
-        if long:
-            await long_form.run(cluster, out, verbose=verbose)
-        else:
-            await short_form.run(cluster, out)
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in done:
+            task.result()
     finally:
-        sampler.cancel()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
         cluster.screen.close()
 
 
@@ -89,6 +93,7 @@ async def _sample_forever(cluster: DemoCluster) -> None:
     while True:
         cluster.log.read()
         cluster.machine_load.sample()
+        cluster.idle_history.sample()
         await asyncio.sleep(SAMPLE_INTERVAL_S)
 
 
@@ -96,7 +101,7 @@ def _format_counts(cluster: DemoCluster) -> str:
     counted = summarize_requests(cluster.log.records, 0.0, float("inf"), cluster.outages)
     if not counted.sent:
         return ""
-    return f"{counted.sent} requests, {counted.sent - counted.failed} answered correctly and promptly"
+    return f"{counted.sent} requests, {counted.sent - counted.failed} answered correctly"
 
 
 def _format_keep_instructions(cluster: DemoCluster) -> list[str]:

@@ -1,7 +1,7 @@
 """The short form of the demo: a wiki loses its computer, and a site loses a replica and then its master.
 
 Invariants:
-- It fails only for a lost write, a wrong answer, or a wait that exceeds `TIMEOUT_S`. Slow answers, and
+- It fails only for a lost write, a wrong answer, a crash, or a wait that times out. Slow answers, and
   requests that timed out or were turned away, are reported with the computer's load.
 - It passes only if the wiki acknowledged writes before and after its failover, and if the site answered new
   requests after each fault.
@@ -16,15 +16,13 @@ import msgspec
 from colla.api.services import ServiceInfo
 from colla.cli.output import CommandOutput, format_count
 from colla.model.errors import CollaError
-from demo.acts import begin_act, kill_and_measure_recovery
+from demo.acts import begin_act, kill_and_measure_recovery, wait_for_answers
 from demo.cluster import FIRST_NODE, LAPTOP, DemoCluster, DemoProfile, join_names
 from demo.load_generator import RequestRecord
 from demo.metrics import LATENCY_MAX_S, SITE, WIKI, ActResult, MachineLoad, WikiWriteStats
 from demo.observer import find_service, list_running_nodes
 from demo.wiki_clients import WikiClients, reject_wrong_answers
 
-TIMEOUT_S = 300.0
-"""A service that takes longer has not come back. An idle computer needs about ten seconds."""
 PROFILE = DemoProfile(
     nodes={FIRST_NODE: "ana", "ben-pi": "ben", "cleo-vps": "cleo", LAPTOP: "ana"},
     services=(SITE,),
@@ -32,13 +30,9 @@ PROFILE = DemoProfile(
     site_pages=24,
     request_interval_s=0.2,
     status_interval_s=0.25,
-    start_timeout_s=TIMEOUT_S,
-    repair_timeout_s=TIMEOUT_S,
-    command_timeout_s=TIMEOUT_S,
 )
 WRITE_PAUSE_S = 0.4
 WRITES_PER_WAIT = 15
-ANSWERS_PER_WAIT = 5
 SLOW_RECOVERY_S = 15.0
 """A recovery that takes longer is reported as slow."""
 FIRST_COMMANDS = ("make install", "colla group create book-club", "colla app install wiki")
@@ -127,7 +121,7 @@ async def kill_site_replica(cluster: DemoCluster) -> None:
     """Deploy the site, and kill a node that runs a replica of it and is not its master."""
     act = await begin_act(cluster, "The site loses a replica", SLOW_RECOVERY_S)
     await cluster.deploy_services()
-    await _wait_for_site_answers(cluster)
+    await wait_for_answers(cluster)
     cluster.screen.print_line(
         f"Ana deploys a site with {PROFILE.replicas} replicas: {cluster.format_url(SITE)}", "cyan"
     )
@@ -135,7 +129,7 @@ async def kill_site_replica(cluster: DemoCluster) -> None:
     victim = next(name for name in list_running_nodes(site, cluster.nodes) if name != site.master)
     await kill_and_measure_recovery(cluster, act, (victim,), f"{victim}, which runs a replica, loses power.")
     nodes = join_names(list_running_nodes(await _wait_for_complete_site(cluster), cluster.nodes))
-    await _wait_for_site_answers(cluster)
+    await wait_for_answers(cluster)
     if act.recovered_s:
         text = f"The replica is replaced after {act.recovered_s:.1f} s. The site runs on {nodes}."
     else:
@@ -151,7 +145,7 @@ async def kill_site_master(cluster: DemoCluster) -> None:
     await kill_and_measure_recovery(cluster, act, (victim,), announcement)
     act.recovered_s = act.taken_over_s or act.ended_s - act.started_s
     master = (await _wait_for_complete_site(cluster)).master
-    await _wait_for_site_answers(cluster)
+    await wait_for_answers(cluster)
     cluster.screen.print_line(
         f"{master} is the master after {act.recovered_s:.1f} s, and serves the site alone.", "green"
     )
@@ -171,7 +165,7 @@ async def restart_nodes(cluster: DemoCluster, wiki: WikiClients) -> WikiWriteSta
     async with wiki.keep_writing():
         await wiki.wait_for_more_writes()
         await wiki.wait_for_volume_replicas()
-    await _wait_for_site_answers(cluster)
+    await wait_for_answers(cluster)
     cluster.screen.print_line("The wiki is on three disks again, and takes new writes.", "green")
     act.ended_s = time.time()
     return await _check_writes(cluster, wiki)
@@ -197,18 +191,6 @@ async def _wait_for_complete_site(cluster: DemoCluster) -> ServiceInfo:
         return site if site is not None and site.master in running else None
 
     return await cluster.poll_until("the site's replicas and master", find_site)
-
-
-async def _wait_for_site_answers(cluster: DemoCluster) -> None:
-    """Wait until the site has answered requests that were sent after this call."""
-    since_s = time.time()
-
-    async def has_answered() -> bool:
-        recent = [record for record in cluster.log.records if record.at_s >= since_s]
-        reject_wrong_answers(cluster.log.records)
-        return count_site_answers(recent).correct >= ANSWERS_PER_WAIT
-
-    await cluster.poll_until("the site to answer", has_answered)
 
 
 # -- the summary ---------------------------------------------------------------------------------------------

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
 import pytest
+from capture_methods import CAN_MOUNT
 
+import colla
 from demo.short_form import FIRST_COMMANDS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(400)]
 
-LONG_FORM_TIMEOUT_S = 300
 PLANTED_FAULT = """
 import asyncio, sys
 if "colla.node" in sys.orig_argv:
@@ -34,6 +37,13 @@ if "colla.node" in sys.orig_argv:
     replication._send_segment = send_segment_late
 """
 """Asynchronous replication: the primary acknowledges a write at once, and sends it two seconds later."""
+PLANTED_CRASH = """
+def crash(*arguments, original=TrackingServer.{method}, calls=iter(range({calls}))):
+    if next(calls, None) is None:
+        raise RuntimeError(f"planted at {{time.time()}}")
+    return original(*arguments)
+TrackingServer.{method} = crash
+"""
 
 
 @contextmanager
@@ -56,10 +66,11 @@ def list_demo_processes(directory: Path) -> list[list[str]]:
     return [command for command in commands if f"{directory}/colla-demo-" in " ".join(command)]
 
 
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("election", ["hashing", "contention"])
 def test_long_form_succeeds(tmp_path: Path, election: str) -> None:
     with start_demo(tmp_path, "--long", "--json", "--election", election) as demo:
-        output, errors = demo.communicate(timeout=LONG_FORM_TIMEOUT_S)
+        output, errors = demo.communicate()
     assert demo.returncode == 0, output[-4000:] + errors[-4000:]
     assert json.loads(output.splitlines()[-1])["wiki_writes"]["kills"] == 3
 
@@ -80,6 +91,28 @@ def test_short_form_fails_if_nodes_lose_acknowledged_writes(tmp_path: Path) -> N
         output, errors = demo.communicate()
     assert demo.returncode == 1, output + errors
     assert json.loads(errors.splitlines()[-1])["code"] == "writes_lost", errors
+    assert not list_demo_processes(tmp_path)
+
+
+@pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount here")
+@pytest.mark.parametrize(
+    ("method", "calls"),
+    [("run", 0), ("_accept", 1), ("_serve_sidecar", 30)],
+    ids=["probe", "start", "running"],
+)
+def test_demo_stops_at_a_crash_of_the_volume_server(tmp_path: Path, method: str, calls: int) -> None:
+    # The server ignores `sitecustomize.py`, so the demo runs a changed copy of the package.
+    shutil.copytree(Path(colla.__file__).parent, tmp_path / "colla")
+    with (tmp_path / "colla/capture/tracking_server.py").open("a") as source:
+        source.write(PLANTED_CRASH.format(method=method, calls=calls))
+    with start_demo(tmp_path, "--json") as demo:
+        output, errors = demo.communicate()
+    assert demo.returncode == 1, output + errors
+    error = json.loads(errors.splitlines()[-1])
+    _, found, crashed_s = error["message"].partition("RuntimeError: planted at ")
+    assert error["code"] == "crashed" and found, errors
+    print(f"The demo ended {time.time() - float(crashed_s):.1f} s after the crash.")
+    assert any("in crash" in log.read_text() for log in tmp_path.glob("colla-demo-*/*/demo/node.log"))
     assert not list_demo_processes(tmp_path)
 
 

@@ -60,8 +60,8 @@ def test_requests_are_counted_within_an_interval() -> None:
         make_record(3),
     ]
     found = summarize_requests(requests, 2, 3)
-    assert (found.sent, found.failed, found.replicas, found.longest_ms) == (3, 2, 2, 2100)
-    assert found.examples == ("site: status 502", "site: responded after 2.1 s")
+    assert (found.sent, found.failed, found.slow, found.replicas, found.longest_ms) == (3, 1, 1, 2, 2100)
+    assert found.examples == ("site: status 502",)
     assert summarize_requests(requests, 5, 6) == RequestStats()
 
 

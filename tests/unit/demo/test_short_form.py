@@ -11,12 +11,14 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
 
+from colla.api.services import ReplicaFailureInfo
 from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
 from demo import long_form, short_form
-from demo.cluster import DemoCluster
+from demo.cluster import TIMEOUT_S, DemoCluster
+from demo.failures import check_failures
 from demo.load_generator import RequestRecord
-from demo.metrics import ActResult, DemoResult, MachineLoad, WikiWriteStats, summarize_requests
+from demo.metrics import ActResult, IdleHistory, MachineLoad, WikiWriteStats
 from demo.wiki_clients import WikiClients
 
 SLOW_REQUESTS = [
@@ -33,7 +35,7 @@ WriteHandler = Callable[[str, list[str]], web.Response]
 
 @asynccontextmanager
 async def connect_clients(
-    directory: Path, on_write: WriteHandler, timeout_s: float = short_form.TIMEOUT_S
+    directory: Path, on_write: WriteHandler, timeout_s: float = TIMEOUT_S
 ) -> AsyncIterator[WikiClients]:
     """Yield the clients of a fake wiki."""
     stored = ["A sentence of the user."]
@@ -120,12 +122,27 @@ def test_slowness_is_reported_with_the_load(capsys: pytest.CaptureFixture[str]) 
     ]
 
 
-def test_the_same_slowness_fails_the_long_form() -> None:
-    total = summarize_requests(SLOW_REQUESTS, 0, 99)
-    machine_load = MachineLoad(cores=2, before=4.0, peak=11.3)
-    result = DemoResult((), (), total, 0.0, (), 240, machine_load)
-    with pytest.raises(CollaError, match=r"4 of 5 requests failed.*idle computer"):
-        long_form.check_result(result)
+def test_the_long_form_excuses_a_missing_answer_only_while_the_computer_is_overloaded() -> None:
+    history = IdleHistory()
+    history.samples = [(at_s, max(0, at_s - 50) / 2) for at_s in range(100)]  # It is busy for 50 s.
+    long_form.check_requests(SLOW_REQUESTS, history)
+    later = [replace(record, at_s=70) for record in SLOW_REQUESTS]
+    long_form.check_requests(later[:2], history)
+    for record in later[2:]:
+        with pytest.raises(CollaError, match=record.error):
+            long_form.check_requests([record], history)
+    with pytest.raises(CollaError, match="wrong answer"):
+        long_form.check_requests([RequestRecord(1, 0.01, "site", 200, "r1", "wrong body")], history)
+
+
+def test_a_failed_replica_stops_the_demo_unless_a_power_cut_can_explain_it() -> None:
+    broken = [
+        ReplicaFailureInfo(node, 1, 0, "No sandbox.", "", "", code="environment_failed") for node in "abc"
+    ]
+    check_failures("wiki", (broken[0], replace(broken[1], code="node_failed")))
+    for failures in broken, [replace(broken[0], code="failed")]:
+        with pytest.raises(CollaError, match="No sandbox"):
+            check_failures("wiki", tuple(failures))
 
 
 def test_the_closing_commands_are_those_of_the_readme() -> None:
