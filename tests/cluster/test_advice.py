@@ -460,6 +460,9 @@ WITHOUT_CASE = {
         "failover --force", "restore --from",
     ),
     "The problem needs an attacker. `test_incident_response.py` runs this command.": ("invite confirm",),
+    "The problem needs a thief. `test_recovery_file.py` runs this command.": (
+        "group recovery dismiss",
+    ),
     "The problem needs a purge or a full node. `test_restore_points.py` runs this command.": (
         "snapshot rm --restore-points",
     ),

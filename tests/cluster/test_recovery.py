@@ -20,7 +20,8 @@ from waiting import eventually
 
 from colla.api.backups import BackupListRequest
 from colla.api.invites import InviteRequest
-from colla.node.backups.recovery import ESCROW_FILE, format_file_id
+from colla.core.members.administrators import format_file_id
+from colla.node.backups.recovery import ESCROW_FILE
 from demo import wiki
 
 pytestmark = [

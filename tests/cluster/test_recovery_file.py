@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import stat
 from pathlib import Path
+from typing import Any
 
 import pytest
+from dashboard_browser import needs_browser, open_dashboard
 from finding_texts import join_findings
 from real_nodes import FAILURE, RealNode, deploy, get_replica_locations, make_group
 from waiting import eventually
@@ -81,4 +84,49 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
             assert await is_warning(node, False)
     finally:
         for node in (*nodes, laptop):
+            node.cut_power()
+
+
+@needs_browser
+async def test_the_owner_shuts_out_the_finder_of_her_file(tmp_path: Path) -> None:
+    (anna,) = await make_group(tmp_path, "hashing", 1)
+    file = tmp_path / "circle.recovery"
+    thieves = [RealNode(tmp_path, name) for name in ("den", "cave", "lair")]
+
+    async def join(thief: RealNode, **expected: Any) -> str:
+        thief.marks_commands = True
+        thief.directory = thief.home / "circle"
+        options = ("--no-lan", "--gateway-port", "0", "--node-name", thief.name)
+        return (await thief.run_colla("group", "recovery", "restore", str(file), *options, **expected)).text
+
+    async def follow(pattern: str, *options: str) -> str:
+        (command,) = re.findall(pattern, (await anna.run_colla("status")).text)
+        return (await anna.run_colla(*command.split(), *options)).text
+
+    try:
+        await anna.run_colla("group", "recovery", "export", str(file))
+        named = f"recovery file {json.loads(file.read_text())['id']}"
+        await join(thieves[0])
+        await join(thieves[1])
+        removal = await follow("node rm den", "--yes")
+        assert f"the {named}, with which den" in removal and "the node cave, which joined" in removal
+        assert "refused" in await join(thieves[2], code=FAILURE)
+
+        async with open_dashboard(anna) as browser:
+            await browser.wait_for_text(f"cave joined with your {named}")
+            await browser.check_accessibility("recovery-file-used")
+            await browser.tab.get_by_role("link", name="Review cave").click()
+            await browser.button("Remove cave").click()
+            await browser.wait_for_text("This removes:")
+            await browser.check_accessibility("recovery-file-removal")
+            await browser.button("Remove").click()
+            warning = browser.tab.locator(".notice", has_text="cave joined")
+            await warning.get_by_text("is out of the group").wait_for()
+            await warning.get_by_role("button", name="Dismiss").click()
+            await warning.get_by_role("group").get_by_role("button", name="Dismiss").click()
+            await warning.wait_for(state="detached")
+        await follow(r"group recovery dismiss \w+")
+        assert named not in (await anna.run_colla("status")).text
+    finally:
+        for node in (anna, *thieves):
             node.cut_power()

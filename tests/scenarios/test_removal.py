@@ -21,9 +21,11 @@ from colla.core.members.facts import (
 )
 from colla.core.members.join_tokens import decode_join_token
 from colla.core.members.new_nodes import NOTICE_S
+from colla.core.members.recovery_uses import DismissRecoveryUse
 from colla.core.members.requests import (
     ConfirmNode,
     CreateJoinToken,
+    CreateRecoveryToken,
     GroupChanged,
     LeaveGroup,
     RemoveMember,
@@ -352,7 +354,8 @@ def test_a_removed_member_cannot_admit_itself_again_with_an_expired_invite(is_re
 
 def list_notices(host: SimHost, later_s: float = 0.0) -> list[tuple[str, str]]:
     now = Instant(0.0, host.core.membership.admitted_s(host.node) + later_s)
-    return [(warning.code, warning.node) for warning in host.core.new_nodes.list_warnings(now)]
+    warnings = host.core.recovery_uses.list_warnings(now) + host.core.new_nodes.list_warnings(now)
+    return [(warning.code, warning.node) for warning in warnings]
 
 
 def retry_join(group: SimGroup, host: SimHost) -> None:
@@ -456,3 +459,101 @@ def test_a_member_is_told_of_each_new_node_but_not_of_earlier_ones() -> None:
     assert list_notices(ben) == [("own_node_added", laptop.name), ("own_node_added", added.name)]
     assert list_notices(laptop) == [("own_node_added", added.name)]
     assert not list_notices(added) and not list_notices(anna)
+
+
+def save_recovery_file(group: SimGroup, host: SimHost) -> str:
+    draft = group.call(host, CreateRecoveryToken()).text
+    return group.call(host, CreateRecoveryToken(draft)).text
+
+
+def use_file(group: SimGroup, file: str, owner: SimHost) -> SimHost:
+    host = group.prepare_join(file, member=group.get_owner(owner))
+    host.start()
+    group.run(10.0)
+    return host
+
+
+@pytest.mark.parametrize("trick", ["none", "leave", "successor", "second file", "accomplice"])
+def test_a_recovery_file_is_revoked_with_a_node_that_it_added(trick: str) -> None:
+    group, anna, ben, eve = start_with_eve()
+    file = save_recovery_file(group, ben)
+    unused = save_recovery_file(group, ben)
+    thief = target = use_file(group, file, ben)
+    thiefs_file = save_recovery_file(group, thief)
+    if trick == "leave":
+        change(group, thief, LeaveGroup())
+    elif trick == "successor":
+        target = group.join_own_host(thief)
+        change(group, target, RemoveNode(thief.node, retire=True))
+    elif trick == "second file":
+        target = use_file(group, thiefs_file, ben)
+        change(group, thief, LeaveGroup())
+    if trick == "accomplice":
+        change(group, eve, RemoveNode(thief.node, retire=True))
+    else:
+        change(group, ben, RemoveNode(target.node))
+    use_file(group, file, ben)
+    use_file(group, thiefs_file, ben)
+    assert list_nodes(anna) == names(anna, ben, eve)
+    assert group.has_joined(use_file(group, unused, ben))
+
+
+def test_a_recovery_file_outlives_the_nodes_that_were_its_owners() -> None:
+    group, _, ben, _ = start_with_eve()
+    file = save_recovery_file(group, ben)
+    laptop = use_file(group, file, ben)
+    added = group.join_own_host(laptop)
+    group.run(5.0)
+    assert not list_notices(added)
+    change(group, ben, RemoveNode(added.node))
+    change(group, ben, RemoveNode(laptop.node, retire=True))
+    assert group.has_joined(use_file(group, file, ben))
+
+
+def test_an_owner_who_uses_the_recovery_file_after_a_thief_is_warned_and_stays() -> None:
+    group, anna, ben, eve = start_with_eve()
+    file = save_recovery_file(group, ben)
+    group.crash(ben)
+    thief = use_file(group, file, ben)
+    laptop = use_file(group, file, ben)
+    assert list_notices(laptop) == [("recovery_file_used", thief.name)]
+    change(group, laptop, RemoveNode(thief.node))
+    use_file(group, file, ben)
+    assert list_nodes(anna) == names(anna, ben, eve, laptop)
+
+
+@pytest.mark.parametrize("trick", ["accomplice", "void"])
+def test_a_thief_cannot_hide_the_use_of_a_recovery_file(trick: str) -> None:
+    group, anna, ben, eve = start_with_eve()
+    file = save_recovery_file(group, anna)
+    key = SecretKey(decode_join_token(file).seed).public
+    group.crash(anna)
+    thief = use_file(group, file, anna)
+    if trick == "accomplice":
+        change(group, eve, RemoveNode(thief.node))
+    else:
+        group.invite(eve)
+        revocation = TokenRevocationBody(anna.node, key, (), eve.core.membership.heads())
+        deliver(group, [backdate(group, eve, revocation)])
+    group.restart(anna)
+    group.run(60.0)
+    assert thief.name not in list_nodes(anna)
+    assert list_notices(anna, 100 * NOTICE_S) == [("recovery_file_used", thief.name)]
+    assert key.hex()[:16] in anna.core.recovery_uses.list_warnings(EARLY)[0].text
+    assert not list_notices(ben)
+
+
+def test_a_dismissal_ends_one_warning_about_a_recovery_file_on_one_node() -> None:
+    group, anna, _, _ = start_with_eve()
+    file = save_recovery_file(group, anna)
+    first = use_file(group, file, anna)
+    second = use_file(group, file, anna)
+    dismissal = DismissRecoveryUse(first.node.hex()[:20])
+    assert group.call(second, dismissal).node == first.node
+    group.run(5.0)
+    assert len(list_notices(anna)) == 2
+    group.call(anna, dismissal)
+    group.restart(anna)
+    group.run(5.0)
+    assert list_notices(anna) == [("recovery_file_used", second.name)]
+    assert group.call(anna, dismissal).code == "not_found"

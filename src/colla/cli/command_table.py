@@ -91,6 +91,7 @@ COMMANDS = {
     "group audit": "groups.show_audit_log",
     "group recovery export": "recovery.export_recovery_file",
     "group recovery restore": "recovery.restore_recovery_file",
+    "group recovery dismiss": "recovery.dismiss_recovery_use",
     "member ls": "members.list_members",
     "member role": "members.set_role",
     "member rm": "members.remove_member",

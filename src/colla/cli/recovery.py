@@ -1,4 +1,4 @@
-"""`colla group recovery export` and `restore`.
+"""`colla group recovery export`, `restore` and `dismiss`.
 
 Invariant: the group learns of a token only after its file is on disk, and a failed export revokes the token
 before it deletes the file. So even after a crash, the group does not count on a file that was never written.
@@ -177,6 +177,23 @@ async def restore_recovery_file(
         "This node now fetches the keys of your secrets and backups. Run `colla dashboard`, which leads you "
         "through the rest: restore lost apps, remove the lost nodes, and save a new recovery file."
     )
+
+
+async def dismiss_recovery_use(
+    context: CommandContext,
+    node_id: Annotated[str, typer.Argument(metavar="ID", help="The ID that the warning gives.")],
+) -> None:
+    """Dismiss the warning that a node has joined with your recovery file.
+
+    Do so if the node is yours, or after you have removed it. Each of your nodes keeps its own warning, so
+    that whoever has the file cannot hide it. The node and the file stay as they are.
+
+    Examples:
+        colla group recovery dismiss 3fa85f64c2d19b07e6a1
+    """
+    async with context.open_client() as client:
+        await client.dismiss_recovery_use(node_id)
+    context.out.print_result({"dismissed": node_id}, "Dismissed the warning on this node.")
 
 
 async def _find_joined_directory(context: CommandContext, group: str) -> Path | None:

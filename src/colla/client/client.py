@@ -1412,6 +1412,10 @@ class Client:
         body = RecoveryFileText(text)
         return await self._call("POST", "recovery/files", RecoveryStatus, body, timeout_s=TRANSFER_TIMEOUT_S)
 
+    async def dismiss_recovery_use(self, node_id: str) -> None:
+        """End this node's warning about a use of a recovery file. Raises `CollaError` (`not_found`)."""
+        await self._call("DELETE", f"recovery/warnings/{_quote_segment(node_id)}", EmptyResponse)
+
     async def start_recovery(self, text: str) -> RecoveryStatus:
         """Recover the secrets and backups that the recovery file with this text opens.
 

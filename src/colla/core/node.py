@@ -72,6 +72,7 @@ from colla.core.members.join_tokens import list_contacts
 from colla.core.members.membership import Membership, MembershipAdmin, NewMemberTracker
 from colla.core.members.new_nodes import NewNodeTracker
 from colla.core.members.public_relays import PublicRelayRegistry, register_public_relays
+from colla.core.members.recovery_uses import RecoveryUseTracker
 from colla.core.members.releases import ReleaseRegistry, register_releases
 from colla.core.members.requests import MemberRequests
 from colla.core.messaging.group_events import GroupEvents, register_events
@@ -358,7 +359,8 @@ class Core:
         """Build the subsystems that track new members and nodes, and return them in dispatch order."""
         self.newcomers = NewMemberTracker(self.context, self.membership, self.record_set)
         self.new_nodes = NewNodeTracker(self.context, self.membership)
-        return self.newcomers, self.new_nodes
+        self.recovery_uses = RecoveryUseTracker(self.context, self.membership)
+        return self.newcomers, self.new_nodes, self.recovery_uses
 
     def _build_alert_subsystems(self) -> tuple[object, ...]:
         """Build the subsystems that send alerts, and return them in dispatch order."""

@@ -44,6 +44,9 @@ FixAction = Literal[
     "export_recovery",
     "use_recovery_file",
     "finish_recovery",
+    "remove_intruder",
+    "revoke_recovery_file",
+    "dismiss_recovery_use",
     "show_nodes",
     "confirm_node",
     "remove_node",
@@ -106,6 +109,10 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "use_recovery_file": "If they are lost, run `colla group recovery restore FILE`.",
     "finish_recovery": "Restore lost apps in the dashboard, under Recovery. Then run `colla node rm NODE` "
     "for each lost node, and `colla group recovery export FILE`.",
+    "remove_intruder": "To shut them out, run `colla node rm {value}`. With --with-invited, an "
+    "administrator also removes whom it invited.",
+    "revoke_recovery_file": "To revoke the file, run `colla invite revoke {value}`.",
+    "dismiss_recovery_use": "To end this warning, run `colla group recovery dismiss {value}`.",
     "confirm_node": "If it does, run `colla invite confirm {value}`.",
     "remove_node": "To remove a node for good, run `colla node rm NODE`.",
     "archive_node": "Run `colla group leave --force` to archive this node's directory.",

@@ -41,6 +41,7 @@ READ_ROUTES = {
 }
 LOCAL_ROUTES = {
     "DELETE local-restore-points/{id}",
+    "DELETE recovery/warnings/{id}",
     "POST recovery/draft",
     "POST recovery/files",
     "POST recovery/start",

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo
 from colla.core.members.facts import JoinTokenBody
-from colla.core.members.join_tokens import join_token_state
+from colla.core.members.join_tokens import JOIN_TOKEN_ID_HEX, join_token_state
 from colla.core.members.membership import Membership
 from colla.core.members.resolution import JoinTokenStatus
 from colla.model.ids import MemberId, NodeId
@@ -33,6 +33,11 @@ class RecoveryToken(NamedTuple):
     node: NodeId
     saved_s: float
     is_valid: bool
+
+
+def format_file_id(public_key: bytes) -> str:
+    """Return the ID of the recovery file with this public key, which is that of its invite."""
+    return public_key.hex()[:JOIN_TOKEN_ID_HEX]
 
 
 def is_recovery_token(status: JoinTokenStatus) -> bool:

@@ -12,6 +12,7 @@ from colla.core.contract.effects import StoreLocalEntry
 from colla.core.contract.events import MembershipChanged, SessionEnded
 from colla.core.contract.time import Instant
 from colla.core.members.membership import Membership
+from colla.core.members.recovery_uses import list_recovery_uses
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
 from colla.model.record import TOPIC_MEMBERSHIP
@@ -62,7 +63,7 @@ class NewNodeTracker:
             self._known[ownership] = None
             if self._is_catching_up and context.me not in evidence.added_by:
                 continue
-            if finding := self._describe(node):
+            if finding := self._describe(node, now):
                 seen_s = self._seen_s[node] = max(0, int(now.wall_s))
                 context.outbox.persist(
                     StoreLocalEntry(FIRST_SEEN_ENTRY_PREFIX + node.hex(), seen_s.to_bytes(8))
@@ -72,7 +73,9 @@ class NewNodeTracker:
     def list_warnings(self, now: Instant) -> list[Finding]:
         """Return a warning for each node that appeared recently, unless its removal has settled that."""
         recent = (node for node, seen_s in self._seen_s.items() if now.wall_s < seen_s + NOTICE_S)
-        return list(filter(None, (self._describe(node) for node in recent if not self._is_settled(node))))
+        return list(
+            filter(None, (self._describe(node, now) for node in recent if not self._is_settled(node)))
+        )
 
     def _is_settled(self, node: NodeId) -> bool:
         # A node that left by itself may have added others first. The administrator who recovered a member
@@ -80,7 +83,7 @@ class NewNodeTracker:
         gone = self._membership.former_node(node)
         return gone is not None and gone.code != "left" and not self._membership.roster.recovered_by(node)
 
-    def _describe(self, node: NodeId) -> Finding | None:
+    def _describe(self, node: NodeId, now: Instant) -> Finding | None:
         roster = self._membership.roster
         if (ownership := roster.roles.ownership_of(node)) is None:
             return None
@@ -88,6 +91,7 @@ class NewNodeTracker:
         member = ownership[1]
         me = self._context.me
         added_by = roster.roles.evidence_by_ownership[ownership].added_by
+        uses = list_recovery_uses(self._membership, now.wall_s)
         if administrator := roster.recovered_by(node):
             code = "node_recovered"
             text = (
@@ -95,6 +99,8 @@ class NewNodeTracker:
                 f"node left to confirm it. It {'now acts' if node in roster.nodes else 'has acted'} as "
                 f"{names[member]}."
             )
+        elif any(use.node == node and use.token.member == member for use in uses):
+            return None  # `RecoveryUseTracker` reports it.
         elif added_by and node != me and member == self._membership.owner_of(me):
             origin = " and ".join(names[sponsor] for sponsor in added_by)
             code = "own_node_added"

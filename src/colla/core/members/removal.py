@@ -14,6 +14,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from colla.core.contract.roles import Permission
+from colla.core.members.administrators import RecoveryToken
 from colla.core.members.resolution import NodeOwnership, Roster
 from colla.model.ids import MemberId, NodeId
 
@@ -28,12 +29,14 @@ class RemovalScope(NamedTuple):
         nodes: The nodes to remove, including those of `members`.
         invited: The current members who stay, although they joined with an invite from one of `nodes`.
         out_of_reach: Other members' nodes that would be among `nodes` if the remover were an administrator.
+        files: The recovery files to revoke, because they added one of `nodes`.
     """
 
     members: tuple[MemberId, ...]
     nodes: tuple[NodeId, ...]
     invited: tuple[MemberId, ...] = ()
     out_of_reach: tuple[NodeId, ...] = ()
+    files: tuple[RecoveryToken, ...] = ()
 
 
 def trace_removal(

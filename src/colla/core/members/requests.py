@@ -23,7 +23,7 @@ from colla.core.contract.events import (
     MembershipChanged,
     WriteRequest,
 )
-from colla.core.contract.roles import Role
+from colla.core.contract.roles import Permission, Role
 from colla.core.contract.time import Instant
 from colla.core.members.admission import AdmissionController
 from colla.core.members.facts import (
@@ -43,6 +43,7 @@ from colla.core.members.join_tokens import (
     make_invitation,
 )
 from colla.core.members.membership import Membership, MembershipAdmin
+from colla.core.members.recovery_uses import find_exposed_files
 from colla.core.members.removal import RemovalScope, trace_removal
 from colla.core.presence.presence import Presence
 from colla.core.records.gossip import RecordWriter
@@ -150,7 +151,8 @@ class RemoveNode(WriteRequest, frozen=True):
     """Request to permanently remove a node and the nodes that it added. Its owner stays a member.
 
     The response is `GroupChanged`. With `retire`, only this node is removed, and its access tokens, deploy
-    keys and releases stay valid. The other fields are as in `RemoveMember`.
+    keys and releases stay valid. A recovery file that added the node is revoked, unless the file's own member
+    retires the node. The other fields are as in `RemoveMember`.
     """
 
     node: NodeId
@@ -381,6 +383,20 @@ class MemberRequests:
             CollaError: An error of `MembershipAdmin.remove_member` or `remove_node` for any part of the
                 removal, or `bad_request` if a node cannot be kept.
         """
+        scope, bodies = self._build_removals(request, now)
+        remover = self._membership.roster.members[self._context.require_member()]
+        files = find_exposed_files(self._membership, scope.nodes, self._context.me, now.wall_s)
+        if not remover.has_permission(Permission.ADMINISTER):
+            files = [file for file in files if file.member == remover.id]
+        if isinstance(request, RemoveNode) and request.retire:
+            # Only a file's member knows whether the node was theirs.
+            files = [file for file in files if file.member != remover.id]
+        bodies += [self._admin.revoke_join_token(file.node, file.key) for file in files]
+        return scope._replace(files=tuple(files)), bodies
+
+    def _build_removals(
+        self, request: RemoveMember | RemoveNode, now: Instant
+    ) -> tuple[RemovalScope, list[MembershipBody]]:
         admin = self._admin
         reason = request.reason
         first: MembershipBody

@@ -27,7 +27,12 @@ from colla.core.contract.events import CoreRequest
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo, PresencePhase
 from colla.core.members.administrators import list_recovery_tokens
-from colla.core.members.join_tokens import decode_join_token, join_token_state, list_unconfirmed
+from colla.core.members.join_tokens import (
+    JOIN_TOKEN_ID_HEX,
+    decode_join_token,
+    join_token_state,
+    list_unconfirmed,
+)
 from colla.core.members.requests import (
     ConfirmNode,
     CreateJoinToken,
@@ -80,7 +85,6 @@ from colla.node.install.upgrades.report import (
 from colla.node.links import PathInfo
 from colla.node.runner import boot_to_unix_s, now
 
-JOIN_TOKEN_ID_HEX = 16
 JOIN_TOKEN_ID_HEX_MIN = 4
 VERSION_CHARS_MAX = 80
 
@@ -107,6 +111,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
     core = call.core
     findings = [
         *_check_membership(node),
+        *core.recovery_uses.list_warnings(now()),
         *list_recovery_warnings(node),
         *list_purge_warnings(core, now()),
         *list_takeover_warnings(core, now()),

@@ -10,6 +10,7 @@ import time
 from collections.abc import Collection
 
 from colla.api.backups import BackupRepository
+from colla.api.protocol import EmptyResponse
 from colla.api.recovery import (
     FILE_HINT,
     RecoveryFile,
@@ -19,8 +20,14 @@ from colla.api.recovery import (
     RecoveryStatus,
     decode_recovery_file,
 )
-from colla.core.members.administrators import RecoveryToken, find_irreplaceable_node, list_recovery_tokens
+from colla.core.members.administrators import (
+    RecoveryToken,
+    find_irreplaceable_node,
+    format_file_id,
+    list_recovery_tokens,
+)
 from colla.core.members.join_tokens import decode_join_token
+from colla.core.members.recovery_uses import DismissRecoveryUse
 from colla.core.members.requests import CreateRecoveryToken, JoinTokenIssued, RevokeJoinToken
 from colla.core.node import Core
 from colla.model.errors import CollaError
@@ -31,7 +38,7 @@ from colla.node.api.nat_traversal import add_reachability, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.backups.plan_store import BACKUP_NAMES
-from colla.node.backups.recovery import derive_password, format_file_id, read_seed
+from colla.node.backups.recovery import derive_password, read_seed
 
 routes = RouteTable()
 _FILE_ERRORS = ("bad_recovery_file", "format_too_new", "format_too_old")
@@ -120,6 +127,14 @@ async def _start_recovery(call: ApiCall[RecoveryFileText]) -> RecoveryStatus:
         raise CollaError("bad_recovery_file", text, "Use it on a new computer if this one is lost.")
     await call.node.recovery.begin(file)
     return _describe_recovery(call.node)
+
+
+@routes.delete("recovery/warnings/{id}", "not_found", "disk_full", dashboard="local")
+async def _dismiss_recovery_use(call: ApiCall[None]) -> EmptyResponse:
+    """Dismiss this node's warning that the node with this ID joined with a recovery file."""
+    # No remote browser may call this, because the file's thief can issue himself an operator token.
+    await call.submit(DismissRecoveryUse(call.path["id"].lower()))
+    return EmptyResponse()
 
 
 def _describe_recovery(node: NodeComponents) -> RecoveryStatus:

@@ -11,8 +11,9 @@ from typing import Any
 from colla.api.members import NodeRemovalRequest, RemovalItem, RemovalPlan, RemovalRequest, RemovalResponse
 from colla.core.alerts.subscriptions import KIND_SUBSCRIPTION
 from colla.core.domains.registry import KIND_OWNER, KIND_SETTINGS
-from colla.core.members.administrators import list_recovery_tokens
+from colla.core.members.administrators import format_file_id, list_recovery_tokens
 from colla.core.members.facts import RoleChangeBody, iter_indexes
+from colla.core.members.recovery_uses import list_recovery_uses
 from colla.core.members.removal import RemovalScope
 from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode
 from colla.core.node import Core
@@ -25,10 +26,9 @@ from colla.model.record import TOPIC_ALERTS, TOPIC_CATALOG, TOPIC_DOMAINS
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.exclusion import warn_about_removal
 from colla.node.api.members import REMOVAL_ERRORS, describe_invite
-from colla.node.api.recovery import warn_about_removed_files
+from colla.node.api.recovery import describe_ended_file, warn_about_removed_files
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.backups.plan_store import BACKUP_NAMES
-from colla.node.backups.recovery import format_file_id
 from colla.node.runner import now
 
 SERVICE_CHANGE_KINDS = (
@@ -112,7 +112,7 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
     if core.identity.node in scope.nodes:
         text = "A removal cannot include the node that runs it."
         raise CollaError("own_node", text, "Run `colla group leave` to take this node out of the group.")
-    removed = [*_list_members_and_nodes(core, scope), *_list_invites(call, scope)]
+    removed = [*_list_members_and_nodes(core, scope), *_list_invites(call, scope), *_list_files(core, scope)]
     to_review: tuple[RemovalItem, ...] = ()
     if not (isinstance(request, RemoveNode) and request.retire):
         removed += _list_credentials(core, scope)
@@ -120,6 +120,7 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
     findings = await warn_about_removal(call, scope.nodes)
     if isinstance(request, RemoveNode):
         findings = (*findings, *warn_about_removed_files(core, scope.nodes))
+    findings = (*findings, *(describe_ended_file(core, file) for file in scope.files))
     return RemovalPlan(tuple(removed), to_review, findings)
 
 
@@ -140,6 +141,15 @@ def _list_invites(call: ApiCall[Any], scope: RemovalScope) -> Iterator[RemovalIt
         if author in scope.nodes and (invite := describe_invite(call, author, key, status)).status == "open":
             kind = "recovery file" if invite.recovery else "open invite"
             yield RemovalItem("invite", invite.id, f"the {kind} {invite.id} from {invite.node}")
+
+
+def _list_files(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
+    """Yield the recovery files that the removal revokes."""
+    uses = list_recovery_uses(core.membership, now().wall_s)
+    for token in scope.files:
+        file = format_file_id(token.key)
+        names = " and ".join(use.name for use in uses if use.token == token)
+        yield RemovalItem("invite", file, f"the recovery file {file}, with which {names} joined")
 
 
 def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
@@ -179,6 +189,11 @@ def _list_people(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
         yield RemovalItem(
             "node", name, f"the node {name}, which it added and only an administrator can remove"
         )
+    uses = list_recovery_uses(core.membership, now().wall_s)
+    tokens = [*scope.files, *(use.token for use in uses if use.node in scope.nodes)]
+    for token, node_id, name in uses:
+        if token in tokens and node_id in roster.nodes and node_id not in (*scope.nodes, core.identity.node):
+            yield RemovalItem("node", name, f"the node {name}, which joined with the same recovery file")
     for fact in (roster.facts[index] for index in iter_indexes(roster.roles.valid)):
         if fact.author in scope.nodes and isinstance(body := fact.body, RoleChangeBody):
             holder = roster.members.get(body.member)
@@ -224,7 +239,8 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
             if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{member.hex()}/plan"):
                 yield RemovalItem("backup", name, f"the backup plan of {core.member_name(member)} for {name}")
     for token in list_recovery_tokens(core.membership, now().wall_s):
-        if token.is_valid and token.member in affected and token.node not in scope.nodes:
+        is_ended = token.node in scope.nodes or token in scope.files
+        if token.is_valid and token.member in affected and not is_ended:
             file = format_file_id(token.key)
             yield RemovalItem("invite", file, f"the recovery file {file}, whose backup key it knew")
     changed = list_written(TOPIC_DOMAINS, KIND_OWNER, KIND_SETTINGS)

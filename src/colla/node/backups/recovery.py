@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from colla.api.recovery import FILE_HINT, RecoveryFile
 from colla.core.contract.roles import Role
-from colla.core.members.administrators import RecoveryToken, list_recovery_tokens
+from colla.core.members.administrators import RecoveryToken, format_file_id, list_recovery_tokens
 from colla.core.members.join_tokens import decode_join_token
 from colla.core.node import Core
 from colla.core.objects.names import ObjectNameBody
@@ -56,7 +56,6 @@ REPOSITORY_RETRY_S: Final = 900.0
 REPOSITORY_CHECK_S: Final = 86400.0
 """How often a repository's keys are checked without a change, because a rollback can undo them."""
 ESCROW_BYTES_MAX: Final = 16 << 20
-ID_CHARS: Final = 16
 STATE_FILE: Final = "recovery.json"
 ESCROW_FILE: Final = "escrow.msgpack"
 
@@ -107,11 +106,6 @@ def read_seed(file: RecoveryFile) -> bytes:
 def derive_password(seed: bytes) -> str:
     """Return the restic password of the file with the private key `seed`. It does not reveal that key."""
     return hmac.digest(seed, b"colla backup key 1", "sha256").hex()[:40]
-
-
-def format_file_id(public_key: bytes) -> str:
-    """Return the ID of the recovery file with this public key, which is that of its invite."""
-    return public_key.hex()[:ID_CHARS]
 
 
 class RecoveryService:

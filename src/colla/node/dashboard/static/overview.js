@@ -13,7 +13,7 @@ import { FindingNotice, Findings } from './warnings.js'
 const labels = texts.overview
 const ACTIVITY_SHOWN = 6
 const ROW_TILES = 6
-const LOSS_CODES = ['recovery_unfinished', 'service_purged']
+const LOSS_CODES = ['recovery_file_used', 'recovery_unfinished', 'service_purged']
 const UPGRADE_CODES = ['upgrade_offered', 'upgrade_failed', 'upgrade_stalled']
 /** The phases of an app with their CSS classes, in the order in which they claim the headline. */
 const PHASES = {
@@ -84,7 +84,7 @@ export function Overview({ status, activity, trash, refresh }) {
   const apps = status.services.filter(service => service.can_use)
     .map(service => describeApp(service, health))
   const [severity, headline, detail] = assessHealth(apps)
-  // A lost app has no tile that could show its loss, so these findings come first.
+  // No tile could show the loss of an app or a recovery file, so these findings come first.
   const losses = status.findings.filter(({ code }) => LOSS_CODES.includes(code))
   // The upgrade has a notice of its own.
   const findings = (error ? status.findings : health?.causes || [])

@@ -8,7 +8,7 @@ import { RemovalButton } from './removal.js'
 import { BackupList } from './restore-backup.js'
 import { formatTime, list, texts } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
-import { describeFinding } from './warnings.js'
+import { describeFinding, FindingNotice } from './warnings.js'
 
 const FILE_BYTES_MAX = 256 << 10
 
@@ -78,6 +78,12 @@ function FileButton({ label, busy, onText }) {
     <input ref=${input} type="file" hidden onChange=${onChange} />`
 }
 
+/** Unlike the list of nodes, a warning can also remove a node that has already left. */
+const USE_BUTTONS = {
+  remove_intruder: ({ fix: { value: name }, refresh }) =>
+    html`<${RemovalButton} path=${`nodes/${encode(name)}`} mayRetire ...${{ name, refresh }} />`,
+}
+
 export default function Recovery({ status, recovery, refresh }) {
   // The outcome outlives the steps, which end with the new file.
   const [outcome, setOutcome] = useState(null)
@@ -87,6 +93,10 @@ export default function Recovery({ status, recovery, refresh }) {
   return html`<h1>${texts.views.recovery}</h1>
     <p class="subtitle">${recovery.progress ? labels.progressSubtitle : labels.subtitle}</p>
     ${notice}
+    <div class="findings">${status.findings.filter(({ code }) => code === 'recovery_file_used').map(finding =>
+      html`<${FindingNotice} key=${finding.node} buttons=${USE_BUTTONS}
+        ...${{ finding, status, refresh }} />`)}
+    </div>
     <${Loaded} value=${recovery}>${({ progress }) => progress
       ? html`<${Steps} progress=${progress} ...${shared} />`
       : html`<div class="row even"><${Files} ...${shared} /><${UseFile} ...${shared} /></div>`}<//>`

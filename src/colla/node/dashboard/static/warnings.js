@@ -20,7 +20,10 @@ const labels = {
   saveRecovery: 'Save a recovery file',
   useRecovery: 'Use a recovery file',
   finishRecovery: 'Continue the recovery',
+  review: node => `Review ${node}`,
+  revokeFile: ['Revoke the file', 'Revoke this recovery file permanently?'],
   dismiss: 'Dismiss',
+  confirmDismissUse: 'Was this node yours, or have you removed it? Dismissing changes nothing else.',
   upgradeRequest: node => `${node} runs an old version of colla. Please run “colla upgrade” there.`,
   why: 'Find out why',
   setSecrets: 'Set secrets',
@@ -150,6 +153,13 @@ const BUTTONS = {
     node.me ? link('#/recovery', labels.saveRecovery) : delegate(RECOVERY_COMMAND),
   use_recovery_file: () => link('#/recovery', labels.useRecovery),
   finish_recovery: () => link('#/recovery', labels.finishRecovery),
+  remove_intruder: ({ fix }) => link('#/recovery', labels.review(fix.value)),
+  revoke_recovery_file: ({ fix, ask }) =>
+    ask(...labels.revokeFile, () => request('DELETE', `invites/${encode(fix.value)}`)),
+  // A remote browser may be that of the file's thief.
+  dismiss_recovery_use: ({ fix: { value: id }, ask, delegate }) => /^[0-9a-f]+$/.test(id) && (session.member
+    ? delegate(`colla group recovery dismiss ${id}`)
+    : ask(labels.dismiss, labels.confirmDismissUse, () => request('DELETE', `recovery/warnings/${id}`))),
   show_restore_points: ({ fix }) => link(`#/restore-points/${encode(fix.service)}`, texts.findRestorePoints),
   show_nodes: showNodes,
   confirm_node: ({ fix: { value: id }, ask }) => ask(labels.confirmNode, labels.confirmNodeQuestion(id),
