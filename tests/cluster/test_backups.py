@@ -219,7 +219,8 @@ async def test_a_backup_whose_program_is_a_link_publishes_nothing(cluster: Backu
     await run("restic", "--no-cache", "-r", disk, "restore", "latest", "--target", files, RESTIC_PASSWORD=key)
     forge = f"cd {files} && restic --no-cache -r {disk} backup --host colla-00 --tag service=wiki --tag $0 *"
     await run("sh", "-c", forge, "sequence=8", RESTIC_PASSWORD=key)
-    await desk.run_colla("backup", "restore", "wiki", "--name", "control")
+    restored = await desk.run_colla("backup", "restore", "wiki", "--name", "control")
+    assert "This brought back the program" in restored.text
 
     (files / "program").symlink_to((files / "program").rename(cluster.base / ".ssh"))
     await run("sh", "-c", forge, "sequence=9", RESTIC_PASSWORD=key)

@@ -51,6 +51,8 @@ async def test_the_dashboard_restores_exports_and_frees_restore_points(club: Clu
         await browser.check_accessibility("restore-points")
         await point.get_by_role("button", name="Restore").click()
         await browser.wait_for_text("Restored wiki.")
+        await browser.wait_for_text("of data and 0 stored keys, from")
+        await browser.check_accessibility("restore-outcome")
         await club.wait_for_page("attic", ORIGINAL)
         assert "purged your service" not in await club.colla("attic", "status")
 

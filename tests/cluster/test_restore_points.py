@@ -5,7 +5,9 @@ Ida is the administrator, and her `laptop` contributes nothing. Anna's `attic` a
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 import secrets
 import shutil
 from collections.abc import AsyncIterator
@@ -21,6 +23,7 @@ from wiki_club import ORIGINAL, PROGRAM, STORING, Club, read_archive, start_club
 
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
+from colla.node.volumes.restore_points.stateless import CHECK_INTERVAL_S
 
 pytestmark = pytest.mark.cluster
 
@@ -310,20 +313,25 @@ http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_fo
 """
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("has_volume", [False, True])
-async def test_the_key_value_store_comes_back(club: Club, tmp_path: Path, has_volume: bool) -> None:
-    async def write(*assignments: bytes) -> None:
-        for assignment in assignments:
-            await eventually(lambda assignment=assignment: club.request("attic", data=assignment))
+async def write_keys(club: Club, *assignments: bytes) -> None:
+    for assignment in assignments:
+        await eventually(lambda assignment=assignment: club.request("attic", data=assignment))
 
-    directory = tmp_path / "wiki"
+
+async def deploy_key_value_program(club: Club, has_volume: bool) -> None:
+    directory = club.base / "wiki"
     directory.mkdir()
     (directory / "app.py").write_text(KEY_VALUE_PROGRAM)
     (directory / "colla.toml").write_text('command = "python3 app.py"\n')
     await club.wait_until_connected()
     await club.colla("attic", f"deploy {directory} {'--volume /data' if has_volume else ''}")
-    await write(b"a=apple", b"b=birch")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("has_volume", [False, True])
+async def test_the_key_value_store_comes_back(club: Club, has_volume: bool) -> None:
+    await deploy_key_value_program(club, has_volume)
+    await write_keys(club, b"a=apple", b"b=birch")
     await club.wait_for_point("attic")
 
     # A node that has seen an update after these writes has seen the keys too.
@@ -334,7 +342,7 @@ async def test_the_key_value_store_comes_back(club: Club, tmp_path: Path, has_vo
 
     point = await eventually(update_and_find_point, "a later version has a restore point")
 
-    await write(b"a=vandalized", b"b=", b"c=cedar")
+    await write_keys(club, b"a=vandalized", b"b=", b"c=cedar")
     output = " ".join((await club.colla("attic", f"restore wiki@{point} --yes")).split())
     assert await eventually(lambda: club.request("attic")) == "apple birch cedar"
     assert "still set: 'c'." in output
@@ -351,3 +359,24 @@ async def test_the_key_value_store_comes_back(club: Club, tmp_path: Path, has_vo
     await club.wait_until_connected()
     assert "not restored" not in await club.colla("desk", "restore wiki --yes")
     await club.wait_for_page("desk", "apple birch cedar")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("has_volume", [False, True])
+async def test_a_restore_without_keys_says_so_and_leads_to_them(club: Club, has_volume: bool) -> None:
+    await deploy_key_value_program(club, has_volume)
+    await club.wait_for_page("attic", "- - -")
+    keys = "abcdefghijklmnopqrst"
+    await write_keys(club, *(f"{key}={key}".encode() for key in keys))
+    # A node samples the keys, and nothing shows when it has.
+    await asyncio.sleep(5 * CHECK_INTERVAL_S)
+    await write_keys(club, *(f"{key}=".encode() for key in keys))
+    await asyncio.sleep(5 * CHECK_INTERVAL_S)
+    await club.colla("laptop", "rm wiki --purge --yes")
+    await club.wait_for_point("attic", reason="removal")
+    output = " ".join((await club.colla("attic", "restore wiki --yes")).split())
+    assert re.search(r"This brought back [^`]* 0 keys", output), output
+    (command,) = set(re.findall(r"restore wiki@point-\w+", output))
+    output = " ".join((await club.colla("attic", f"{command} --yes")).split())
+    assert re.search(r"This brought back [^`]* 20 keys", output) and "has more" not in output, output
+    await club.wait_for_page("attic", "a b c", "wiki-old")

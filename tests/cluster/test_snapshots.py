@@ -231,7 +231,9 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
     await cluster.deploy("--volume /data")
     await cluster.colla("secret set wiki KEY", typed="second")
     await cluster.write("other")
-    undo = (await cluster.colla(f"restore wiki --from {tar} --yes")).split("@")[-1].split()[0].rstrip("`.")
+    output = await cluster.colla(f"restore wiki --from {tar} --yes")
+    assert "last changed on" in output and "of data and the secrets" in output and "back 0 B" not in output
+    undo = output.split("@")[-1].split()[0].rstrip("`.")
     assert (await cluster.read(), await key()) == (["one"], "first")
     await cluster.colla(f"restore wiki@{undo} --clone")
     assert (await cluster.read("wiki-old"), await key("wiki-old"), await cluster.read()) == (

@@ -564,6 +564,26 @@ async def test_only_the_return_of_a_value_causes_a_restore_point(siege: Siege) -
     assert list(undo.definition.key_values.entries) == make_key_values(b"c")
 
 
+@pytest.mark.parametrize("remaining", [0, 7])
+async def test_keys_that_are_deleted_one_by_one_stay_in_a_restore_point(siege: Siege, remaining: int) -> None:
+    await create_precious_state(siege)
+    letters = [bytes([number]) for number in range(20)]
+    for count in range(20, remaining - 1, -1):
+        await set_key_values(siege, *letters[:count])
+    await siege.purge()
+    counts = [(point.reason, len(point.definition.key_values.entries)) for point in siege.points]
+    assert counts[-2:] == [("emptied", 20), ("removal", remaining)]
+
+
+async def test_keys_that_are_deleted_again_and_again_cause_one_restore_point(siege: Siege) -> None:
+    await create_precious_state(siege)
+    count = len(siege.points)
+    for letter in (b"a", b"b", b"c"):
+        await set_key_values(siege, letter)
+        await set_key_values(siege)
+    assert len(siege.points) == count + 1
+
+
 def test_the_keys_beyond_the_limit_are_counted() -> None:
     state = record_key_values(make_key_values(b"a") * 16_384)
     assert 6000 < len(state.entries) == 16_384 - state.omitted_count < 9000

@@ -198,6 +198,8 @@ class BackupRestoreResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         repository: Where its backups go on, or "" if it has none until they are enabled.
+        size_bytes: The size of the files that its volume got.
+        secrets: The names of the secrets that it got.
     """
 
     service: str
@@ -205,6 +207,8 @@ class BackupRestoreResponse(msgspec.Struct, frozen=True):
     durable_nodes: int
     findings: tuple[Finding, ...] = ()
     repository: str = ""
+    size_bytes: int = 0
+    secrets: tuple[str, ...] = ()
 
 
 class HostedRepositoryInfo(msgspec.Struct, frozen=True):

@@ -104,6 +104,7 @@ class RestorePointInfo(msgspec.Struct, frozen=True):
             a new one.
         has_volume: Whether the service had a volume. If not, the size is that of its program, and the digest
             and the last write are those of its definition.
+        key_count: How many keys of the key-value store it has.
     """
 
     id: str
@@ -124,6 +125,7 @@ class RestorePointInfo(msgspec.Struct, frozen=True):
     can_restore: bool
     restores_in_place: bool
     has_volume: bool = True
+    key_count: int = 0
 
 
 class RestorePointsQuery(msgspec.Struct, frozen=True):
@@ -227,6 +229,7 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
         findings: Warnings and suggestions for the owner.
         purge_at_s: When the volume will be purged from the trash (Unix time), or 0 if it is not in the trash.
         min_replicas: How many disks must hold a write now before a response acknowledges it.
+        key_count: How many keys the service's key-value store has. They are not part of the volume.
     """
 
     service: str
@@ -251,6 +254,7 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     rollback_snapshot: str = ""
     purge_at_s: float = 0.0
     min_replicas: int = 1
+    key_count: int = 0
 
 
 class VolumeRestoreRequest(msgspec.Struct, frozen=True):
@@ -276,12 +280,18 @@ class VolumeRestoreResponse(msgspec.Struct, frozen=True):
             Empty if the volume had never been written.
         secrets: The names of the secrets whose values changed.
         findings: Why no snapshot could be taken beforehand.
+        key_count: How many keys of a restore point were written to the key-value store.
+        archive_bytes: The size of the files in an imported archive.
+        archive_written_at_s: When the newest entry of that archive was changed (Unix time), or 0.
     """
 
     service: str
     undo_snapshot: str
     secrets: tuple[str, ...] = ()
     findings: tuple[Finding, ...] = ()
+    key_count: int = 0
+    archive_bytes: int = 0
+    archive_written_at_s: float = 0.0
 
 
 class VolumeExportRequest(msgspec.Struct, frozen=True):

@@ -295,7 +295,9 @@ async def restore_backup(
         backups = f"Its backups go on to {restored.repository}."
     context.out.note(
         f"Restored {service.name} from backup {restored.backup.id[:ID_CHARS]} "
-        f"({format_time(restored.backup.at_s)}). {backups}"
+        f"({format_time(restored.backup.at_s)}). This brought back the program, "
+        f"{format_count(len(restored.secrets), 'secret')} and {format_size(restored.size_bytes)} of data. "
+        f"A backup has no key-value store. {backups}"
     )
     context.out.print_result(restored, service.url or service.name)
 

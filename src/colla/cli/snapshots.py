@@ -11,18 +11,23 @@ from typing import Annotated
 import typer
 
 from colla.api.services import ServiceInfo
-from colla.api.volumes import RestorePointInfo, SnapshotInfo, VolumeStatusResponse
+from colla.api.volumes import TRASH_RETENTION_DAYS, RestorePointInfo, SnapshotInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_restorable_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_list, format_size, format_time, parse_duration
 from colla.cli.restore_points import (
+    check_volume_state,
     choose_point,
     delete_local_points,
+    describe_outcome,
     describe_point,
     find_point,
     is_point_id,
+    measure_point,
+    measure_points,
     print_restore_points,
+    suggest_fuller_state,
 )
 from colla.cli.services import report_change
 from colla.client.client import Client
@@ -185,6 +190,13 @@ def _format_branch_notice(snapshot: SnapshotInfo | None) -> str:
 
 def _find_snapshot(report: VolumeStatusResponse, name: str) -> SnapshotInfo | None:
     return next((snapshot for snapshot in report.snapshots if snapshot.name == name), None)
+
+
+def _measure_state(report: VolumeStatusResponse, name: str) -> tuple[float, int]:
+    """Return the Unix time and the size in bytes of a snapshot or branch, or else of the current volume."""
+    branch = next((branch for branch in report.branches if branch.name == name), None)
+    state = branch or _find_snapshot(report, name)
+    return (state.at_s, state.size_bytes) if state else (time.time(), report.size_bytes)
 
 
 async def wait_until_serving(
@@ -364,11 +376,23 @@ async def restore(
     elif source := archive or at:
         await _confirm_and_restore(context, name, source, yes=yes)
     else:
-        async with context.open_client() as client:
-            if not (await client.get_service(name)).purge_at_s:
-                raise _missing_state_error(name)
-            change = await client.activate(name)
-            await report_change(context, client, change, f"Restored {change.name}", WAIT_S)
+        await _restore_from_trash(context, name)
+
+
+async def _restore_from_trash(context: CommandContext, name: str) -> None:
+    async with context.open_client() as client:
+        service = await client.get_service(name)
+        if not service.purge_at_s:
+            raise _missing_state_error(name)
+        change = await client.activate(name)
+        removed_s = service.purge_at_s - timedelta(days=TRASH_RETENTION_DAYS).total_seconds()
+        text = f"Restored {change.name} as it was at its removal ({format_time(removed_s)})"
+        await report_change(context, client, change, text, WAIT_S)
+        if report := await _find_volume(client, name):
+            context.out.note(f"This brought back {format_size(report.size_bytes)} of data.")
+            context.out.warn(
+                *await check_volume_state(client, service.id, report, *_measure_state(report, ""))
+            )
 
 
 async def _restore_point(
@@ -392,6 +416,8 @@ async def _restore_point(
         context.out.note(f"{point.service} will be restored from {description}, as a new service.")
     if not point.is_own:
         context.out.note(f"{point.node} supplies the program, so choose a node that you trust.")
+    states = await measure_points(client, point.service, point.service_id)
+    context.out.warn(*suggest_fuller_state(measure_point(point), states))
     context.confirm("Restore it?", yes or clone)
     with context.out.show_progress(f"{point.service}: restoring"):
         outcome = await client.restore_from_point(point, as_copy=clone, name=clone_name)
@@ -399,7 +425,7 @@ async def _restore_point(
         is_replaced = before is not None and (point.has_volume or after.version != before.version)
         await wait_until_serving(context, client, before or after, require_new=is_replaced)
     context.out.warn(*outcome.findings)
-    text = f"Restored {outcome.service} from {description}."
+    text = f"Restored {outcome.service} from {description}.\n{describe_outcome(point, outcome)}"
     if outcome.undo_snapshot:
         text += (
             f"\nTo get the later data back, run `colla restore {outcome.service}@{outcome.undo_snapshot}`."
@@ -424,6 +450,10 @@ async def _confirm_and_restore(context: CommandContext, name: str, source: str |
             f"{name} will be restored from {description}. "
             f"{_format_branch_notice(_find_snapshot(report, state))}"
         )
+        service_id = (await client.get_service(name)).id
+        at_s, size_bytes = _measure_state(report, state)
+        if state:
+            context.out.warn(*await check_volume_state(client, service_id, report, at_s, size_bytes))
         context.confirm("Restore it?", yes)
         before = await client.get_service(name)
         with context.out.show_progress(f"{name}: restoring"):
@@ -432,25 +462,36 @@ async def _confirm_and_restore(context: CommandContext, name: str, source: str |
             else:
                 outcome = await client.restore_volume(name, state)
             await wait_until_serving(context, client, before)
+        if isinstance(source, Path):
+            size_bytes = outcome.archive_bytes
+            context.out.warn(*await check_volume_state(client, service_id, report, at_s, size_bytes))
     context.out.warn(*outcome.findings)
-    secrets = f", including the secrets {format_list(outcome.secrets)}" if outcome.secrets else ""
+    if outcome.archive_written_at_s > 0:
+        description += f" (last changed on {format_time(outcome.archive_written_at_s)})"
+    secrets = f" and the secrets {format_list(outcome.secrets)}" if outcome.secrets else ""
     undo = (
         f"\nTo undo this, run `colla restore {name}@{outcome.undo_snapshot}`."
         if outcome.undo_snapshot
         else ""
     )
-    context.out.print_result(outcome, f"Restored {name} from {description}{secrets}.{undo}")
+    contents = f"This brought back {format_size(size_bytes)} of data{secrets}."
+    context.out.print_result(outcome, f"Restored {name} from {description}.\n{contents}{undo}")
 
 
 async def _clone_state(context: CommandContext, name: str, at: str, clone_name: str) -> None:
     async with context.open_client() as client:
-        state, description = (
-            resolve_state(await client.get_volume(name), at) if at else ("", "the current volume")
-        )
+        report = await client.get_volume(name)
+        state, description = resolve_state(report, at) if at else ("", "the current volume")
+        at_s, size_bytes = _measure_state(report, state)
+        service_id = (await client.get_service(name)).id
+        context.out.warn(*await check_volume_state(client, service_id, report, at_s, size_bytes))
         with context.out.show_progress(f"{name}: cloning {description}"):
             clone = await client.get_service((await client.clone_volume(name, state, clone_name)).name)
             await wait_until_serving(context, client, clone, require_new=False)
-    context.out.note(f"Cloned {name} as {clone.name}. Remove the clone with `colla rm {clone.name} --purge`.")
+    context.out.note(
+        f"Cloned {name} as {clone.name}, with {format_size(size_bytes)} of data from {description}. "
+        f"Remove the clone with `colla rm {clone.name} --purge`."
+    )
     context.out.print_result(clone, clone.url or clone.name)
 
 
@@ -509,7 +550,7 @@ async def rollback(
         if report and (snapshot := _find_snapshot(report, report.rollback_snapshot)):
             context.out.note(
                 f"{name} will return to version {snapshot.version}, with its volume as of "
-                f"{format_time(snapshot.at_s)}. "
+                f"{format_time(snapshot.at_s)} ({format_size(snapshot.size_bytes)}). "
                 f"{_format_branch_notice(snapshot)}"
             )
             context.confirm("Roll back both?", yes)

@@ -225,7 +225,15 @@ def test_trash_restore_refuses_a_service_that_was_not_removed(
     assert colla("restore", "wiki").exit_code == 2 and not node.bodies("POST services/wiki/activate")
     trashed = stateful_service(samples, purge_at_s=2e9)
     node.respond("GET services/wiki", trashed, trashed, stateful_service(samples, "aa"))
-    assert colla("restore", "wiki").stdout == "Restored wiki. It runs on aa.\n"
+    full = SnapshotInfo("full", 1e9, "hourly", 1, 4096, 1, ("aa",))
+    volume = VolumeStatusResponse("wiki", "consistent", ("/data",), "aa", 0, 1 << 20, snapshots=(full,))
+    node.respond("GET services/wiki/volume", volume)
+    node.respond("GET restore-points", RestorePointsResponse((), ()))
+    result = colla("restore", "wiki")
+    assert re.fullmatch(
+        r"Restored wiki as it was at its removal \(2033-04.*\). It runs on aa.\n", result.stdout
+    )
+    assert "0 B of data" in result.stderr and "restore wiki@full" in result.stderr
 
 
 @pytest.mark.parametrize(

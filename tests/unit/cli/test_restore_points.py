@@ -5,8 +5,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from colla.api.volumes import RestorePointInfo
-from colla.cli.restore_points import choose_point, find_point
+from colla.api.volumes import RestorePointInfo, VolumeRestoreResponse
+from colla.cli.restore_points import (
+    StateContents,
+    choose_point,
+    describe_outcome,
+    find_point,
+    suggest_fuller_state,
+)
 from colla.model.errors import CollaError
 
 FRIENDS = RestorePointInfo(
@@ -73,3 +79,21 @@ def test_the_user_chooses_between_the_nodes_of_other_members() -> None:
     forged = replace(FRIENDS, id="point-eeeeeeee", node="den", at_s=900.0)
     with pytest.raises(CollaError, match="wiki@point-eeeeeeee on den, wiki@point-00000001 on shed"):
         choose_point([forged, FRIENDS], 1000.0)
+
+
+def test_the_newest_full_state_on_an_own_node_is_suggested() -> None:
+    states = [
+        StateContents("wiki@old", 1.0, 0, 21),
+        StateContents("wiki@full", 2.0, 0, 20),
+        StateContents("wiki@rest", 3.0, 0, 1),
+        StateContents("wiki@invented", 4.0, 0, 1000, supplier="den"),
+        StateContents("wiki@later", 6.0, 0, 20),
+    ]
+    (warning,) = suggest_fuller_state(StateContents("wiki@empty", 5.0, 0), states)
+    assert "20 keys instead of 0" in warning and "`colla restore wiki@full`" in warning
+    assert suggest_fuller_state(states[0], states) == []
+
+
+def test_only_the_keys_that_were_written_count_as_restored() -> None:
+    outcome = VolumeRestoreResponse("wiki", "", key_count=3)
+    assert "8 B of data and 3 of 20 keys" in describe_outcome(replace(FRIENDS, key_count=20), outcome)

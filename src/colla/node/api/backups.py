@@ -475,9 +475,8 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         with _explain_unreadable(backup):
             await call.operation.wait_unless_canceled(repository.restore(backups[backup], files))
         entries = await read_restored_entries(files)
-        specification, warnings = adapt_specification(
-            call, manifest, name, sum(entry.size for entry in entries), succeeds=succeeds
-        )
+        size_bytes = sum(entry.size for entry in entries)
+        specification, warnings = adapt_specification(call, manifest, name, size_bytes, succeeds=succeeds)
         program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
         specification = replace(specification, object=program.object)
         # A volume that was never written must stay so, because it then starts with the program's own files.
@@ -485,12 +484,36 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         async with _setting_aside(call, taken) as moved:
             service = await create_restored_service(call, specification, manifest, tree)
     written: ServiceWritten = await call.submit(SetActive(service, True))
-    response = BackupRestoreResponse(name, backup, written.copies, (*notes, *moved, *warnings))
+    if specification.volume and not size_bytes:
+        warnings.append(_warn_about_empty_backup(backup, list(backups)))
+    response = BackupRestoreResponse(
+        name,
+        backup,
+        written.copies,
+        (*notes, *moved, *warnings),
+        size_bytes=size_bytes,
+        secrets=tuple(sorted(manifest.secrets)),
+    )
     # Whoever types a key may only be trying out a repository that is in use elsewhere.
     is_key_given = call.body.source.repository is not None and call.body.source.repository.backup_key
     if succeeds and not is_key_given and specification.volume:
         return await _continue_backups(call, service, repository.target, response)
     return response
+
+
+def _warn_about_empty_backup(backup: BackupInfo, backups: list[BackupInfo]) -> Finding:
+    """Return a warning that names the predecessor of `backup` among `backups`, which are newest first."""
+    older = backups[backups.index(backup) + 1 :]
+    earlier = next(
+        (
+            candidate
+            for candidate in older
+            if candidate.service == backup.service and not candidate.is_damaged
+        ),
+        None,
+    )
+    hint = f"The backup before it is {earlier.id[:8]}. Restore that under another name." if earlier else ""
+    return Finding("warning", "backup_empty", "The volume in this backup has no data.", hint)
 
 
 @contextlib.asynccontextmanager

@@ -131,6 +131,7 @@ def _describe_point(
         can_restore=call.node.restore_points.is_owner(me, summary.service, summary.owner),
         restores_in_place=_find_own_service(call, summary.service, summary.has_volume) is not None,
         has_volume=summary.has_volume,
+        key_count=summary.key_count,
     )
 
 
@@ -242,7 +243,8 @@ async def _restore_in_place(
             service = call.core.catalog.service(service.id) or service
         outcome = await restore_from(call, service, call.node.restore_points.read(node, request), values)
     findings = [*outcome.findings, *_warn_about_kept_settings(name, service, definition)]
-    findings += await _restore_key_values(call, service.id, name, node, request, definition)
+    key_count, key_findings = await _restore_key_values(call, service.id, name, node, request, definition)
+    findings += key_findings
     if missing := [secret for secret in changed if secret not in secrets]:
         text = f"These secrets could not be decrypted, so they were not restored: {', '.join(missing)}."
         hint = "Try the restore point of another node."
@@ -252,7 +254,7 @@ async def _restore_in_place(
         text = f"These secrets were added after the restore point, and are still set: {', '.join(added)}."
         hint = f"Remove one that you do not know with `colla secret rm {name} NAME`."
         findings.append(warn_about_service(name, "secrets_added", text, hint=hint))
-    return replace(outcome, findings=tuple(findings))
+    return replace(outcome, findings=tuple(findings), key_count=key_count)
 
 
 async def _restore_key_values(
@@ -262,8 +264,8 @@ async def _restore_key_values(
     node: NodeId,
     request: RestorePointRequest,
     definition: ServiceDefinition,
-) -> list[Finding]:
-    """Write a restore point's keys to the key-value store of `service`, and warn about what still differs."""
+) -> tuple[int, list[Finding]]:
+    """Write a restore point's keys to `service`. Return how many it got, and what still differs."""
     state = definition.key_values
     directory = f"{SERVICES_DIRECTORY}{service.hex()}/"
     keys = await call.node.restore_points.collect_keys(node, request, definition) if state.entries else {}
@@ -293,7 +295,7 @@ async def _restore_key_values(
     if added := sorted(current - {entry.path for entry in state.entries}):
         text = f"These keys are not in the restore point, and are still set: {_format_keys(added)}."
         findings.append(warn_about_service(name, "keys_added", text))
-    return findings
+    return len(state.entries) - len(errors), findings
 
 
 async def _restore_value(
@@ -377,9 +379,9 @@ async def _restore_as_new_service(
         findings.append(warn_about_service(name, "domain_taken", text))
     tree = call.node.restore_points.read(node, request)
     service = await create_restored_service(call, specification, manifest, tree, definition.replicas)
-    findings += await _restore_key_values(call, service, name, node, request, definition)
+    key_count, key_findings = await _restore_key_values(call, service, name, node, request, definition)
     await call.submit(SetActive(service, True))
-    return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), tuple(findings))
+    return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), (*findings, *key_findings), key_count)
 
 
 @routes.post(

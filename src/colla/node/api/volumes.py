@@ -302,6 +302,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         else "",
         purge_at_s=purge_at_s(service),
         min_replicas=volume_status.min_replicas,
+        key_count=len(core.names.list_key_values(service.id)),
     )
 
 
@@ -454,7 +455,8 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
                 f"to {volume.max_size_bytes} bytes."
             )
             raise CollaError("too_large", text, f"Run `colla volume set {service.name} --size SIZE` first.")
-        return await restore_from(call, service, archive.read_tree(), archive.secrets)
+        outcome = await restore_from(call, service, archive.read_tree(), archive.secrets)
+    return replace(outcome, archive_bytes=archive.size_bytes, archive_written_at_s=archive.written_at_s)
 
 
 def _check_readable(missing: tuple[str, ...]) -> None:

@@ -103,10 +103,11 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
 }
 
 /** The outcome of a restore. It follows the app's state, because no node may be able to start the app. */
-function Restored({ service, repository, findings, status }) {
+function Restored({ service, repository, findings, size_bytes, backup, status }) {
   const state = status.services.find(({ name }) => name === service)?.state
   return html`<div class=${state?.is_serving ? 'notice good' : 'notice'}>
     <span>${labels.restored} <a href=${serviceHref(service)}>${service}</a>. ${
+      texts.broughtBack(size_bytes, backup)} ${
       state?.is_serving ? labels.running : labels.notRunning(state?.message)} ${
       repository ? labels.continues(describeRepository(repository, status)) : labels.noBackups} ${
       describeFindings(findings)}</span></div>`

@@ -40,6 +40,7 @@ const labels = {
     point.owner !== member && `owned by ${point.owner}`,
     `version ${point.version}`,
     formatSize(point.size_bytes),
+    point.key_count && count(point.key_count, 'key'),
     point.protected_until_s && `protected until ${formatTime(point.protected_until_s)}`,
     !point.is_confirmed && 'no second node confirms it',
   ].filter(Boolean).join(' · '),
@@ -53,6 +54,12 @@ const labels = {
   confirmAsNew: ({ service, at_s }) => `Restore ${service} from ${formatTime(at_s)}, as a new service?`,
   trust: node => `${node} supplies the program, so choose a node that you trust.`,
   restored: name => `Restored ${name}. It may need a moment to start.`,
+  contents: ({ has_volume, size_bytes, key_count }) =>
+    `${has_volume ? `${formatSize(size_bytes)} of data and ` : ''}${count(key_count, 'stored key')}`,
+  broughtBack: point =>
+    `This brought back the program with ${labels.contents(point)}, from ${formatTime(point.at_s, true)}.`,
+  fuller: point => `The earlier restore point from ${formatTime(point.at_s, true)} on ${
+    point.node} has more: ${labels.contents(point)}.`,
   replacedData: 'Get the later data back',
   clone: 'Open a copy',
   export: 'Export',
@@ -66,10 +73,18 @@ const labels = {
   freed: name => `The restore points of ${name} were deleted from this computer.`,
 }
 
-async function restore(point, asCopy) {
+/** Return the newest of `points` before `point` with more keys, or with a volume of over twice the size. */
+function findFuller(point, points) {
+  const fuller = points.filter(other => other.can_restore && other.at_s <= point.at_s
+    && (other.key_count > point.key_count || other.has_volume && other.size_bytes > 2 * point.size_bytes))
+  return fuller.find(other => other.is_own) || fuller[0]
+}
+
+async function restore(point, asCopy, advice) {
   const body = { node: point.node, service_id: point.service_id, as_copy: asCopy }
   const response = await request('POST', `restore-points/${encode(point.id)}/restore`, body)
-  return { ...response, message: labels.restored(response.service) }
+  const contents = labels.broughtBack({ ...point, key_count: response.key_count })
+  return { ...response, message: labels.restored(response.service), contents, advice }
 }
 
 async function exportArchive({ id, service, service_id }) {
@@ -114,8 +129,9 @@ export default function RestorePoints({ name, status }) {
     <div role="status" ref=${outcome}>
       <${ErrorNotice} error=${error} />
       ${busy && html`<div class="notice">${labels.busy}</div>`}
-      ${result && html`<div class="notice good">
-        <b>${result.message}</b>${result.findings?.map(describeFinding).join(' ').replaceAll('`', '')}
+      ${result && html`<div class=${result.advice ? 'notice' : 'notice good'}>
+        <b>${result.message}</b>${result.contents} ${result.advice} ${
+          result.findings?.map(describeFinding).join(' ').replaceAll('`', '')}
         ${result.service && html`<div class="buttons">
           <a class="button" href=${serviceHref(result.service)}>${result.service}</a>
           ${result.undo_snapshot && html`
@@ -138,9 +154,14 @@ function ServicePoints({ points, usage, status, run, busy }) {
   const isAtNode = !session.member
   const local = points.filter(point => point.is_local)
   // An attack causes new restore points, which must not hide the protected ones from before it.
-  const shown = points.filter((point, index) => showsAll || index < NEWEST_SHOWN || point.protected_until_s)
+  const main = points.filter((point, index) => showsAll || index < NEWEST_SHOWN || point.protected_until_s)
+  const suggested = main.map(point => findFuller(point, points))
+  const shown = points.filter(point => main.includes(point) || suggested.includes(point))
   const renderPoint = point => {
-    const warn = question => point.is_own ? question : `${question} ${labels.trust(point.node)}`
+    const fuller = findFuller(point, points)
+    const advice = fuller && labels.fuller(fuller)
+    const warn = question =>
+      [question, advice, !point.is_own && labels.trust(point.node)].filter(Boolean).join(' ')
     const question = point.restores_in_place ? labels.confirmInPlace(point) : labels.confirmAsNew(point)
     return html`<${Item} key=${point.node + point.id} title=${capitalize(formatTime(point.at_s, true))}
       detail=${labels.describe(point, status.node.member_name)}>
@@ -148,9 +169,9 @@ function ServicePoints({ points, usage, status, run, busy }) {
         onClick=${() => run(exportArchive, point)}>${labels.export}</button>`}
       ${point.can_restore && point.restores_in_place && html`<${ConfirmButton} label=${labels.clone}
         question=${warn(labels.confirmAsNew(point))} busy=${busy}
-        onConfirm=${() => run(restore, point, true)} />`}
+        onConfirm=${() => run(restore, point, true, advice)} />`}
       ${point.can_restore && html`<${ConfirmButton} label=${labels.restore} question=${warn(question)}
-        busy=${busy} onConfirm=${() => run(restore, point, !point.restores_in_place)} />`}
+        busy=${busy} onConfirm=${() => run(restore, point, !point.restores_in_place, advice)} />`}
     <//>`
   }
   const size = usage && formatSize(usage.size_bytes)

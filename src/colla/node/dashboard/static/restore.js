@@ -7,7 +7,7 @@ import {
   Card, ConfirmButton, ErrorNotice, Field, Form, Item, listOrEmpty, Loading, RestorePointsLink, serviceHref,
   useAction, usePoll,
 } from './components.js'
-import { capitalize, formatDay, formatSize, formatTime, list } from './texts.js'
+import { capitalize, formatDay, formatSize, formatTime, list, texts } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 import PreviousVersion from './versions.js'
 import { describeFinding } from './warnings.js'
@@ -41,7 +41,8 @@ const labels = {
   restore: 'Restore',
   confirmRestore: time =>
     `Go back to ${time}? The app restarts. The current data is kept, so you can undo this.`,
-  restored: time => `The data was restored to ${time}. The app may need a moment to start again.`,
+  restored: (time, size) => `The data was restored to ${time} (${size}). The app may need a moment to start.`,
+  keysKept: 'The app’s stored keys stay as they are. Only a restore point brings back earlier ones.',
   undo: 'Undo',
   undone: 'The restore was undone.',
   restoreCopy: 'Restore as a copy',
@@ -120,7 +121,8 @@ function EarlierStates({ service, status, volume, schedule, refresh }) {
       <button type="button" aria-disabled=${busy}
         onClick=${() => run('volume/clone', { snapshot: name }, labels.cloned)}>${labels.clone}</button>
       <${ConfirmButton} label=${labels.restore} question=${labels.confirmRestore(formatTime(at_s))}
-        busy=${busy} onConfirm=${() => restore(name, labels.restored(formatTime(at_s)))} />
+        busy=${busy}
+        onConfirm=${() => restore(name, labels.restored(formatTime(at_s), formatSize(size_bytes)))} />
       ${extraButton}`}<//>`
   const renderEntry = one => backups.includes(one)
     ? html`<${Backup} key=${one.id} service=${service} backup=${one}
@@ -153,7 +155,7 @@ function EarlierStates({ service, status, volume, schedule, refresh }) {
       <${RestorePointsLink} name=${service.name} />
       ${!session.readOnly && html`<a class="button" href="#/restore-backup">${labels.otherBackups}</a>`}
     </p>
-    <small>${labels.retention}</small>
+    <small>${labels.retention} ${volume?.key_count > 0 && labels.keysKept}</small>
     ${branches.length > 0 && html`<h3>${labels.branches}</h3><small>${labels.branchesHint}</small>
       <ul class="list divided" aria-label=${labels.branches}>${branches.map(renderBranch)}</ul>`}
   <//>`
@@ -163,8 +165,8 @@ function Backup({ service, backup, place }) {
   const [isOpen, setOpen] = useState(false)
   const restore = ({ name }) =>
     request('POST', 'backups/restore', { source: { service: service.name }, id: backup.id, name })
-  const describe = ({ service: name, findings }) => html`<span>
-    ${labels.copied} <a href=${serviceHref(name)}>${name}</a>. ${
+  const describe = ({ service: name, findings, size_bytes }) => html`<span>
+    ${labels.copied} <a href=${serviceHref(name)}>${name}</a>. ${texts.broughtBack(size_bytes, backup)} ${
       findings.map(describeFinding).join(' ').replaceAll('`', '')}</span>`
   return html`<${Item} title=${capitalize(formatTime(backup.at_s))} detail=${labels.backup(place, backup)}>
       <button type="button" aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>

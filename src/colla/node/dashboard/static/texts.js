@@ -74,6 +74,7 @@ export const texts = {
     messages: 'Messages', 'restore-points': 'Restore points', 'restore-backup': 'Restore from a backup',
     recovery: 'Recovery',
   },
+  broughtBack: (bytes, { at_s }) => `It has ${formatSize(bytes)} of data from ${formatTime(at_s)}.`,
   findRestorePoints: 'Show restore points',
   readOnly: 'read-only',
   gatewayLost: {

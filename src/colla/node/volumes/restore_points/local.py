@@ -15,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -38,6 +38,20 @@ KEY_VALUES_SAVE_INTERVAL_S: Final = 600.0
 """How often the list is rewritten only because the service's key-value store has changed."""
 RESTORE_DURATION_S: Final = 60.0
 """For how long returning values count as one restore."""
+DELETION_DURATION_S: Final = 1800.0
+"""For how long deleted keys count as one deletion. Nodes keep an unreferenced value for twice as long."""
+
+
+class KeyValuePeak(NamedTuple):
+    """A service as it was before its key-value store began to shrink, at `boot_s` of the boot clock."""
+
+    definition: ServiceDefinition
+    head: VolumeVersion
+    boot_s: float
+
+
+def _count_keys(definition: ServiceDefinition) -> int:
+    return len(definition.key_values.entries)
 
 
 def _is_same_service(first: ServiceDefinition, second: ServiceDefinition) -> bool:
@@ -64,6 +78,7 @@ class RestorePointHistory(ABC):
         self._deferred: ServiceDefinition | None = None
         """A definition with a newer key-value store than the list has."""
         self._deferred_until_s = 0.0
+        self._peak: KeyValuePeak | None = None
         self._values: dict[ObjectId, int] = {}
         self._points_of_values: tuple[RestorePoint, ...] = ()
 
@@ -131,6 +146,8 @@ class RestorePointHistory(ABC):
     def take(self, reason: RestorePointReason) -> None:
         """Take a restore point of the newest state, before something replaces or removes it."""
         self._follow_state()
+        if reason == "removal":
+            self._keep_peak()  # The removal may have overtaken the last deletions.
         self._append(reason)
 
     def update(self) -> None:
@@ -158,9 +175,12 @@ class RestorePointHistory(ABC):
             return
         self._described = current
         if known is not None and not _is_same_service(known, current):
+            self._peak = None
             self._append("update" if known.owner == current.owner else "transfer")
         elif known is not None and self._is_restore_starting(known, current):
             self._append("restore")
+        elif known is not None:
+            self._follow_deletions(known, current)
         # The keys of a secret may reach this node after a restore point has been taken.
         points = tuple(
             replace(point, definition=_add_keys(point.definition, current)) for point in self.points
@@ -175,6 +195,30 @@ class RestorePointHistory(ABC):
             self._list = changed
             self._note_change()
 
+    def _follow_deletions(self, known: ServiceDefinition, current: ServiceDefinition) -> None:
+        """Take a restore point of a key-value store that was emptied, which happens one key at a time."""
+        peak = self._get_recent_peak() or KeyValuePeak(known, self.head, self._boot_s())
+        self._peak = peak if _count_keys(current) < _count_keys(peak.definition) else None
+        if _count_keys(current) * policy.EMPTIED_FACTOR < _count_keys(peak.definition):
+            self._keep_peak()
+
+    def _get_recent_peak(self) -> KeyValuePeak | None:
+        peak = self._peak
+        return peak if peak and self._boot_s() - peak.boot_s < DELETION_DURATION_S else None
+
+    def _keep_peak(self) -> None:
+        """Take a restore point from before the recent deletions of keys, if there were any."""
+        peak = self._get_recent_peak()
+        self._peak = None
+        # A store that serves as a queue is emptied all the time.
+        if peak and not any(
+            point.reason == "emptied"
+            and self.clock_s - point.clock_s < KEY_VALUES_SAVE_INTERVAL_S
+            and _count_keys(point.definition) >= _count_keys(peak.definition)
+            for point in self.points
+        ):
+            self._append("emptied", peak)
+
     def _is_restore_starting(self, known: ServiceDefinition, current: ServiceDefinition) -> bool:
         """Return whether a restore point's value has returned. An ordinary write creates a new object."""
         added = {entry.object for entry in current.key_values.entries}
@@ -184,10 +228,11 @@ class RestorePointHistory(ABC):
         last = self.points[-1]
         return last.reason != "restore" or self.clock_s - last.clock_s >= RESTORE_DURATION_S
 
-    def _append(self, reason: RestorePointReason) -> None:
-        head = self.head
+    def _append(self, reason: RestorePointReason, peak: KeyValuePeak | None = None) -> None:
+        # A volume's store may no longer have an earlier version. Without a volume, the number never changes.
+        head = peak.head if peak and peak.head.number == self.head.number else self.head
         points = self.points
-        definition = self.definition
+        definition = peak.definition if peak else self.definition
         if definition is None or not (points or head.totals.entries or definition.key_values.entries):
             return
         # Without a restore point for the removal, the earlier ones would never expire.
@@ -253,6 +298,7 @@ class LocalRestorePoints(RestorePointHistory):
             self._list = store.restore_points if store else RestorePointList()
             self._clock_origin_s = self._boot_s() - (store.clock_s if store else 0.0)
             self._described = None
+            self._peak = None
             self._deferred = None
         return self._list
 

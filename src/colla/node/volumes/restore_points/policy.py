@@ -33,7 +33,7 @@ PROTECTED_POINTS_MAX: Final = 12
 """With this many protected restore points, transfers, the wall clock and a volume's return add no more."""
 UNPROTECTED_POINTS_MAX: Final = 24
 EMPTIED_FACTOR: Final = 10
-"""A write that shrinks a volume by more than this factor causes a restore point."""
+"""A volume or key-value store that shrinks by more than this factor causes a restore point."""
 FURTHER_PROGRAMS_BYTES_MAX: Final = 128 << 20
 """The size of the programs that only a volume's unprotected restore points need. One is kept in any case."""
 FURTHER_VALUES_BYTES_MAX: Final = 128 << 20

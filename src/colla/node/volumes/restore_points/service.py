@@ -97,6 +97,7 @@ class RestorePointSummary(msgspec.Struct, frozen=True):
     size_bytes: Count
     digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)]
     has_volume: bool = True
+    key_count: Count = 0
 
 
 class RestorePointListing(msgspec.Struct, frozen=True):
@@ -573,4 +574,5 @@ def _summarize(local: HeldRestorePoints, index: int) -> RestorePointSummary:
         size_bytes=point.version.totals.size_bytes,
         digest=point.version.totals.digest,
         has_volume=specification.volume is not None,
+        key_count=len(point.definition.key_values.entries),
     )

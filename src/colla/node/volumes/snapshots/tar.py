@@ -298,6 +298,8 @@ class VolumeArchive(TarListing):
             self._list()
             self.close = stack.pop_all().close
         self.size_bytes = sum(entry.size for entry, _ in self._members.values())
+        times_ns = (entry.mtime_ns for entry, member in self._members.values() if member)
+        self.written_at_s = max(times_ns, default=0) / 1e9
 
     async def read_tree(self) -> AsyncIterator[FileChange]:
         """Yield the archive's contents for restoring a volume: each entry's metadata, then any data.
