@@ -454,7 +454,9 @@ class GatewayConnection(asyncio.Protocol):
             self._next_request = self._loop.create_future()
             self._worker = spawn(self._work(self._next_request), lambda _: self._transport.abort())
         request = route.build_upstream_request(simple, data[simple.head_bytes :])
-        attempt = server.handlers.upstream.start_pooled(request, route.located, route.session, self._worker)
+        attempt = server.handlers.upstream.start_pooled(
+            request, route.located, route.session, route.share, self._worker
+        )
         if attempt is None:
             if client is not None and server.admission is not None:
                 server.admission.refund(client)  # The general path charges the request again.

@@ -16,6 +16,7 @@ Invariants:
   connections, and no request is at two replicas at once. If there is no replica, the request waits
   `UpstreamTimeouts.failover_s` for a replacement.
 - After these timeouts, a request that may still be sent waits on if a replica is on its way (`waiting`).
+- A request to a program does not overtake the held writes of its client (`ordering`).
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from typing import Literal
 
 import msgspec
 
+from colla.fair_pool import SharePath
 from colla.gateway.balancer import ReplicaBalancer
 from colla.gateway.http1 import (
     BadResponseError,
@@ -39,6 +41,7 @@ from colla.gateway.interface import (
     TunnelOpener,
     UpstreamLocation,
 )
+from colla.gateway.ordering import ArrivalOrder, OrderedRequest
 from colla.gateway.pacing import RequestPacer
 from colla.gateway.upstream_attempt import (
     AttemptPhase,
@@ -48,7 +51,7 @@ from colla.gateway.upstream_attempt import (
     do_nothing,
 )
 from colla.gateway.upstream_pool import UpstreamConnectionPool
-from colla.gateway.waiting import INTERNAL_CLIENT, QueuedRequest, ReplacementQueue, WaitingClient
+from colla.gateway.waiting import INTERNAL_CLIENT, WAIT_S_MAX, QueuedRequest, ReplacementQueue, WaitingClient
 from colla.model.ids import ReplicaId, digest
 from colla.tasks import spawn_awaited
 
@@ -148,6 +151,7 @@ class UpstreamClient:
         self.timeouts = timeouts or UpstreamTimeouts()
         self._polling_count = 0
         self._pacer = RequestPacer()
+        self._order = ArrivalOrder()
         self.queue = ReplacementQueue(resolver)
 
     async def wait_poll_interval(self) -> None:
@@ -189,15 +193,17 @@ class UpstreamClient:
             UpstreamError: No replica responded.
             UploadFailedError: The client has left, or has not sent its whole body.
         """
-        arrived_s = first.started_at if first is not None else asyncio.get_running_loop().time()
+        clock = asyncio.get_running_loop().time
+        arrived_s = first.started_at if first is not None else clock()
         request.address_to(located)
-        if first is None:
-            located = await self._wait_for_turn(request, located)
-        delivery = self._create_delivery(request, located, session, math.inf, sends=0)
-        if first is not None:
-            delivery.adopt(first)
+        ordered = self._order.enter(request, client.share, arrived_s)
         queued: QueuedRequest | None = None
         try:
+            if first is None:
+                located = await self._wait_for_turn(request, located)
+            delivery = self._create_delivery(request, located, session, ordered, math.inf, sends=0)
+            if first is not None:
+                delivery.adopt(first)
             while True:
                 try:
                     return await delivery.run()
@@ -214,9 +220,10 @@ class UpstreamClient:
                 located = await self._wait_for_replacement(request, queued, located, failure)
                 request.address_to(located)
                 delivery = self._create_delivery(
-                    request, located, session, queued.limit_s, delivery.count_sends()
+                    request, located, session, ordered, queued.limit_s, delivery.count_sends()
                 )
         finally:
+            ordered.leave(clock())
             if queued is not None:
                 queued.leave()
 
@@ -225,11 +232,12 @@ class UpstreamClient:
         request: UpstreamRequest,
         located: ResolvedService,
         session: StickySession,
+        ordered: OrderedRequest,
         limit_s: float,
         sends: int,
     ) -> _HedgedRequest:
         if located.sticky:
-            return _StickyRequest(self, request, located, limit_s, sends, session)
+            return _StickyRequest(self, request, located, limit_s, sends, session, ordered)
         return _HedgedRequest(self, request, located, limit_s, sends)
 
     async def _wait_for_replacement(
@@ -273,13 +281,16 @@ class UpstreamClient:
         request: UpstreamRequest,
         located: ResolvedService,
         session: StickySession,
+        share: SharePath,
         task: asyncio.Task[None],
     ) -> UpstreamAttempt | None:
-        """Create the attempt with which `send` would begin, or return None if it needs a new connection.
+        """Create the attempt with which `send` would begin, or return None if it must connect or wait.
 
         The request must have been addressed to `located`, and `task` must await the attempt's `run`. Unless
         the attempt soon completes, the caller must pass it to `send`, which owns all retries and timeouts.
         """
+        if self._order.has_held_writes(request, share, located):
+            return None
         location: UpstreamLocation | None
         if len(located.locations) == 1:
             location = located.locations[0]
@@ -658,9 +669,11 @@ class _StickyRequest(_HedgedRequest):
         limit_s: float,
         sends: int,
         session: StickySession,
+        ordered: OrderedRequest,
     ) -> None:
         super().__init__(client, request, located, limit_s, sends)
         self._session = session
+        self._ordered = ordered
         self._deadline = min(limit_s, self._started_at + client.timeouts.failover_s)
         self._queried_group_at = float("-inf")
         self._refused_at: dict[ReplicaId, float] = {}
@@ -669,11 +682,15 @@ class _StickyRequest(_HedgedRequest):
     async def run(self) -> UpstreamAttempt:
         adopted = list(self._attempts)
         while True:
+            if not adopted:
+                await self._wait_for_earlier_writes()
             if (attempt := adopted.pop() if adopted else self._start_chosen()) is not None:
+                self._ordered.attempt = attempt
                 location = attempt.location
                 if await self._await_response(attempt):
                     self._winner = attempt
                     return attempt
+                self._ordered.hold()
                 self._handle_failure(attempt)
                 self._refresh_locations()
                 if attempt.sent or all(
@@ -686,6 +703,32 @@ class _StickyRequest(_HedgedRequest):
                 raise self._make_error("all_failed")
             await self._client.wait_poll_interval()
             self._refresh_locations()
+
+    async def _wait_for_earlier_writes(self) -> None:
+        """Return once the request may be sent, or the service has no replica.
+
+        Raises:
+            UpstreamError: The client's earlier writes have not reached a replica in time.
+        """
+        ordered = self._ordered
+        while self._located.locations:
+            now = self._loop.time()
+            predecessor = ordered.queue_behind_predecessor(self._located, now)
+            if predecessor is None:
+                return
+            if ordered.is_release_running:
+                arrived_s, _ = ordered.position
+                extended_s = min(arrived_s + WAIT_S_MAX, now + self._client.timeouts.failover_s)
+                self._deadline = max(self._deadline, extended_s)
+            if now >= self._deadline:
+                raise self._make_error("all_failed")
+            self._request.on_sent()  # The predecessor may need this request's turn to connect.
+            if ordered.is_write:
+                await predecessor.wait_until_left(min(REFRESH_INTERVAL_S, self._deadline - now))
+            else:  # Thousands of reads may wait for one write, and must not all connect at once.
+                await self._client.wait_poll_interval()
+            self._refresh_locations()
+        ordered.hold()
 
     def _start_chosen(self) -> UpstreamAttempt | None:
         now = self._loop.time()
