@@ -54,7 +54,7 @@ spec:
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
-        fsGroup: 1000
+        fsGroup: 60842
         # Otherwise each start would make the node's private keys accessible to the group ID.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}

@@ -253,3 +253,12 @@ class PartitionSkipCheck:
             terminalreporter.section("partition tests left out", red=True)
             terminalreporter.line(self.failure_reason)
         return outcome
+
+
+@pytest.fixture
+def in_node_image(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make this process look as if it ran in the node's container image."""
+    directory = tmp_path / "image/opt/colla"
+    directory.mkdir(parents=True)
+    (directory / "entrypoint.sh").touch()
+    monkeypatch.setattr("colla.host.prerequisites.SYSTEM_ROOT", tmp_path / "image")

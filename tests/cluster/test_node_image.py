@@ -36,6 +36,12 @@ OVERRIDE = {"services": {"colla": {"environment": {"COLLA_PORT_MAPPING": "off"}}
 # As with udev's usual rules, anyone may open /dev/fuse.
 WITH_FUSE = 'mknod -m 666 "$0/fuse" c 10 229; mount --bind "$0/fuse" /dev/fuse; echo; exec cat'
 FIND_MISSING = "from colla.host.prerequisites import *; print(find_missing_prerequisites())"
+PRINT_STATUS = """
+import http.client, sys
+connection = http.client.HTTPConnection(sys.argv[1].split("/")[2])
+connection.request("GET", "/")
+print(connection.getresponse().status)
+"""
 
 
 def run(*words: str | Path) -> str:
@@ -107,3 +113,6 @@ async def test_node_in_the_image_takes_over_the_wiki(nas: list[str], tmp_path: P
             run(*nas, "podman", "exec", "colla", "colla", "node", "environment", "ls", "--json")
         )
         assert [report["isolation"] for report in reports if report["kind"] == "process"] == ["bubblewrap"]
+        inside = (*nas, "podman", "exec", "colla")
+        url = run(*inside, "colla", "dashboard", "--print").strip()
+        assert run(*inside, "python", "-c", PRINT_STATUS, url).strip() == "403"

@@ -89,7 +89,7 @@ class LoginLinkResponse(msgspec.Struct, frozen=True):
     url: str
     required: bool
     """Whether even the member's own browser needs the link, because this operating system does not report
-    which user opened a connection.
+    which user opened a connection, or the node runs in its container image.
     """
 
 

@@ -18,6 +18,7 @@ from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.ssh_session import SshSession, find_ssh_session, print_forwarding
 from colla.client.client import Client
+from colla.host.prerequisites import is_node_image
 from colla.model.errors import CollaError
 from colla.platforms import IS_LINUX
 
@@ -52,13 +53,18 @@ async def open_dashboard(
             _print_forwarded_link(
                 context, ssh_session, url, await client.create_dashboard_login_link(), login
             )
-        elif login:
+        elif login or _needs_login_link(context, print_only):
             login_link = await client.create_dashboard_login_link()
             context.out.print_result(login_link, login_link.url)
         else:
             context.out.print_result(DashboardOutput(url), url)
             if not print_only:
                 await open_dashboard_in_browser(context, client, url)
+
+
+def _needs_login_link(context: CommandContext, print_only: bool) -> bool:
+    """Return whether a user wants to see a page of the node's image, which every browser must log in to."""
+    return is_node_image() and not (print_only or context.out.json)
 
 
 def _find_session_to_forward(context: CommandContext, print_only: bool) -> SshSession | None:
@@ -147,12 +153,14 @@ async def open_service(
             forwarded_link = await client.create_login_link(report.name)
             _print_forwarded_link(context, ssh_session, report.url, forwarded_link, login)
             return
+        login = login or _needs_login_link(context, print_only)
         opening = context.out.is_terminal and not print_only
         login_link = await client.create_login_link(report.name) if login or opening else None
         if login and login_link is not None:
             context.out.print_result(login_link, login_link.url)
             return
-        loopback = "" if _can_resolve(report.url) else await _open_loopback_url(client, report.name)
+        needs_forward = not (is_node_image() or _can_resolve(report.url))
+        loopback = await _open_loopback_url(client, report.name) if needs_forward else ""
     if context.out.json:
         context.out.print_json(OpenServiceOutput(report.name, report.url, loopback))
     else:

@@ -11,6 +11,7 @@ Invariants:
 - A session is valid only for the host name and the user for which it was created. Browsers send cookies to
   every port of a host, where other users may listen.
 - A connection whose owner is unknown is not treated as the member's.
+- In the node's image, only a session counts. The host and other containers may share its network and user ID.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from weakref import WeakKeyDictionary
 
 from aiohttp import web
 
+from colla.host.prerequisites import is_node_image
 from colla.platforms import IS_WINDOWS, get_user_id
 from colla.platforms.local_sockets import find_windows_tcp_user, find_windows_udp_users
 
@@ -51,6 +53,11 @@ _DIAG_RESPONSE = struct.Struct("=4xH10x 4x 4s44x 12xII")
 def can_identify_peers() -> bool:
     """Return whether this operating system reports which user owns a local TCP connection."""
     return IS_WINDOWS or CONNECTION_TABLES[0].exists()
+
+
+def trusts_user_ids() -> bool:
+    """Return whether a local connection of the node's operating system user counts as the member's."""
+    return can_identify_peers() and not is_node_image()
 
 
 def find_connection_uid(end: tuple[str, int], other: tuple[str, int]) -> int | None:
@@ -155,6 +162,7 @@ class LocalAuthenticator:
     """
 
     def __init__(self) -> None:
+        self._trusts_user_ids = trusts_user_ids()
         self._secret = secrets.token_bytes(32)
         self._codes: OrderedDict[str, float] = OrderedDict()
         self._users: WeakKeyDictionary[object, int | None] = WeakKeyDictionary()
@@ -162,8 +170,8 @@ class LocalAuthenticator:
     def is_member(self, request: web.BaseRequest, host: str) -> bool:
         """Return whether a request to a loopback port comes from the group member who owns this node.
 
-        That is true if the sending process runs as the node's operating system user, or if the request has a
-        session cookie that was issued to the same user for the host name `host`.
+        That is true if `runs_as_member` is, or if the request has a session cookie that was issued to the
+        same user for the host name `host`.
         """
         user = self._get_peer_uid(request)
         if self.runs_as_member(request):
@@ -174,9 +182,9 @@ class LocalAuthenticator:
         )
 
     def runs_as_member(self, request: web.BaseRequest) -> bool:
-        """Return whether the sender runs as the node's operating system user, and so needs no login."""
+        """Return whether the sender is known by its user ID to be the member, and so needs no login."""
         user = self._get_peer_uid(request)
-        return user is not None and user == get_user_id()
+        return self._trusts_user_ids and user == get_user_id()
 
     def create_login_code(self) -> str:
         """Return a new random code for a login link, which a browser exchanges for a session cookie.

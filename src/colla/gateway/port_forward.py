@@ -12,6 +12,7 @@ Invariants:
 - A forward has at most `CONNECTIONS_MAX` connections.
 - On loopback, connections from other local users are rejected. So are cross-site browser requests, as on the
   gateway's private listener.
+- The node's image opens no forward, because only a user ID could identify its clients (`local_auth`).
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ from colla.gateway.local_auth import can_identify_peers, find_peer_uid, find_udp
 from colla.gateway.stages.forward import strip_gateway_cookies
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
 from colla.gateway.waiting import QueuedRequest, ReplacementQueue, WaitingClient
+from colla.host.prerequisites import is_node_image
 from colla.http.head import HEAD_END, split_head
 from colla.model.errors import CollaError
 from colla.model.lan import preferred_port
@@ -359,6 +361,13 @@ class PortForwardManager:
             CollaError: `service_unknown`, `port_unknown`, `not_allowed`, `port_in_use` or
                 `too_many_forwards`.
         """
+        if is_node_image():
+            raise CollaError(
+                "not_allowed",
+                "A node in the container image forwards no ports, because it cannot tell your connections "
+                "from those of other programs on its host.",
+                f"Forward the port on another of your nodes, or run `colla open {host_name}` for a browser.",
+            )
         if len(self._open) >= FORWARDS_MAX:
             raise CollaError(
                 "too_many_forwards",

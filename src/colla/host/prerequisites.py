@@ -91,10 +91,15 @@ class MissingPrerequisite(msgspec.Struct, frozen=True):
     hint: str = ""
 
 
+def is_node_image() -> bool:
+    """Return whether this process runs in the node's container image."""
+    return (SYSTEM_ROOT / IMAGE_MARKER).exists()
+
+
 def find_missing_prerequisites() -> list[MissingPrerequisite]:
     """Return what this Linux computer lacks. This runs bubblewrap once, which blocks."""
     for_programs = list(filter(None, (_check_sandbox(), _check_fuse())))
-    if (SYSTEM_ROOT / IMAGE_MARKER).exists():
+    if is_node_image():
         return [MissingPrerequisite(item.code, item.text, hint=IMAGE_HINT) for item in for_programs]
     others = (
         _check_podman(),

@@ -407,3 +407,15 @@ def test_exec_refuses_a_container_for_a_program(colla: RunColla, node: Any, samp
     result = colla("exec", "blog", "-c", "db", "date")
     assert result.exit_code == 2 and "has no containers" in result.stderr
     assert not node.bodies("POST services/blog/exec")
+
+
+@pytest.mark.usefixtures("in_node_image")
+def test_the_nodes_image_prints_login_links_and_opens_no_forward(
+    colla: RunColla, node: Any, samples: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.cli.service_access._can_resolve", lambda url: False)
+    link = LoginLinkResponse("", "http://localhost:8642/.colla/enter?code=c", True)
+    node.respond("GET node", samples.node).respond("GET services/blog", samples.service("blog", "vps"))
+    node.respond("POST services/blog/login-link", link).respond("POST dashboard/login-link", link)
+    assert colla("dashboard").stdout == colla("open", "blog").stdout == link.url + "\n"
+    assert colla("open", "blog", "--print").stdout == "http://blog.localhost:8642/\n"

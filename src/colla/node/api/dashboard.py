@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from colla.api.dashboard import LoginLinkResponse, QrCodeRequest, QrCodeResponse, RollbackPreview
-from colla.gateway.local_auth import can_identify_peers
+from colla.gateway.local_auth import trusts_user_ids
 from colla.model.errors import CollaError
 from colla.model.service_settings import ServiceSettings, list_changes
 from colla.node.api.routes import ApiCall, RouteTable
@@ -17,7 +17,7 @@ routes = RouteTable()
 @routes.post("dashboard/login-link")
 async def _create_login_link(call: ApiCall[None]) -> LoginLinkResponse:
     """Create a one-time dashboard login link for a browser that runs as another OS user."""
-    return LoginLinkResponse("", call.node.gateway.create_login_link(), not can_identify_peers())
+    return LoginLinkResponse("", call.node.gateway.create_login_link(), not trusts_user_ids())
 
 
 @routes.post("qr", "too_long", dashboard="write")

@@ -57,7 +57,7 @@ from colla.core.services.requests import (
     UpdateService,
 )
 from colla.core.volumes.requests import DescribeVolume
-from colla.gateway.local_auth import can_identify_peers
+from colla.gateway.local_auth import trusts_user_ids
 from colla.model.contribution import PolicyRefusal
 from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
@@ -891,7 +891,7 @@ async def _remove_service(call: ApiCall[RemoveServiceQuery]) -> ServiceChangeRes
 async def _create_login_link(call: ApiCall[None]) -> LoginLinkResponse:
     """Create a one-time login link to a service for a browser that runs as another OS user."""
     name = call.core.display_name(call.resolve_service())
-    return LoginLinkResponse(name, call.node.gateway.create_login_link(name), not can_identify_peers())
+    return LoginLinkResponse(name, call.node.gateway.create_login_link(name), not trusts_user_ids())
 
 
 @routes.post("forwards", "service_unknown", "port_unknown", "not_allowed", "port_in_use", "too_many_forwards")

@@ -51,7 +51,7 @@ from colla.gateway.interface import (
 from colla.gateway.lan import LanGateway
 from colla.gateway.listener import ListenerConfig, PublicTraffic
 from colla.gateway.load_control import LoadController, PublicGatewaySettings
-from colla.gateway.local_auth import find_listener_uid
+from colla.gateway.local_auth import find_listener_uid, trusts_user_ids
 from colla.gateway.local_responder import LocalResponder
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.gateway.request_counts import RequestCounter
@@ -872,7 +872,7 @@ def create_public_traffic(settings: PublicGatewaySettings, directory: Path) -> P
 def _describe_port_conflict(port: int, error: CollaError) -> str:
     """Describe a port conflict. Warn if another OS user listens there and could intercept requests."""
     uid = find_listener_uid(port)
-    if uid is None or uid == get_user_id():
+    if uid is None or (uid == get_user_id() and trusts_user_ids()):
         return error.message
     name = get_user_name(uid)
     return (
