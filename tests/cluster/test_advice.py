@@ -192,11 +192,18 @@ def removed_environment_is_reported(user: AdviceUser) -> None:
     assert user.get_contribution().environments == ("static", "wasm", "process")
 
 
+@covers("deploy --runs-on")
+def static_site_names_allowed_nodes(user: AdviceUser) -> None:
+    files = SITE | {"colla.toml": 'runs_on = ["mine"]'}
+    user.follow_flags(user.deploy(files, code=None), files)
+    user.wait_for_page()
+
+
 @covers("service runs-on --add")
 def no_allowed_node_is_a_dispatcher(user: AdviceUser) -> None:
     user.run("node contribute --agents all", node=user.peer)
     user.run("node contribute --agents -dispatcher")
-    output = user.deploy(SITE, "--runs-on node:home1")
+    output = user.deploy({"app.py": SERVER}, "--command 'python3 app.py' --runs-on node:home1")
     user.follow(output, "service runs-on", MEMBER="member-of-home2")
     user.wait_for_page()
     assert "node:home1" in user.ask(lambda client: client.get_service(user.name)).runs_on

@@ -18,6 +18,7 @@ from waiting import eventually
 
 from colla.api.tokens import TokenCreateRequest
 from colla.model.errors import CollaError
+from colla.model.service import AllowedNodes
 
 pytestmark = pytest.mark.cluster
 
@@ -40,6 +41,7 @@ class Page(http.server.BaseHTTPRequestHandler, Echo):
 threading.Thread(target=socketserver.ThreadingTCPServer(("127.0.0.1", 7007), Echo).serve_forever).start()
 http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Page).serve_forever()
 """
+FILE_SERVER = {"environment": "process", "command": ("sh", "-c", "python3 -m http.server -b $HOST $PORT")}
 UPGRADE = b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n"
 COMPOSE = f"""
 services:
@@ -153,6 +155,31 @@ async def test_narrowing_the_audience_refuses_requests_and_ends_open_connections
         assert (await owner.ask(lambda client: client.get_service("diary"))).audience == ("members",)
 
 
+async def test_a_static_site_has_no_allowed_nodes_and_says_who_reads_its_files(
+    owner: RealNode, tmp_path: Path
+) -> None:
+    site = oci.write_directory(tmp_path / "site", {"index.html": b"open"})
+    here = AllowedNodes(nodes=((await owner.ask(lambda client: client.get_node())).node,))
+    with pytest.raises(CollaError, match="every member and guest"):
+        await deploy(owner, site, "diary", 1, runs_on=here)
+    changes = [await deploy(owner, site, "diary", 1, audience=("mine",))]
+    with pytest.raises(CollaError, match="every member and guest"):
+        await owner.ask(lambda client: client.set_allowed_nodes("diary", ["mine"]))
+    await owner.ask(lambda client: client.set_allowed_nodes("diary", ["any"]))
+    changes.append(await owner.ask(lambda client: client.set_audience("diary", ["members"])))
+    (site / "index.html").write_text("more")
+    changes.append(await deploy(owner, site, "diary", 1, audience=("members",)))
+
+    await eventually(lambda: fetch_front_page(owner, "diary"), "there is a version to roll back to")
+    await deploy(owner, site, "diary", 1, runs_on=here, **FILE_SERVER)
+    with pytest.raises(CollaError, match="every member and guest"):
+        await deploy(owner, site, "diary", 1)
+    changes.append(await owner.ask(lambda client: client.rollback("diary")))
+    for change in changes:
+        codes = [finding.code for finding in change.findings]
+        assert "site_files_readable" in codes and "runs_outside_audience" not in codes
+
+
 @needs_browser
 async def test_the_owner_is_offered_to_restrict_the_nodes_and_others_see_no_tile(
     owner: RealNode, tmp_path: Path
@@ -160,7 +187,7 @@ async def test_the_owner_is_offered_to_restrict_the_nodes_and_others_see_no_tile
     site = oci.write_directory(tmp_path / "site", {"index.html": b"open"})
     async with join_as_guest(owner, tmp_path, role="member") as gil:
         for name in ("diary", "news"):
-            await deploy(owner, site, name, 1)
+            await deploy(owner, site, name, 1, **FILE_SERVER)
         output = await owner.run_colla("service", "set", "diary", "--audience", "mine", merge=True)
         assert "service runs-on diary mine " in " ".join(output.text.split())
         async with open_dashboard(owner) as browser:

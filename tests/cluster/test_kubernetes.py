@@ -327,10 +327,11 @@ async def check_image_on_a_nas(group: MixedGroup) -> None:
         return (done.stdout + done.stderr).count(" is up")
 
     async def is_served() -> bool:
-        return await group.fetch("site") == "from the NAS"
+        locations = await get_replica_locations(group.gateway, "site")
+        return "nas" in locations and await group.fetch("site") == "from the NAS"
 
     await eventually(lambda: count_starts() == 1, "the NAS has joined")
-    assert "Created" in await group.colla("deploy", site, "--runs-on", "carl", "--replicas", "1")
+    assert "Created" in await group.colla("deploy", site, "--replicas", "4", "--no-wait")
     await eventually(is_served, "the NAS serves the site")
     group.cluster.run("podman", "stop", "--time=120", "nas")
     assert group.cluster.run("podman", "inspect", "--format={{.State.ExitCode}}", "nas").strip() == "0"

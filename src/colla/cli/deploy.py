@@ -82,7 +82,8 @@ RunsOnOption = Annotated[
     typer.Option(
         "--runs-on",
         metavar="WHO",
-        help=f"Whose nodes may run and store the service. {RUNS_ON_HELP} Repeatable.",
+        help=f"Whose nodes may run and store the service, unless it is a static site. {RUNS_ON_HELP} "
+        "Repeatable.",
     ),
 ]
 VariableOption = Annotated[

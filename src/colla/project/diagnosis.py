@@ -97,7 +97,7 @@ NO_MEMORY_LEFT: Final = ObservedCause(
 """Replaces `OUT_OF_MEMORY` for a service whose memory is only a reservation."""
 NODE_CANNOT_RUN: Final = ObservedCause(
     "That node could not run the service.",
-    f"Run `colla doctor`{ELSEWHERE}on that node and read its log, or choose other nodes with --runs-on.",
+    f"Run `colla doctor`{ELSEWHERE}on that node and read its log. A program can avoid it with --runs-on.",
     node_specific=True,
 )
 OBSERVED_CAUSES: Final[dict[FailureCode, ObservedCause]] = {

@@ -85,6 +85,7 @@ def test_only_new_privileges_are_asked_for(colla: RunColla, group: Any, samples:
     held = replace(blog.specification, public=True, domains=("a.example",))
     group.respond("GET services/blog", replace(blog, specification=held, runs_on=("anna", "ben")))
     settings = "public = true\ndomains = ['a.example', 'b.example']\nruns_on = ['ben', 'eve']"
+    settings += "\ncommand = 'python3 -m http.server $PORT'"
     words = ("deploy", write(tmp_path / "blog", {"index.html": "", "colla.toml": settings}), "--no-wait")
     assert read_flags(colla(*words))[1::2] == ["domain:b.example", "runs-on:eve"]
 

@@ -38,6 +38,7 @@ from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, check_name
 from colla.model.service import SecretText, Service, SignedSpecification
 from colla.model.service_ports import keep_opened_ports
 from colla.model.service_settings import ACCESS_SETTINGS, AUDIENCE, ServiceSettings
+from colla.node.api.audience import warn_about_site_files
 from colla.node.api.backups import adapt_specification, create_restored_service
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import ApiCall, ApiContext, NodeComponents, RouteTable
@@ -249,6 +250,7 @@ async def _restore_in_place(
         text = f"These secrets could not be decrypted, so they were not restored: {', '.join(missing)}."
         hint = "Try the restore point of another node."
         findings.append(warn_about_service(name, "secrets_missing", text, hint=hint))
+    findings += warn_about_site_files(name, specification)
     earlier = [secret.name for secret in definition.secrets]
     if added := [secret.name for secret in service.secrets if secret.name not in earlier]:
         text = f"These secrets were added after the restore point, and are still set: {', '.join(added)}."

@@ -85,10 +85,17 @@ from colla.model.service_settings import (
     ServiceSettings,
     SettingChange,
     format_setting,
+    restricted_site_error,
 )
 from colla.model.service_state import list_container_warnings
 from colla.model.volume import VolumeStatus, choose_default_size
-from colla.node.api.audience import MEMBER_PREFIX, format_audience, parse_audience, warn_about_audience
+from colla.node.api.audience import (
+    MEMBER_PREFIX,
+    format_audience,
+    parse_audience,
+    warn_about_audience,
+    warn_about_site_files,
+)
 from colla.node.api.deploy_settings import (
     ANY,
     NODE_PREFIX,
@@ -641,6 +648,7 @@ async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChange
         check_secret_names(body.secrets)
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
+    _refuse_restricted_site(settings.specification, settings.specification.runs_on)
     if existing is not None:  # Only then can the settings be compared with the stored ones.
         encrypted = core.keyring.encrypt_variables(existing, settings.specification)
         settings = msgspec.structs.replace(settings, specification=encrypted)
@@ -661,6 +669,11 @@ async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChange
     return msgspec.structs.replace(
         response, findings=findings, release=_get_release_id(call, written, release)
     )
+
+
+def _refuse_restricted_site(specification: SignedSpecification, runs_on: AllowedNodes) -> None:
+    if specification.environment == STATIC_ENVIRONMENT and not runs_on.allows_any:
+        raise restricted_site_error(specification.name)
 
 
 def _check_audience(call: ApiContext, service_id: ServiceId) -> tuple[Finding, ...]:
@@ -748,6 +761,8 @@ async def _update_service(
     findings += list_name_conflicts(core, existing.id)
     if any(change.setting in (AUDIENCE, "public", "public-port", "runs-on") for change in changes):
         findings += _check_audience(call, existing.id)
+    else:
+        findings += warn_about_site_files(core.display_name(existing), settings.specification)
     if kept and body.origins.source == API:
         text = f"These settings keep their earlier values until you unset them: {', '.join(kept)}."
         findings.append(warn_about_service(core.display_name(existing), "settings_kept", text))
@@ -844,6 +859,7 @@ async def _set_runs_on(call: ApiCall[RunsOnRequest]) -> ServiceChangeResponse:
     """Set which nodes may run a service, act as its master and receive its secrets."""
     runs_on = parse_runs_on(call, call.body.runs_on)
     service = call.resolve_service()
+    _refuse_restricted_site(service.specification, runs_on)
     findings = await warn_about_allowed_nodes(call, service, runs_on)
     written: ServiceWritten = await call.submit(SetAllowedNodes(service.id, runs_on))
     return msgspec.structs.replace(_build_change_response(call, written), findings=findings)

@@ -62,6 +62,7 @@ from colla.model.volume import (
     add_reserve,
     unsent_writes_warning,
 )
+from colla.node.api.audience import warn_about_site_files
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
@@ -627,6 +628,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         findings += await warn_about_allowed_nodes(call, service, settings.specification.runs_on)
         await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
         findings += _warn_about_restrictions(name, before, settings.specification)
+        findings += warn_about_site_files(name, settings.specification)
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
         return RollbackResponse(name, before.version, findings=findings, changes=changes)
