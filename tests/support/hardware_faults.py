@@ -86,6 +86,17 @@ def slow_syncs(node: RealNode, seconds: float) -> Path:
     return mark
 
 
+def slow_flushes(node: RealNode, seconds: float) -> Path:
+    """Like `slow_syncs`, but also delay the flushes of SQLite and other C code. This needs a C compiler."""
+    mark = node.home / "slow"
+    library = node.home.with_name(f"{node.name}-flushes.so")
+    source = Path(__file__).with_name("slow_flushes.c")
+    constants = [f'-DMARK="{mark}"', f"-DDELAY_US={round(seconds * 1e6)}"]
+    subprocess.run(["cc", "-shared", "-fPIC", *constants, "-o", library, source], check=True)
+    node.prefix += ["env", f"LD_PRELOAD={library}"]
+    return mark
+
+
 def skew_clock(node: RealNode, seconds: float) -> None:
     """From the node's next start, set its wall clock ahead by `seconds`."""
     _run_at_startup(node, WRONG_CLOCK.format(seconds=seconds))

@@ -66,6 +66,7 @@ class WikiCluster:
         self.network = stack.enter_context(Network(prefix))
         self.nodes: list[RealNode] = []
         self.notes_service = "wiki"
+        self.election = "hashing"
         self.confirmed: dict[str, float] = {}
         self._numbers = itertools.count(1)
         self._browsers: dict[str, aiohttp.ClientSession] = {}
@@ -95,7 +96,7 @@ class WikiCluster:
         if join_token:
             node.prepare_to_join(join_token, contribution, member)
         else:
-            node.create_group("circle", "hashing", contribution)
+            node.create_group("circle", self.election, contribution)
         self.nodes.append(node)
         return node
 

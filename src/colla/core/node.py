@@ -44,6 +44,7 @@ from colla.core.contract.events import (
     ContributionChanged,
     CoreEvent,
     CoreRequest,
+    DiskSpeedChanged,
     EffectOutcome,
     EnvironmentsChanged,
     InternalEvent,
@@ -84,6 +85,7 @@ from colla.core.objects.requests import ObjectRequests
 from colla.core.objects.service_objects import ServiceObjects
 from colla.core.presence.anomalies import ClockSkewDetector
 from colla.core.presence.failure_detector import HolePunchCoordinator
+from colla.core.presence.flush_meter import FlushMeter
 from colla.core.presence.last_seen import GroupAgent
 from colla.core.presence.messages import PresenceUpdate
 from colla.core.presence.presence import Presence
@@ -210,6 +212,7 @@ class Core:
             self.own,
             self.presence,
         )
+        self._flush_meter = FlushMeter(self.context)
         self._build_agents(LocalObjects(held, partial_objects))
         self._handlers = build_dispatch_table(self.subsystems)
         messages = [kind for kind in self._handlers if issubclass(kind, PeerMessage)]
@@ -516,6 +519,8 @@ class Core:
         loops = 0
         while True:
             self._dispatch_record_changes(now)
+            if self._flush_meter.observe(now):
+                self._dispatch(DiskSpeedChanged, now)
             drained = self.outbox.drain()
             if not drained:
                 return effects

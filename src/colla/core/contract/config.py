@@ -934,6 +934,8 @@ class CoreConfig(msgspec.Struct, frozen=True):
     """The most local requests that may be deferred at a time."""
     request_timeout_s: float = 30.0
     """A deferred request fails after this many seconds."""
+    flush_s_max: float = 4.0
+    """Deadlines allow for disk flushes of up to this many seconds, whatever a node announces."""
     goodbye_s: float = 0.5
     """How long, in seconds, a stopping node waits for the core to announce its departure."""
 

@@ -31,6 +31,9 @@ from colla.model.rendezvous import rank_nodes_by_hash, spread_nodes
 from colla.model.runtimes import InstalledRuntimes
 from colla.model.volume import VolumeBallot
 
+FLUSH_TOLERANCE = 1.5
+"""A node announces a new flush time only if it differs from the announced one by more than this factor."""
+
 
 class LocalNodeState:
     """This node's own changing state: the resources that it offers, its owner's role and its environments.
@@ -52,6 +55,8 @@ class LocalNodeState:
         self.standby_versions: dict[ServiceId, int] = {}
         """See `StandbyReport`."""
         self.primaries: tuple[tuple[ServiceId, VolumeBallot], ...] = ()
+        """See `NodeAnnouncement`."""
+        self.slow_flush_ms = 0
         """See `NodeAnnouncement`."""
         self.leaving = False
         """Whether the node is about to stop or sleep and is handing over its volumes."""
@@ -262,6 +267,22 @@ class Context:
         """Return whether the node has announced that its disk is full."""
         entry = self.presence.entry(node)
         return entry is not None and entry.announcement.disk_full
+
+    def slow_flush_s(self, node: NodeId) -> float:
+        """Return the seconds per flush that an online node has announced, or 0 if its disk is not slow."""
+        entry = self.presence.entry(node)
+        if entry is None or entry.announcement.slow_flush_ms <= 0 or not self.presence.is_present(node):
+            return 0.0
+        return entry.announcement.slow_flush_ms / 1000
+
+    def disk_delay_s(self, *nodes: NodeId) -> float:
+        """Return for how many seconds the slowest disk of `nodes` may hold up one write or message.
+
+        That is the flush in progress and the next one, and 0 unless a disk is slow. A deadline adds this once
+        for each write or message that it waits for. A lease must never depend on it.
+        """
+        flush_s = max(map(self.slow_flush_s, nodes), default=0.0)
+        return 2 * min(FLUSH_TOLERANCE * flush_s, self.config.flush_s_max)
 
     def site_of(self, node: NodeId) -> str:
         """Return the site that the node last announced, or "" if it has announced none."""

@@ -701,6 +701,10 @@ class NamesChanged(InternalEvent, frozen=True):
     """At least one name under which users store files or directories now refers to different content."""
 
 
+class DiskSpeedChanged(InternalEvent, frozen=True):
+    """`LocalNodeState.slow_flush_ms` has changed, so the node must announce it."""
+
+
 class ContributionChanged(InternalEvent, frozen=True):
     """What this node offers to the group may have changed, so subsystems must read it again.
 

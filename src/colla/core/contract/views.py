@@ -146,6 +146,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         untracked: The `environments` that cannot mount the tracking file system, and so replicate slowly.
         primaries: The `available` volumes that it serves as primary, each with its ballot. A node lists them
             only while it lacks a link.
+        slow_flush_ms: About how long its disk has recently needed for a flush, or 0 if the disk is not slow.
     """
 
     node: NodeId
@@ -166,6 +167,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     protocol_version: int = PEER_PROTOCOL_VERSION
     untracked: tuple[str, ...] = ()
     primaries: tuple[tuple[ServiceId, VolumeBallot], ...] = ()
+    slow_flush_ms: int = 0
 
 
 class PresencePhase(enum.StrEnum):

@@ -17,6 +17,9 @@ from colla.core.contract.config import PresenceConfig
 from colla.core.contract.time import Instant
 from colla.model.ids import NodeId
 
+OVERTAKEN_S_MAX = 10.0
+"""A nonce that is up to this many seconds older than the last one is from a frame that was overtaken."""
+
 
 class PeerEchoState(msgspec.Struct):
     """The state with which this node checks that one peer receives its messages.
@@ -71,7 +74,10 @@ class EchoTracker:
         if not proof.nonce:
             return
         echo = self._peers.setdefault(peer, PeerEchoState())
-        echo.peer_nonce = proof.nonce
+        # Heartbeats overtake frames that wait for a slow disk, whose nonces are too old to prove anything.
+        behind_s = (echo.peer_nonce - proof.nonce) % NONCE_MAX * self._config.nonce_interval_s
+        if not echo.peer_nonce or behind_s > OVERTAKEN_S_MAX:
+            echo.peer_nonce = proof.nonce
         interval = self._interval(now)
         intervals_ago = (self._nonce(interval) - proof.echo) % NONCE_MAX
         fresh = proof.echo and intervals_ago * self._config.nonce_interval_s <= self._config.echo_s

@@ -27,6 +27,7 @@ from colla.core.contract.events import (
     AddressesChanged,
     ContributionChanged,
     DialSlow,
+    DiskSpeedChanged,
     LinkClosed,
     LinkOpened,
     MembershipChanged,
@@ -384,9 +385,9 @@ class Presence:
                 pass
         return self._flush_changes(now)
 
-    @handles(ContributionChanged)
+    @handles(ContributionChanged, DiskSpeedChanged)
     def on_contribution_changed(self, now: Instant) -> list[PresenceChanged]:
-        """Gossip a new description of this node, because its offered resources or roles have changed."""
+        """Gossip a new description of this node, because its resources, roles or disk speed have changed."""
         self._announce(now)
         return self._flush_changes(now)
 
@@ -490,6 +491,7 @@ class Presence:
             platform=self._own.platform,
             untracked=self._own.untracked,
             primaries=self._own.primaries,
+            slow_flush_ms=self._own.slow_flush_ms,
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)

@@ -105,6 +105,14 @@ def _prefer_other_sites(context: Context, ranked: Iterable[NodeId]) -> list[Node
     return spread_nodes((context.me, *ranked), context.site_of)[1:]
 
 
+def _claim_delay_s(context: Context) -> float:
+    """Return the extra seconds that this node leaves a rival to write its ballot and announce it.
+
+    They follow from this node's own disk, because a node with a fast disk should overtake a slow rival.
+    """
+    return 2 * context.disk_delay_s(context.me)
+
+
 def is_settled(entry: PresenceEntry | None, config: ElectionConfig, now_s: float) -> bool:
     """Return whether the node has been online long enough to be preferred as master.
 
@@ -166,7 +174,7 @@ class HashingElection:
         lost = vacancy.master if vacancy.master != me else NO_NODE
         ranking = self.rank_dispatchers(service, now_s, without=lost)
         rank = ranking.index(me) if me in ranking else len(ranking)
-        wait_s = self._config.rank_wait_s
+        wait_s = self._config.rank_wait_s + _claim_delay_s(self._context)
         kind = vacancy.kind
         match kind:
             case VacancyKind.ACTIVATED:
@@ -235,7 +243,7 @@ class ContentionElection:
         return rank_nodes_by_hash(draw, dispatchers)[0] if dispatchers else self._context.me
 
     def claim_at_s(self, service: ServiceId, vacancy: MasterVacancy, now_s: float) -> float:
-        orphan_s = vacancy.since_s + self._config.contention_orphan_wait_s
+        orphan_s = vacancy.since_s + self._config.contention_orphan_wait_s + _claim_delay_s(self._context)
         kind = vacancy.kind
         match kind:
             case VacancyKind.ACTIVATED:
@@ -350,7 +358,7 @@ class MasterCandidacies:
             mastership.become_observer()
             return self._masterships.next_check_s(mastership, now)
         if mastership.phase is MastershipPhase.ASKING:
-            ask_until_s = survey.began_s + self._config.witness_s
+            ask_until_s = self._ask_until_s(survey)
             if survey.unanswered() and now.boot_s < ask_until_s:
                 return ask_until_s
             # Without the old master's state, only the executors know what runs, so wait even for slow ones.
@@ -470,13 +478,17 @@ class MasterCandidacies:
         mastership.survey = MasterSurvey(vacancy, mastership.ballot.epoch, now.boot_s, executors, witnesses)
         for node in mastership.survey.executors:
             query = InventoryQuery((mastership.service,))
-            self._context.outbox.send(node, query)
+            self._context.outbox.send(node, query, unbarriered=True)
         for node in witnesses:
             self._query_witness(mastership, node, now)
 
+    def _ask_until_s(self, survey: MasterSurvey) -> float:
+        """Return when to stop waiting for witnesses. A node with a fast disk does not wait for slow ones."""
+        return survey.began_s + self._config.witness_s + self._context.disk_delay_s(self._context.me)
+
     def _query_witness(self, mastership: Mastership, node: NodeId, now: Instant) -> None:
         """Ask a dispatcher when it last had contact with the master, or whether it is the master itself."""
-        self._context.outbox.send(node, MasterQuery(mastership.service))
+        self._context.outbox.send(node, MasterQuery(mastership.service), unbarriered=True)
 
     def _witnesses(self, mastership: Mastership) -> tuple[NodeId, ...]:
         """Return the dispatchers to query: the known master, and its secondaries or else the nearest ones."""
@@ -498,7 +510,7 @@ class MasterCandidacies:
         vacancy = survey.vacancy
         for contact_age_s, ballot in survey.master_contacts():
             asked = ballot.node in survey.unanswered() and ballot.node in survey.dispatchers
-            if asked and now.boot_s < survey.began_s + self._config.witness_s:
+            if asked and now.boot_s < self._ask_until_s(survey):
                 # That node's own response, which is still expected, takes precedence.
                 continue
             # Contact with this node itself, or with a master that has resigned, would only delay the repair.
@@ -550,7 +562,8 @@ class MasterCandidacies:
             and self._should_yield(peer, message, mastership, now)
         ):
             wait_s = min(message.wait_s, self._config.contention_wait_max_s)
-            mastership.hold_until_s = now.boot_s + wait_s + self._config.contention_hold_s
+            hold_s = self._config.contention_hold_s + _claim_delay_s(self._context)
+            mastership.hold_until_s = now.boot_s + wait_s + hold_s
             mastership.become_observer()
 
     def _should_yield(
@@ -572,4 +585,7 @@ class MasterCandidacies:
 
     def _send_delay(self, service: ServiceId, wait_s: float, peer: NodeId, now: Instant) -> None:
         message = ContentionBid(service, wait_s)
-        self._context.outbox.send(peer, message)
+        # Rivals need the bid at once, but they must not keep yielding to a node whose disk has stalled.
+        context = self._context
+        can_claim = context.slow_flush_s(context.me) <= context.config.flush_s_max
+        context.outbox.send(peer, message, unbarriered=can_claim)

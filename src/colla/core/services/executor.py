@@ -246,7 +246,7 @@ class OrderHandler:
         if self._context.start_number_of(master) > claimed.start:
             return -1.0
         contact_age_s = self._context.presence.last_contact_age_s(master, now.boot_s)
-        stale = age_s > self._config.election.claim_stale_s
+        stale = age_s > self._config.election.claim_stale_s + self._context.disk_delay_s(master)
         silence_s = age_s if contact_age_s is None or stale else min(age_s, contact_age_s)
         echo_age_s = self._context.presence.echo_age_s(master, now.boot_s)
         if echo_age_s > self._config.election.echo_silence_s:

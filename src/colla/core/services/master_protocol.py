@@ -240,7 +240,7 @@ class MasterProtocol:
             return
         theirs = (message.running, message.ballot.proximity, message.ballot.node)
         wins = (mine.ready_count(), mine.ballot.proximity, mine.ballot.node) > theirs
-        recently_reclaimed = now.boot_s - mine.reclaimed_s < self._config.reclaim_interval_s
+        recently_reclaimed = self._has_just_reclaimed(mine, now)
         if wins and not recently_reclaimed and mine.handed_to != peer and not message.ballot.is_excessive:
             mine.reclaimed_s = now.boot_s
             self._candidacies.claim_above(mine, message.ballot)
@@ -248,6 +248,11 @@ class MasterProtocol:
         self._masterships.record_claim(message.service, message.ballot, now)
         self._send(peer, ClaimResponse(message.service, message.ballot, False, True))
         self._yield_to(mine, peer, f"{self._context.node_name(peer)} is the master", now)
+
+    def _has_just_reclaimed(self, mine: Mastership, now: Instant) -> bool:
+        """Return whether it is too early to outbid again. Each of two rivals needs a write and a message."""
+        delay_s = self._context.disk_delay_s(self._context.me)
+        return now.boot_s - mine.reclaimed_s < self._config.reclaim_interval_s + 4 * delay_s
 
     def _should_outbid(
         self, mine: Mastership, ballot: Ballot, now: Instant, *, has_resigned: bool = False
@@ -259,7 +264,7 @@ class MasterProtocol:
         gone = other == self._context.me or other not in self._context.dispatchers_for(mine.service)
         # An unreachable node can neither confirm nor deny, and its ballot would block every handover.
         if gone or has_resigned or other in mine.denied or not self._context.can_reach(other):
-            if now.boot_s - mine.reclaimed_s < self._config.reclaim_interval_s:
+            if self._has_just_reclaimed(mine, now):
                 return False
             mine.reclaimed_s = now.boot_s
             return True

@@ -444,7 +444,7 @@ class PendingOffer(msgspec.Struct):
     Attributes:
         offer: The id that matches the response to the request.
         version: The service version to run.
-        due_s: The boot clock time at which the request times out.
+        due_s: The boot clock time at which the request times out, unless disks are slow.
         holders: The nodes from which the service's files can be fetched.
         repeats: How many times the request was resent.
         spare: Whether the replica stands in for one on a silent node.
@@ -785,7 +785,7 @@ class MastershipTable:
             return inf
         master = known.ballot.node
         claim_age_s = now.boot_s - known.claimed_s
-        if claim_age_s > self._config.claim_stale_s:
+        if claim_age_s > self._config.claim_stale_s + self._context.disk_delay_s(master):
             return claim_age_s
         contact_age_s = self._context.presence.last_contact_age_s(master, now.boot_s)
         silence_s = claim_age_s if contact_age_s is None else min(claim_age_s, contact_age_s)

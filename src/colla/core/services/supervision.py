@@ -330,7 +330,7 @@ class ReplicaSupervisor:
                 moments.append(self._inventory_until_s(mastership))
             if mastership.surplus_since_s is not None:
                 moments.append(mastership.surplus_since_s + self._config.trim_after_s)
-            moments.extend(offer.due_s for offer in mastership.offers.values())
+            moments.extend(self._offer_until_s(mastership, node) for node in mastership.offers)
             moments.extend(refused.retry_s for refused in mastership.refusals.values())
             for node, reported in mastership.replicas.items():
                 moments.append(reported.phase_since_s + self._phase_timeout_s(reported.replica))
@@ -472,10 +472,22 @@ class ReplicaSupervisor:
         mastership.add_history(self._config, f"stopping on {self._context.node_name(node)}: {why}")
         self._send_stop(mastership, node, now)
 
+    def _offer_until_s(self, mastership: Mastership, node: NodeId) -> float:
+        """Return when the offer to `node` times out. It, one write and the response wait for disks."""
+        context = self._context
+        delay_s = context.disk_delay_s(node)
+        service = context.catalog.service(mastership.service)
+        if delay_s and service is not None and service.specification.volume is None:
+            # Without a volume, a second offer starts no rival election, so a faster node need not wait.
+            for other in context.executors_for(service.id):
+                if other not in mastership.replicas and other not in mastership.refusals:
+                    delay_s = min(delay_s, context.disk_delay_s(other))
+        return mastership.offers[node].due_s + context.disk_delay_s(context.me) + 2 * delay_s
+
     def _expire(self, mastership: Mastership, now: Instant) -> None:
         """Time out unanswered offers, and repeat stop orders that had no effect."""
-        for node, pending in list(mastership.offers.items()):
-            if now.boot_s >= pending.due_s:
+        for node in list(mastership.offers):
+            if now.boot_s >= self._offer_until_s(mastership, node):
                 del mastership.offers[node]
                 retry_s = now.boot_s + self._config.no_answer_retry_s
                 mastership.refusals[node] = OfferRefusal("no_answer", "did not respond", retry_s)

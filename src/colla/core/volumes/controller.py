@@ -689,7 +689,8 @@ class VolumeController:
             return None
         quiet_s = now.boot_s - max(voter.primary_seen_s, self._quiet_since_s, self._subsystem.awake_s)
         stagger_s = self._config.reconcile_interval_s * configuration.data_nodes.index(me)
-        return RoleTrigger.PRIMARY_IS_SILENT if quiet_s >= self._config.voter_timeout_s + stagger_s else None
+        timeout_s = self._config.voter_timeout_s + stagger_s + voter.round_delay_s
+        return RoleTrigger.PRIMARY_IS_SILENT if quiet_s >= timeout_s else None
 
     def _run_election(self, service: Service, now: Instant) -> None:
         reason = self._find_reason_to_campaign(service, now)
@@ -718,7 +719,8 @@ class VolumeController:
         config = self._config
         runs = self._program is ProgramPhase.RUNNING
         self.timer.set(election.next_s, now)
-        if election.failures >= FETCHES_MAX or now.boot_s - election.last_blocked_s > config.abandon_after_s:
+        timeout_s = config.abandon_after_s + 2 * self.voter.round_delay_s
+        if election.failures >= FETCHES_MAX or now.boot_s - election.last_blocked_s > timeout_s:
             why = (
                 election.wait_reason
                 if election.failures
@@ -800,7 +802,9 @@ class VolumeController:
         closed = self.gate.closed_reason(now.boot_s)
         if has_program:
             state.needed_until_s = max(state.needed_until_s, now.boot_s)
-        if now.boot_s - state.leased_s > self._config.abandon_after_s:
+        # Only the first lease waits for the voters' disks. The gate is closed until then.
+        delay_s = self.voter.round_delay_s if state.leased_s == state.began_s else 0.0
+        if now.boot_s - state.leased_s > self._config.abandon_after_s + delay_s:
             self._step_down(state, RoleTrigger.LEASE_LOST, closed, now)
         elif state.has_become_consistent and self._may_interrupt_term(now):
             self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING_REASON, now)
@@ -863,7 +867,8 @@ class VolumeController:
         """Stop the program for a successor that has caught up, and begin or cancel the handover."""
         state = role.state
         if state.successor is not None and (
-            now.boot_s - state.successor_seen_s > self._config.lease_s
+            now.boot_s - state.successor_seen_s
+            > self._config.lease_s + self._context.disk_delay_s(state.successor)
             or not self._is_willing_to_hand_over(state.successor, now)
         ):
             state.successor = None

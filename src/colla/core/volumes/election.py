@@ -149,9 +149,8 @@ class PrimaryElection:
         if self._voter.state.promised != ballot or ballot.epoch != service.origin.epoch:
             return True
         higher = any(promise.status.promised > ballot for promise, _ in self._answers.values())
-        return self.result is None and (
-            higher or now.boot_s - self._since_s > self._config.abandon_after_s / 2
-        )
+        timeout_s = self._config.abandon_after_s / 2 + self._voter.round_delay_s
+        return self.result is None and (higher or now.boot_s - self._since_s > timeout_s)
 
     def _send_prepares(self, service: Service, now: Instant) -> None:
         if now.boot_s + TIMER_SLACK_S < self.next_s:

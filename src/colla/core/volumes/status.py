@@ -296,9 +296,9 @@ class VolumeStatusCollector:
         """Return the nodes on which the service's program could start without copying its volume, best first.
 
         Nodes that lack the links to a quorum are left out. Voters come first, and among them those that can
-        track writes, then the primary, and then those with the newest data. For a volume that does not exist
-        yet, the result is the node that was chosen to create it. If no recent status is cached, this starts a
-        query and returns None; a `VolumeStatusReceived` event follows.
+        track writes, then the primary, then those with the newest data, and then fast disks. For a volume
+        that does not exist yet, the result is the node that was chosen to create it. If no recent status is
+        cached, this starts a query and returns None; a `VolumeStatusReceived` event follows.
         """
         answers = self._answers(service.id, now)
         if answers is None:
@@ -319,6 +319,7 @@ class VolumeStatusCollector:
                 placement.can_track(self._context, service, node),
                 answers[node].confirmed is not None,
                 answers[node].status.contents.position,
+                -self._context.slow_flush_s(node),
             ),
             reverse=True,
         )

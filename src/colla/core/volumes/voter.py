@@ -315,7 +315,8 @@ class VolumeVoter:
         """
         state = self.state
         bound_to = self.leased_to(now)
-        if bound_to is None and now.boot_s - self._last_prepared_s < self._config.candidate_grace_s:
+        grace_s = self._config.candidate_grace_s + self._context.disk_delay_s(self._last_prepared.node)
+        if bound_to is None and now.boot_s - self._last_prepared_s < grace_s:
             bound_to = self._last_prepared.node
         current = self.primary_seen_s >= awake_s or now.boot_s - awake_s >= self._config.newer_data_wait_s
         return VoterStatus(
@@ -330,6 +331,16 @@ class VolumeVoter:
         )
 
     # Promises.
+
+    @property
+    def round_delay_s(self) -> float:
+        """The extra seconds for one round of votes, which are 0 unless a disk of the volume is slow.
+
+        The request waits for a write. Each voter then writes, fences its copy, and responds behind a write.
+        """
+        configuration = self.state.configuration
+        nodes = configuration.voting if configuration is not None else ()
+        return 4 * self._context.disk_delay_s(self._context.me, *nodes)
 
     def leased_to(self, now: Instant) -> NodeId | None:
         """Return the other node that may still act as primary on a lease that this node granted, or None.

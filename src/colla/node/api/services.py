@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -318,6 +318,9 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         stated = tolerance.cause.code if tolerance and tolerance.cause else ""
         network = [finding for finding in check_network(core, call.node.links) if finding.code != stated]
         advice = (*network, *await _address_advice(call, service), *_list_task_failures(call))
+        hosts = [replica.node for replica in found.replicas] or core.context.executors_for(service.id)
+        storing = [replica.node for replica in status.replicas] if status else []
+        advice += _warn_about_slow_disks(call, [found.master, *hosts, *storing])
     volume_findings = await _check_volume(call, service, status) if status else ()
     return WhyResponse(
         service=core.display_name(service),
@@ -347,6 +350,8 @@ def _make_no_master_error(call: ApiCall[Any], service: Service, status: VolumeSt
         text = f"This node reaches no master of the service, and it has no link to {names}."
     if (state := core.user.get_state(service, now(), status)).message:
         text += f" {state.describe(core.display_name(service))}"
+    for finding in _warn_about_slow_disks(call, core.context.dispatchers_for(service.id)):
+        text += f" {finding.text}"
     isolation = explain_isolation(core, call.node.links)
     hint = str(isolation or "Try again in a few seconds. `colla status` shows which nodes are online.")
     return CollaError("no_master", text, hint)
@@ -363,6 +368,20 @@ async def _check_volume(call: ApiCall[Any], service: Service, status: VolumeStat
     name = call.core.display_name(service)
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
     return (*check_capture(name, capture), *status.findings)
+
+
+def _warn_about_slow_disks(call: ApiCall[Any], nodes: Sequence[NodeId]) -> tuple[Finding, ...]:
+    findings = []
+    for node in dict.fromkeys(nodes):
+        if flush_s := call.core.context.slow_flush_s(node):
+            name = call.core.node_name(node)
+            text = (
+                f"The disk of {name} is slow: a write recently took at least {flush_s:.1f} s, which delays "
+                "responses and failovers."
+            )
+            hint = "Check whether that disk is failing, or whether another program keeps it busy."
+            findings.append(Finding("warning", "slow_disk", text, hint, node=name))
+    return tuple(findings)
 
 
 def _list_task_failures(call: ApiCall[Any]) -> list[Finding]:

@@ -59,6 +59,16 @@ def test_stale_foreign_and_guessed_echoes_are_ignored() -> None:
     assert tracker.age_s(PEER, later.boot_s) == inf
 
 
+def test_frame_that_waited_for_a_disk_does_not_replace_a_newer_nonce() -> None:
+    tracker = node()
+    other = node(2)
+    delayed = tracker.make_proof(PEER, at(10.0))
+    other.on_frame(ME, tracker.make_proof(PEER, at(16.0)), at(16.0))
+    other.on_frame(ME, delayed, at(16.0))
+    tracker.on_frame(PEER, other.make_proof(ME, at(16.0)), at(16.0))
+    assert tracker.age_s(PEER, 16.0) == 0.0
+
+
 def test_proof_state_is_dropped_with_link() -> None:
     tracker = node()
     tracker.on_frame(PEER, LivenessProof(7, tracker.make_proof(PEER, at(1.0)).nonce), at(1.0))

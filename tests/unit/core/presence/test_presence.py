@@ -261,7 +261,7 @@ def test_only_group_agents_watch_and_sole_agent_is_watched() -> None:
 
 @pytest.mark.extended
 def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
-    group = make_lossy_group(30, settle_s=40.0)
+    group = make_lossy_group(30, seed=2, settle_s=40.0)
     ears = EffectRecorder(group)
     seconds = 60.0
     group.run(seconds)

@@ -123,6 +123,7 @@ class CandidateHarness:
             dispatchers=lambda: (ME, *dispatchers),
             dispatchers_for=lambda service: (ME, *dispatchers),
             executors_for=lambda service: (EXECUTOR,),
+            disk_delay_s=lambda *nodes: 0.0,
         )
         self.outbox: Outbox = context.outbox
         self.masterships = VacantMasterships(context)

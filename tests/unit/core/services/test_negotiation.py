@@ -43,6 +43,8 @@ class Contender:
             has_liveness_proof=lambda node, now: self.echoes.age_s(node, now.boot_s) <= 3.0,
             dispatchers_for=lambda service: [NodeId(bytes([number]) * 32) for number in range(others)],
             executors_for=lambda service: (),
+            disk_delay_s=lambda *nodes: 0.0,
+            slow_flush_s=lambda node: 0.0,
         )
         masterships = MastershipTable(context)
         masterships.begin(SERVICE, 1, BEFORE, activated=False)
