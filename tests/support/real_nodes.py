@@ -24,7 +24,6 @@ from colla import Client
 from colla.api.invites import InviteRequest
 from colla.api.local_node import LocalNodeInfo
 from colla.api.services import DeployRequest, ServiceChangeResponse
-from colla.core.members.admission import NOT_ADMITTING
 from colla.model.contribution import Contribution, full_contribution
 from colla.model.errors import CollaError
 from colla.model.service import Specification
@@ -78,9 +77,7 @@ class RealNode:
         self.home_in_environment = False
         self.marks_commands = False
         self.command_timeout_s: float | None = None
-        # A removed node's dials can use up the handshakes of its address for a minute. An attempt reports
-        # its last rejection, which may then come from a node that has handshakes left but admits nobody.
-        self.tolerated_join_errors = ["busy", NOT_ADMITTING]
+        self.tolerated_join_errors: list[str] = []
         self._mark = f"{NODE_MARKER_ENV}={self.home}"
 
     def create_group(

@@ -32,6 +32,7 @@ from colla.core.contract.config import CoreConfig
 from colla.core.contract.context import Context, LocalNodeState
 from colla.core.contract.dispatch import SINGLE_HANDLER_TYPES, build_dispatch_table, handles
 from colla.core.contract.effects import (
+    DialPeer,
     DurableState,
     Effect,
     Notify,
@@ -539,6 +540,8 @@ class Core:
                         )
                     self._message(effect.to, effect.message, NO_PROOF, now)
                     continue
+                if self._is_pointless_dial(effect, now):
+                    continue
                 if isinstance(effect, SendToPeer):
                     proof = self.presence.echo_tracker.make_proof(effect.to, now)
                     effect = replace(effect, proof=proof)
@@ -548,6 +551,15 @@ class Core:
                     self.group_events.on_node_event(effect.notice, now)
                 elif isinstance(effect, Respond):
                     self.group_events.on_response(effect.id, effect.result, now)
+
+    def _is_pointless_dial(self, effect: Effect, now: Instant) -> bool:
+        """Return whether the effect would open a link that the peer rejects. A message opens one too."""
+        if isinstance(effect, DialPeer):
+            return not self.admission.may_contact(effect.node, now)
+        if isinstance(effect, SendToPeer) and not self.admission.may_contact(effect.to, now):
+            # A rejection is sent on a link that the handshake has already forgotten.
+            return not isinstance(effect.message, ADMISSION_MESSAGES)
+        return False
 
     # Dispatch.
 

@@ -207,6 +207,13 @@ class MembershipConfig(msgspec.Struct, frozen=True):
     """The window, in seconds, of that rate limit."""
     unknown_dial_s: float = 8.0
     """The minimum interval, in seconds, between dials of a discovered node that is not a known member."""
+    rejected_dial_s: float = 30.0
+    """For this many seconds, a node does not dial a peer that has rejected it as not being in the group."""
+    removed_dial_s: float = 3600.0
+    """If its own records confirm that, it dials nobody for this many seconds.
+
+    It then asks again, because a concurrent change can make a removal invalid.
+    """
     addresses_remembered_max: int = 1024
     """The most addresses that the rate limiter tracks."""
     refusal_chars_max: int = 300

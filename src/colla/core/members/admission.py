@@ -87,6 +87,7 @@ TOO_MANY_NODES = "too_many_computers"
 NOT_ADMITTING = "not_admitting"
 NOT_READY = "not_ready"
 UNPROVEN_GROUP = "false_group"
+STRANGER = "stranger"
 NO_RESPONSE = "nobody_answered"
 CLOCKS_DIFFER = "clocks_differ"
 FINAL_CODES: tuple[str, ...] = (
@@ -313,6 +314,10 @@ class AdmissionController:
         self._admitting_contacts = admitting_contacts
         self._links: dict[NodeId, HandshakeState] = {}
         self._rate_limiter = HandshakeRateLimiter(config)
+        self._former_rate_limiter = HandshakeRateLimiter(config)
+        """Counts former nodes separately, so that they cannot delay a join from their address."""
+        self._rejected_s: dict[NodeId, float] = {}
+        """When each member's node last said that this node is not in the group, on the boot clock."""
         self._serial = 0
         self._attempt: JoinAttempt | None = None
         self._refusal: tuple[str, str] | None = None
@@ -341,6 +346,18 @@ class AdmissionController:
         code, text = self._refusal or ("", "")
         return text if code in FORMER_MEMBER_CODES and not self.accepted_peers() else ""
 
+    def may_contact(self, peer: NodeId, now: Instant) -> bool:
+        """Return False if reaching `peer` takes a new link, which recent rejections show to be pointless.
+
+        Peers can still dial this node, as they do if its removal turns out to be invalid.
+        """
+        if not self._rejected_s or peer in self._links or self._attempt is not None:
+            return True
+        if self._membership.former_node(self._identity.node) is not None:
+            return now.boot_s >= max(self._rejected_s.values()) + self._config.removed_dial_s
+        rejected_s = self._rejected_s.get(peer)
+        return rejected_s is None or now.boot_s >= rejected_s + self._config.rejected_dial_s
+
     # Links.
 
     @handles(LinkOpened)
@@ -357,7 +374,9 @@ class AdmissionController:
                 not link.accepted and self._membership.node(other) is None
                 for other, link in self._links.items()
             )
-            if not self._rate_limiter.try_acquire(addresses, pending, now):
+            is_former = self._membership.former_node(peer) is not None
+            limiter = self._former_rate_limiter if is_former else self._rate_limiter
+            if not limiter.try_acquire(addresses, pending, now):
                 return self._reject_link(
                     peer, "busy", "Too many unauthenticated connections are pending; try again later."
                 )
@@ -525,7 +544,7 @@ class AdmissionController:
             case MembershipProof(records=records, last=last):
                 return self._on_proof(peer, link, records, last, now)
             case HandshakeRejection(code=code, text=text):
-                return self._on_rejection(peer, code, text)
+                return self._on_rejection(peer, code, text, now)
             case RemovalProof(records=records, last=last):
                 return self._on_removal_proof(link, records, last)
             case JoinRequest(claim=claim):
@@ -597,7 +616,7 @@ class AdmissionController:
             return self._reject_non_member(peer)
         return [MembershipChanged(), *self._accept(peer, link), *self.on_membership_changed(now)]
 
-    def _on_rejection(self, peer: NodeId, code: str, text: str) -> list[InternalEvent]:
+    def _on_rejection(self, peer: NodeId, code: str, text: str, now: Instant) -> list[InternalEvent]:
         self._links.pop(peer, None)
         shown = text[: self._config.refusal_chars_max]
         self._outbox.notify("refused_by_peer", f"Node {short_id(peer)} refused: {shown}", node=peer)
@@ -605,6 +624,8 @@ class AdmissionController:
         if self._attempt is not None:
             self._attempt.candidates.pop(peer, None)
             self._attempt.record_rejection(peer, code, shown)
+        elif code in (*FORMER_MEMBER_CODES, STRANGER) and self._membership.node(peer) is not None:
+            self._rejected_s[peer] = now.boot_s
         return []
 
     def _on_removal_proof(
@@ -785,6 +806,8 @@ class AdmissionController:
         link.accepted = True
         link.proof = None
         self._refusal = None
+        if self._membership.node(self._identity.node) is not None:
+            self._rejected_s.pop(peer, None)
         start = link.hello.start_number if link.hello else 0
         self._outbox.put(AcceptPeer(peer))
         return [PeerAccepted(peer, start)]
@@ -797,7 +820,7 @@ class AdmissionController:
                 self._outbox.send(peer, RemovalProof(page, last))
             return self._reject_link(peer, former.code, former.text)
         return self._reject_link(
-            peer, "stranger", "This group does not know the node; it needs an invite to join."
+            peer, STRANGER, "This group does not know the node; it needs an invite to join."
         )
 
     def _reject_link(self, peer: NodeId, code: str, text: str) -> list[InternalEvent]:
