@@ -201,7 +201,7 @@ class DockerPodBuilder:
     def __init__(self, pod_plan: plan.PodPlan, scratch: Path, root_host_id: int) -> None:
         self._plan = pod_plan
         self._replica = pod_plan.spec.replica
-        self._engine = ContainerEngine(pod_plan.engine)
+        self._engine = ContainerEngine(pod_plan.engine, pod_plan.replica_dir)
         self._scratch = scratch
         self._root_host_id = root_host_id
         self._views_by_image: dict[str, DockerImageView] = {}

@@ -27,6 +27,7 @@ from colla.capture.protocol import DATA_BYTES_MAX, StartWorkload, encode
 from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.environments.container.advisories import judge_engine
 from colla.environments.container.engine import (
+    LIBPOD,
     ContainerEngine,
     container_name,
     find_engine,
@@ -62,6 +63,7 @@ from colla.environments.process import (
     PROXY_VARIABLES,
     ProcessDriver,
     ProcessReplica,
+    ProcessReplicaHandle,
     build_direct_egress_config,
     make_runner_spec,
     validate_command,
@@ -404,6 +406,17 @@ def _remove_containers(engine: ContainerEngine, paths: ReplicaPaths) -> None:
         raise make_error("engine_failed", "The containers still exist.", "Check the engine.", retryable=True)
 
 
+def _is_supervised(paths: ReplicaPaths) -> bool:
+    """Return whether the replica was launched completely, and its pod runner still runs."""
+    record = paths.read_record()
+    if record is None:
+        return False
+    try:
+        return msgspec.json.decode(record.handle, type=ProcessReplicaHandle).shim.is_alive()
+    except msgspec.DecodeError:
+        return False
+
+
 def _remove_root_engines_files(volume_dir: Path) -> None:
     """Delete a volume's live files if the node used to run it on a root Docker daemon.
 
@@ -534,10 +547,12 @@ class ContainerDriver:
         """Run a container as a replica's would be run, unless one has run since the boot on this engine.
 
         The first attempt has a volume in the tracking file system. If that fails, pods run without the mount.
+        Containers that a crash or a power cut has left behind are removed beforehand.
 
         Raises:
             EnvironmentCallError: `no_engine` with the reason if no container ran.
         """
+        await asyncio.to_thread(self._remove_leftovers)
         problem = self._find_missing_mount_support()
         self.info = msgspec.structs.replace(self.info, tracking_problem=problem)  # `launch` reads this.
         if not problem and (reason := await self._probe_once(with_volume=True)):
@@ -551,6 +566,29 @@ class ContainerDriver:
                 f"{name} responds, but could not run a test container. {reason}",
                 f"Check that `{name.lower()} run` works for the node's user.",
             )
+
+    def _remove_leftovers(self) -> None:
+        """Remove this node's stopped containers that no pod runner supervises, and log what fails.
+
+        The engine is asked, because a power cut can lose a replica's files or interrupt the engine's work.
+        """
+        is_podman = self._capabilities.is_podman
+        try:
+            stopped = self._engine.list_stopped_containers(self._directory, is_podman=is_podman)
+        except EnvironmentCallError as error:
+            log_warning(f"cannot look for leftover containers: {error.message}")
+            return
+        for name, replica in stopped.items():
+            if _is_supervised(self._directory.replica_paths(ReplicaId(bytes.fromhex(replica)))):
+                continue
+            try:
+                if is_podman:  # `depend` includes the replica's containers that share this one's network.
+                    options = "force=true&v=true&depend=true&ignore=true"
+                    self._engine.call("DELETE", f"{LIBPOD}/containers/{name}?{options}")
+                else:
+                    self._engine.remove(name)
+            except EnvironmentCallError as error:
+                log_warning(f"cannot remove the leftover container {name}: {error.message}")
 
     def _find_missing_mount_support(self) -> str:
         if isinstance(self._engine, RootDockerEngine):  # The pod runner mounts as root.

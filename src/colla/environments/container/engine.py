@@ -39,7 +39,7 @@ from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory, kill_tree, make_error
 from colla.files.atomic_file import write_atomically
-from colla.host.engine_images import get_image_prefix
+from colla.host.engine_images import LIVE_CONTAINER_STATES, get_image_prefix
 from colla.http.head import HEAD_END, encode_head, parse_status
 from colla.model.service import HealthCheck, LimitName
 from colla.platforms.process_identity import ProcessIdentity
@@ -48,6 +48,8 @@ LIBPOD: Final = "/v4.0.0/libpod"
 """The path prefix of Podman's own API."""
 LABEL: Final = "org.colla.replica"
 """The label of every container that colla creates. Its value is the replica's ID."""
+DIRECTORY_LABEL: Final = "org.colla.directory"
+"""The label with the path of the replica's directory, by which a node recognizes its own containers."""
 HELPER_LABEL: Final = "org.colla.helper"
 """The label of the helper image."""
 DOCKER_SOCKET: Final = Path("/var/run/docker.sock")
@@ -127,8 +129,10 @@ class ContainerEngine:
     Methods raise `EnvironmentCallError` if the engine is unreachable or rejects the call.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, replica_dir: str = "") -> None:
+        """`replica_dir` becomes the `DIRECTORY_LABEL` of the containers that `create` makes."""
         self.url = url
+        self._replica_dir = replica_dir
 
     def call(self, method: str, path: str, body: object = None, archive: IO[bytes] | None = None) -> Any:
         """Send an API request with a JSON or tar body, and return the response as decoded JSON or as text.
@@ -190,7 +194,8 @@ class ContainerEngine:
 
     def create(self, name: str, request: dict[str, Any]) -> None:
         """Create a container from a request in the format of Docker's API."""
-        self.call("POST", f"/containers/create?name={name}", request)
+        labels = request.get("Labels", {}) | {DIRECTORY_LABEL: self._replica_dir}
+        self.call("POST", f"/containers/create?name={name}", request | {"Labels": labels})
 
     def query_capabilities(self) -> EngineCapabilities:
         """Query the engine for its capabilities. The result is not cached, and Podman is slow to respond."""
@@ -300,6 +305,26 @@ class ContainerEngine:
             container["Names"][0].lstrip("/")
             for container in self.call("GET", f"/containers/json?all=true&filters={wanted}")
         ]
+
+    def list_stopped_containers(self, runtime: RuntimeDirectory, *, is_podman: bool) -> dict[str, str]:
+        """Return the replica's ID, by container name, for the containers of `runtime` that do not run.
+
+        Those that exist only in Podman's storage have no labels. They are found only while their replica
+        has a directory.
+        """
+        path = (
+            f"{LIBPOD}/containers/json?all=true&external=true" if is_podman else "/containers/json?all=true"
+        )
+        found = {}
+        for container in self.call("GET", path):
+            name = (container["Names"] or [""])[0].lstrip("/")
+            parts = re.match(r"colla-([0-9a-f]{32})[-.]", name)
+            if parts is None or container["State"] in LIVE_CONTAINER_STATES:
+                continue
+            directory = runtime.replicas / parts[1]
+            if directory.exists() or (container["Labels"] or {}).get(DIRECTORY_LABEL) == str(directory):
+                found[name] = parts[1]
+        return found
 
     def remove(self, container: str) -> None:
         """Kill and remove a container. It is not an error if it is already gone or being removed."""

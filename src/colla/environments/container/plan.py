@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from colla.capture.protocol import to_volume_path
 from colla.environments.cgroups import CPU_PERIOD_US
-from colla.environments.container.engine import LABEL, EngineCapabilities, container_name
+from colla.environments.container.engine import DIRECTORY_LABEL, LABEL, EngineCapabilities, container_name
 from colla.environments.container.image import ContainerImage, is_kernel_path, normalize_path, read_image
 from colla.environments.protocol import DATA_VARIABLE, SELF_DESTINATION, ReplicaExit, ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error
@@ -476,7 +476,7 @@ def build_podman_request(
     request: dict[str, Any] = {
         "name": container_name(plan.spec.replica, program.name),
         "image": image.id,
-        "labels": {LABEL: plan.spec.replica},
+        "labels": {LABEL: plan.spec.replica, DIRECTORY_LABEL: plan.replica_dir},
         "entrypoint": None if program.entrypoint is None else program.entrypoint or [""],
         "command": program.command,
         "env": build_variables(plan, program),

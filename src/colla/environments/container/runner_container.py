@@ -80,7 +80,7 @@ async def run_in_container(
 
     for number in signals:
         loop.add_signal_handler(number, on_signal, number)
-    engine = ContainerEngine(pod_plan.engine)
+    engine = ContainerEngine(pod_plan.engine, pod_plan.replica_dir)
     name = helper_name(pod_plan.spec.replica, RUNNER_ROLE)
     variables = os.environ | {CONFIG_VARIABLE: str(plan_path), CHANNEL_VARIABLE: str(channel_path)}
     request = _build_runner_request(pod_plan) | {"Env": [f"{key}={text}" for key, text in variables.items()]}
