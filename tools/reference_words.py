@@ -18,6 +18,10 @@ SETTINGS = {
         "The UDP port for links to other nodes. With 0, the node picks a free port at its first start and "
         "saves it here."
     ),
+    "automatic_port": (
+        "The port that the node last picked. If `port` has this value and is in use, the node picks another. "
+        "Otherwise it fails to start."
+    ),
     "gateway_port": "The TCP port of this node's gateway, which listens on loopback only.",
     "gateway_port_fixed": (
         "Whether the node fails to start when the gateway port is in use. Otherwise it picks another port "

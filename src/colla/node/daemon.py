@@ -143,6 +143,7 @@ NAMES_WAIT_S = 60.0
 """The time after which a started node can be expected to know all members."""
 KEY_SHARING_INTERVAL_S = 30.0
 ENVIRONMENTS_WAIT_S = 5.0
+LINK_ALPN = b"colla/1"
 
 
 class NodeDaemon:
@@ -208,7 +209,7 @@ class NodeDaemon:
     async def _open_core(self, stack: contextlib.AsyncExitStack) -> None:
         settings = self.settings
         post = self.runner.post
-        self.links = await IrohLinks.bind(self.identity.secret, settings.current.port, b"colla/1", self)
+        self.links = await self._bind_links()
         self.rpc = PeerRpc(lambda: self.core, self.links)
         upload = UploadLimiter(lambda: self.core.contribution.upload_bytes_per_s)
         self.forwarding = PacketForwarding(self.links, CoreForwardingPolicy(lambda: self.core), upload)
@@ -223,7 +224,7 @@ class NodeDaemon:
         if settings.current.port_mapping:
             self.port_mapper.start()
         if settings.current.port != self.links.port:
-            settings.update(port=self.links.port)
+            settings.update(port=self.links.port, automatic_port=self.links.port)
         self.volumes = self._make_volume_manager(upload)
         stack.push_async_callback(self.volumes.close)
         run_directory = self.directory / shutdown.RUN_DIRECTORY
@@ -267,6 +268,24 @@ class NodeDaemon:
             self.alerts.execute,
         )
         stack.push_async_callback(self.performer.close)
+
+    async def _bind_links(self) -> IrohLinks:
+        """Bind the saved UDP port, or another one if it is taken and the owner did not choose it."""
+        settings = self.settings.current
+        try:
+            return await IrohLinks.bind(self.identity.secret, settings.port, LINK_ALPN, self)
+        except CollaError as error:
+            # Windows reports a taken or reserved port as `cannot_bind`.
+            if error.code not in ("port_in_use", "cannot_bind") or settings.port != settings.automatic_port:
+                raise
+            reason = error.message
+        links = await IrohLinks.bind(self.identity.secret, 0, LINK_ALPN, self)
+        text = (
+            f"{reason} The node now uses port {links.port}. Update any rule for the old port in your router "
+            "or firewall, and replace unused invites."
+        )
+        self.node_events.publish(LocalEvent("port_moved", text))
+        return links
 
     def _make_volume_manager(self, upload: UploadLimiter) -> VolumeManager:
         def notify(notice: LocalEvent) -> None:
@@ -522,7 +541,7 @@ class NodeDaemon:
             self._start_tasks_that_need_the_core()
             await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
             self.tunnels.oidc.gateway_port = int(self.gateway.address.rpartition(":")[2])
-            await self.gateway.contribute(contributed)
+            await self.gateway.contribute(contributed, may_open_later=settings.is_lan_port_automatic)
             self.https.start()
             await self.relaying.start(contributed.relay)
             spawn(self._resolve_configured_names)

@@ -42,6 +42,7 @@ WARNING_FIXES: dict[str, FixAction] = {
     "listener_failed": "show_domains",
     "lan_gateway_failed": "change_gateway_port",
     "gateway_moved": "restart_node",
+    "port_moved": "run_doctor",
 }
 """The kinds of events that `colla status` shows as warnings, each with its fix."""
 SUBSCRIBER_QUEUE_MAX = 256

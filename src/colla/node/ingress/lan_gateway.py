@@ -74,17 +74,21 @@ class LanGatewayManager:
         hint = "Meanwhile, this node serves phones only if no other one on its LAN does."
         return [Finding("warning", "lan_port_taken", problem, hint) for problem in self.gateway.problems]
 
-    async def open(self) -> None:
+    async def open(self, *, may_open_later: bool = False) -> None:
         """Listen on this node's LAN addresses, and follow changes to them in the background.
 
+        Args:
+            may_open_later: For the address `lan`, whether to warn about a taken port and keep trying it.
+                Another port would not do, because phones have saved this one.
         Raises:
             CollaError: For example `port_in_use`. No listener stays open in that case.
         """
         try:
             await self.gateway.open(*self._list_ips())
-        except CollaError:
-            await self.gateway.close()
-            raise
+        except CollaError as error:
+            if not may_open_later or error.code != "port_in_use":
+                await self.gateway.close()
+                raise
         self._tasks.spawn_restarting(self._refresh_periodically)
 
     async def close(self) -> None:

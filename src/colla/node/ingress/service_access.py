@@ -762,11 +762,12 @@ class GatewayListeners:
         port = self.address.rpartition(":")[2]
         return f"http://localhost:{port}{LOGIN_PATH}?code={self._local.authenticator.create_login_code()}&to={host_name}"
 
-    async def contribute(self, contribution: Contribution) -> None:
+    async def contribute(self, contribution: Contribution, *, may_open_later: bool = False) -> None:
         """Set where this node accepts HTTP requests from other hosts for the group's services.
 
         Nothing happens if the contribution's gateway, trusted proxies and VPN addresses are unchanged.
         Otherwise the old listener is closed first, and stays closed if the new one cannot be opened.
+        `may_open_later` is that of `LanGatewayManager.open`.
 
         Raises:
             CollaError: `bad_gateway`, `bad_contribution` or `port_in_use`.
@@ -793,7 +794,7 @@ class GatewayListeners:
             )
             lan_server.public = self.public
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
-            await lan_gateway.open()
+            await lan_gateway.open(may_open_later=may_open_later)
             self.lan_gateway = lan_gateway
         self._contribution = wanted
 

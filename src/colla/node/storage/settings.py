@@ -17,7 +17,7 @@ from msgspec import Meta
 from colla.api.paths import NODE_KEY_NAME, SETTINGS_NAME
 from colla.files.text_files import decode_text
 from colla.gateway.load_control import PublicGatewaySettings
-from colla.model.contribution import ISOLATIONS, NO_CONTRIBUTION, Contribution
+from colla.model.contribution import ISOLATIONS, LAN_ADDRESS, NO_CONTRIBUTION, Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.keys import SecretKey
@@ -64,6 +64,7 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         group: The group's ID.
         node: This node's ID, against which its key file is checked.
         port: The UDP port for other nodes. If it is 0, the node picks one at its first start and saves it.
+        automatic_port: The port that the node last picked. Any other `port` is the owner's choice.
         gateway_port: The loopback HTTP port through which the owner opens services.
         gateway_port_fixed: Fail instead of choosing another port if `gateway_port` is taken.
         lan_discovery: Whether to use multicast DNS.
@@ -85,6 +86,7 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     member_name: str = ""
     node: str = ""
     port: _Port = 0
+    automatic_port: _Port = 0
     gateway_port: _Port = DEFAULT_GATEWAY_PORT
     gateway_port_fixed: bool = False
     lan_discovery: bool = True
@@ -98,6 +100,13 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     contribution: Contribution = NO_CONTRIBUTION
     custom_environments: tuple[CustomEnvironmentConfig, ...] = ()
     public_gateway: PublicGatewaySettings = PublicGatewaySettings()
+
+    @property
+    def is_lan_port_automatic(self) -> bool:
+        """Whether the LAN gateway has the port that colla picked for the local one, as it does by default."""
+        return (
+            not self.gateway_port_fixed and self.contribution.gateway == f"{LAN_ADDRESS}:{self.gateway_port}"
+        )
 
 
 def read_settings(directory: Path) -> NodeSettings:

@@ -92,7 +92,7 @@ const CLOCK_COMMANDS = {
 /** The codes of findings that stay when nothing is left to do, because they report a past event. */
 const PAST_EVENTS = [
   'database_corrupt', 'founding_file_repaired', 'listener_failed', 'lan_gateway_failed', 'gateway_moved',
-  'own_node_added', 'node_recovered', 'service_purged', 'service_taken',
+  'port_moved', 'own_node_added', 'node_recovered', 'service_purged', 'service_taken',
 ]
 /** The fixes for the reasons why a node refuses a service, as in `node/monitoring/causes.py`. */
 const REFUSAL_FIXES = {
