@@ -289,8 +289,6 @@ async def test_up_down_and_the_unit_control_one_process(group: MachineGroup) -> 
         until [ "$(cat {DIRECTORY}/node.pid)" = "$({MAIN_PID})" ] && colla status; do sleep 2; done""")
     await assert_runs_as_unit(group)
 
-    # The node responds before its environments have started, which `doctor` reports as a problem.
-    await group.shell("until colla doctor; do sleep 2; done")
     warning = json.loads(
         await group.shell("loginctl disable-linger; colla doctor --json; colla node autostart >&2")
     )

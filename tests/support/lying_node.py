@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from real_nodes import RealNode, everything
-from waiting import eventually
 
 from colla.api.invites import InviteRequest
 
@@ -20,18 +19,11 @@ from colla.api.invites import InviteRequest
 async def join_as_guest(inviter: RealNode, base: Path, role: str = "guest") -> AsyncIterator[RealNode]:
     """Yield the modified node of gil, who has just joined with this role."""
     node = RealNode(base, "den")
-    inviter_id = (await inviter.ask(lambda client: client.get_node())).node
     invite = await inviter.ask(lambda client: client.create_invite(InviteRequest(role=role)))
     node.prepare_to_join(invite.join_token, everything(()), member="gil")
     node.prefix = ["sh", "-c", 'exec "$0" "$1" "$2"', sys.executable, __file__, str(node.directory)]
-
-    async def sees_inviter() -> bool:
-        nodes = await node.ask(lambda client: client.list_nodes())
-        return any(other.node == inviter_id and other.status == "online" for other in nodes)
-
     try:
         await node.up()
-        await eventually(sees_inviter, "the new node sees the inviter's")
         yield node
     finally:
         node.cut_power()

@@ -43,6 +43,11 @@ class EnvironmentSummary(msgspec.Struct, frozen=True):
     secrets_on_disk: str = ""
     refuses_untrusted: bool = False
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether it is contributed, and has neither attached nor failed yet."""
+        return self.contributed and not self.attached and not self.error
+
 
 class AddEnvironmentRequest(msgspec.Struct, frozen=True):
     """A request to add a custom execution environment (a plug-in runtime for replicas) to this node.

@@ -449,10 +449,17 @@ class RolloutMonitor:
         from colla.project.diagnosis import no_capacity_error
 
         await self._client.check_placement(PlacementCheckRequest(self._report.specification))
+        if any(line.code == "environment_missing" for line in why.nodes) and await self._is_node_starting():
+            self._last_viable_s = time.monotonic()
+            return
         if refused_s >= ENVIRONMENT_START_GRACE_S or not any(
             refusal.code in STALE_REFUSALS for refusal in why.nodes
         ):
             raise no_capacity_error(self._report.specification, why.nodes)
+
+    async def _is_node_starting(self) -> bool:
+        """Return whether an environment of the local node is starting, which can take a minute."""
+        return any(report.is_starting for report in await self._client.list_environments())
 
     def _build_start_error(self, failure: ReplicaFailureInfo, why: WhyResponse) -> CollaError:
         if self._directory is not None and self._report.specification.environment == "process":

@@ -139,7 +139,7 @@ async def warn_about_environments(out: CommandOutput, client: Client, contributi
         return
     reports = await poll_until(
         client.list_environments,
-        lambda found: all(item.attached or item.error or not item.contributed for item in found),
+        lambda found: not any(item.is_starting for item in found),
         ENVIRONMENTS_WAIT_S,
         pid=(await client.get_node()).pid,
     )

@@ -8,11 +8,12 @@ from colla.api.apps import AppCheckRequest, AppCheckResponse, AppNodeCheck
 from colla.api.services import NodePlacementInfo
 from colla.model.contribution import PolicyRefusal
 from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.kubernetes import choose_environment
 from colla.model.service import AllowedNodes, ResourceLimits, Service, SignedSpecification, VolumeSpec
 from colla.model.text import ELSEWHERE
 from colla.model.volume import choose_default_size
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
-from colla.node.api.services import find_refusal, parse_runs_on, wait_for_executors
+from colla.node.api.services import find_refusal, parse_runs_on, poll_executors
 from colla.node.api.volume_size import list_contributed_disks
 from colla.project.diagnosis import suggest_node_change
 
@@ -35,8 +36,12 @@ async def _check_app(call: ApiCall[AppCheckRequest]) -> AppCheckResponse:
         object_bytes=0,
     )
     service = Service(ServiceId(b""), wanted, False, 1)
-    executors = sorted(await wait_for_executors(call), key=call.core.node_name)
-    nodes = await asyncio.gather(*(_check_node(call, service, node) for node in executors))
+    nodes: list[AppNodeCheck] = []
+    async for executors in poll_executors(call):
+        by_name = sorted(executors, key=call.core.node_name)
+        nodes = await asyncio.gather(*(_check_node(call, service, node) for node in by_name))
+        if any(node.can_run for node in nodes):
+            break
     warnings = []
     if not nodes:
         warnings.append("No online node runs services. Run `colla node contribute --agents all`.")
@@ -57,14 +62,18 @@ async def _check_node(call: ApiContext, service: Service, node: NodeId) -> AppNo
     if not service.allows_node(node, core.membership.owner_of(node)):
         return AppNodeCheck(name, False, False, f"{name} cannot run it: --runs-on excludes it.")
     where = "" if node == core.context.me else f"{ELSEWHERE}on {name}"
-    refusal = await find_refusal(call, service.id, service.specification, node, must_be_ready=True)
+    kind = choose_environment(service.specification, core.contribution.environments)
+    is_starting = node == core.context.me and call.node.replicas.is_starting(kind)
+    refusal = await find_refusal(call, service.id, service.specification, node, must_be_ready=not is_starting)
     if refusal is None and node != core.context.me:
         accepts = await call.node.replica_rpc.check_containers(node)
         if accepts is None:
             return AppNodeCheck(name, False, False, f"{name} did not answer in time.")
         if not accepts:
             refusal = PolicyRefusal("unbounded", "it cannot limit containers, so it runs only its owner's")
-    if refusal is None:
+    if refusal is None and is_starting:
+        text = f"{name} can run it if its {kind} environment works, which is still starting."
+    elif refusal is None:
         text = f"{name} can run it."
     else:
         info = NodePlacementInfo(name, "ineligible", refusal.reason, 0.0, refusal.code, refusal.needed)

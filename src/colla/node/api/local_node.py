@@ -289,13 +289,14 @@ def _collect_doctor_checks(node: NodeComponents) -> list[Finding]:
             checks.append(Finding("ok", f"environment_{kind}", "The environment is running."))
             checks += diagnose_root_containers(info, core.contribution) + diagnose_tracking(info)
             checks += diagnose_limits(info, core.contribution)
+        elif node.replicas.is_starting(kind):
+            checks.append(Finding("waiting", f"environment_{kind}", "The environment is starting."))
         else:
             checks.append(
                 Finding(
                     "problem",
                     f"environment_{kind}",
-                    escape_controls(node.replicas.get_environment_error(kind))
-                    or "The environment has not started yet.",
+                    escape_controls(node.replicas.get_environment_error(kind)),
                     "Run `colla node logs` for details.",
                 )
             )

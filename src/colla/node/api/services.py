@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final
@@ -133,10 +134,12 @@ STATIC_ENVIRONMENT: Final = "static"
 PLACEMENT_CHECK_NODES_MAX: Final = 32
 """The placement check is skipped in groups with more executors than this."""
 EXECUTOR_WAIT_S = 3.0
-"""How long the placement check waits for an executor. A node that just started knows of no online nodes."""
+"""How long the placement check waits for a node that may have just started or joined."""
+FIRST_CONTACT_S = 15.0
+"""The check also waits until this node has run for this long, because it first has to find the others."""
 VOLUME_STATUS_WAIT_S: Final = 0.3
 """How long a description of a service waits for the nodes that store its volume."""
-EXECUTOR_POLL_S = 0.05
+EXECUTOR_POLL_S = 0.25
 """How often the placement check looks for an executor while it waits."""
 
 routes = RouteTable()
@@ -457,27 +460,34 @@ async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None
     existing = core.catalog.by_name(wanted.name)
     service = existing.id if existing is not None and existing.owner == me else ServiceId(b"")
     reason = partial(find_refusal, call, service, wanted)
-    nodes = await wait_for_executors(call)
-    if len(nodes) > PLACEMENT_CHECK_NODES_MAX or (context.me in nodes and not await reason(context.me)):
-        return
-    reasons = await asyncio.gather(*map(reason, nodes))
-    refusals = [
-        NodePlacementInfo(core.node_name(node), "ineligible", why.reason, 0.0, why.code, why.needed)
-        for node, why in zip(nodes, reasons, strict=True)
-        if why is not None
-    ]
-    if len(refusals) == len(nodes):
-        raise no_capacity_error(wanted, refusals, core.node_name(context.me))
+    refusals: list[NodePlacementInfo] = []
+    async for nodes in poll_executors(call):
+        if len(nodes) > PLACEMENT_CHECK_NODES_MAX or (context.me in nodes and not await reason(context.me)):
+            return
+        reasons = await asyncio.gather(*map(reason, nodes))
+        refusals = [
+            NodePlacementInfo(core.node_name(node), "ineligible", why.reason, 0.0, why.code, why.needed)
+            for node, why in zip(nodes, reasons, strict=True)
+            if why is not None
+        ]
+        if len(refusals) < len(nodes):
+            return
+    raise no_capacity_error(wanted, refusals, core.node_name(context.me))
 
 
-async def wait_for_executors(call: ApiContext) -> tuple[NodeId, ...]:
-    """Return the online nodes that run services, after waiting briefly for the first one to appear."""
-    core = call.core
-    context = core.context
-    deadline_s = now().boot_s + EXECUTOR_WAIT_S
-    while not (nodes := context.executors()) and core.presence.absent() and now().boot_s < deadline_s:  # noqa: ASYNC110 - the core offers no event to wait for
+async def poll_executors(call: ApiContext) -> AsyncIterator[tuple[NodeId, ...]]:
+    """Yield the online nodes that run services, and repeat that for a few seconds while more may appear."""
+    node = call.node
+    uptime_s = max(0.0, time.time() - node.started_s)
+    deadline_s = now().boot_s + max(EXECUTOR_WAIT_S, FIRST_CONTACT_S - uptime_s)
+    while True:
+        # At first, a new node knows only the nodes that prove its membership.
+        is_new = node.settings.current.join_token or time.time() - node.joiner.joined_s < EXECUTOR_WAIT_S
+        may_grow = (is_new or call.core.presence.absent()) and now().boot_s < deadline_s
+        yield call.core.context.executors()
+        if not may_grow:
+            return
         await asyncio.sleep(EXECUTOR_POLL_S)
-    return nodes
 
 
 async def find_refusal(

@@ -317,6 +317,7 @@ class ReplicaManager:
                     await self._forget(replica)
         for kind in kinds:
             if kind not in self._supervisors:
+                self._errors.pop(kind, None)
                 self._unsurveyed_kinds[kind] = None
                 self._supervisors[kind] = spawn_restarting(partial(self._supervise_environment, kind))
         if not kinds:
@@ -350,8 +351,12 @@ class ReplicaManager:
         return client.info if client is not None else None
 
     def get_environment_error(self, kind: str) -> str:
-        """Return why the latest attempt to start the runtime `kind` failed, or "" if it did not fail."""
+        """Return why the runtime `kind` failed to start or was lost, or "" if it has not failed."""
         return self._errors.get(kind, "")
+
+    def is_starting(self, kind: str) -> bool:
+        """Return whether the contributed runtime `kind` has neither connected nor failed yet."""
+        return kind not in self._clients and kind not in self._errors
 
     async def collect_environment_warnings(self) -> dict[str, str]:
         """Return the problem that each running environment reports of itself, such as a failed task."""
@@ -1012,6 +1017,7 @@ class ReplicaManager:
                 report_failure(f"that follows the environment {kind}", error)
             finally:
                 self._clients.pop(kind, None)
+            self._errors[kind] = f"The environment {kind} has stopped unexpectedly, and is restarting."
             self.publish_kinds()
             await client.detach()
             await asyncio.sleep(pause_s)

@@ -351,6 +351,8 @@ class GroupJoiner:
         """The code of that error."""
         self.retrying = False
         """Whether the last error was transient, so that joining is retried."""
+        self.joined_s = 0.0
+        """The Unix time at which this process joined the group, or 0."""
         self._unanswered_since_s: float | None = None
 
     def unanswered_s(self) -> float:
@@ -382,6 +384,7 @@ class GroupJoiner:
                 with translate_disk_errors(self._directory):
                     (self._directory / MEMBER_KEY).unlink(missing_ok=True)
                 self._settings.update(join_token="")
+                self.joined_s = time.time()
             except CollaError as error:
                 if str(error) != self.error_message:
                     log.error("joining failed: %s", error)
