@@ -560,3 +560,22 @@ async def test_a_friend_returns_the_repository_to_an_earlier_time_and_ends_it(cl
         "does not contribute storage"
         in (await desk.run_colla("backup", "enable", "wiki", "--to", "member:ben", code=1)).output
     )
+
+
+@pytest.mark.timeout(600)
+async def test_two_nodes_enable_three_backups_to_one_friend_at_once(cluster: BackupCluster) -> None:
+    attic = await cluster.found("attic", everything(("process",)), "ben")
+    desk = await cluster.join("desk", attic, NO_CONTRIBUTION, "anna")
+    laptop = await cluster.join("laptop", desk, NO_CONTRIBUTION)
+    await eventually(lambda: sees_nodes(laptop, 3))
+    await cluster.deploy(desk)
+    nodes = {"wiki": desk, "notes": desk, "diary": laptop}
+    for name in ("notes", "diary"):
+        await nodes[name].run_colla("deploy", cluster.base / "wiki", "--volume", "/data", "--name", name)
+
+    async def run_all(*words: str) -> list[dict]:
+        commands = (node.run_colla("backup", *words, name, "--json") for name, node in nodes.items())
+        return [json.loads(result.stdout) for result in await asyncio.gather(*commands)]
+
+    assert len({enabled["backup_key"] for enabled in await run_all("enable", "--to", "member:ben")}) == 1
+    assert not any(backup["findings"] for backup in await run_all("run"))

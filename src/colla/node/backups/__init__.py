@@ -4,6 +4,7 @@
 | --- | --- |
 | `schedule.py` | the backup plan, the status of runs, which node runs when, the warnings and retention |
 | `plan_store.py` | sharing plans and statuses among the owner's nodes, encrypted |
+| `coordination.py` | locks among the owner's nodes, and the first key of a new repository |
 | `committed_state.py` | reading a committed state of a volume as a difference, here or from the primary |
 | `backup_tree.py` | the plain files that restic reads and restores |
 | `restic.py` | running restic |

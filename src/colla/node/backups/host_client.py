@@ -116,19 +116,22 @@ class HostedRepository:
                     raise CollaError("bad_backup", "Its node lists too many files.")
         return files
 
-    async def delete_orphaned_keys(self) -> None:
-        """Delete the keys that an interrupted `restic init` has left. restic might use one of them later."""
+    async def list_orphaned_keys(self) -> list[HostedFile]:
+        """Return the keys of a repository that does not exist, unless it has snapshots that they may open."""
         try:
             keys = [] if await self.list_files("snapshots") else await self.list_files("keys")
         except CollaError as error:
             raise self.explain(error) from None
-        for name, _ in keys:
-            await self.delete(HostedFile("keys", name))
+        return [HostedFile("keys", name) for name, _ in keys]
 
     @contextlib.asynccontextmanager
-    async def serve(self) -> AsyncIterator[ResticRestServer]:
-        """Serve the repository to one restic process. A refusal cancels the block, and is raised."""
-        server = ResticRestServer(self)
+    async def serve(self, *, hides_keys: bool = False) -> AsyncIterator[ResticRestServer]:
+        """Serve the repository to one restic process. A refusal cancels the block, and is raised.
+
+        Args:
+            hides_keys: List no keys, so that `restic init` accepts what an interrupted one has left.
+        """
+        server = ResticRestServer(self, hides_keys=hides_keys)
         application = web.Application()
         application.router.add_route("*", "/{path:.*}", server.handle)
         runner = RedactingAppRunner(application, access_log=None, shutdown_timeout=0.1)
@@ -194,7 +197,8 @@ class ResticRestServer:
         scope: Is made to expire when the host refuses a call, because restic would retry that for minutes.
     """
 
-    def __init__(self, repository: HostedRepository) -> None:
+    def __init__(self, repository: HostedRepository, *, hides_keys: bool) -> None:
+        self._hides_keys = hides_keys
         self._repository = repository
         self._node = repository.node
         self._rpc = repository.rpc
@@ -248,7 +252,8 @@ class ResticRestServer:
         return web.Response()
 
     async def _list(self, file: HostedFile) -> web.Response:
-        files = await self._repository.list_files(file.kind)
+        is_hidden = self._hides_keys and file.kind == "keys"
+        files = [] if is_hidden else await self._repository.list_files(file.kind)
         body = msgspec.json.encode([{"name": name.hex(), "size": size} for name, size in files])
         return web.Response(body=body, content_type=LISTING_TYPE)
 

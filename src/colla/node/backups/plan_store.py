@@ -7,8 +7,8 @@ Every member can overwrite or remove any name. Therefore only names that the mem
 keeps the newest plan that it has seen in a file, and a node publishes its plan again if the group has lost
 it. Disabling backups is a newer plan, never a removal.
 
-Invariant: no backup key is ever deleted. A plan outlasts its service, and the key of a plan that is replaced,
-as a stolen node of the member can do, is kept beside it.
+Invariant: no key of a plan is ever deleted. A plan outlasts its service, and the key of a plan that is
+replaced, as a stolen node of the member can do, is kept beside it.
 """
 
 from __future__ import annotations
@@ -42,6 +42,9 @@ PLAN_FILE: Final = "plan.json"
 FORMER_KEYS_FILE: Final = "former-keys.json"
 RECOVERED_KEYS_FILE: Final = "recovered-keys.json"
 RECOVERED_REPOSITORIES_FILE: Final = "recovered-repositories.json"
+INITIAL_KEYS_FILE: Final = "initial-keys.json"
+INITIAL_KEYS_MAX: Final = 64
+"""How many attempts to create a repository a node remembers. A plan has the key once there are backups."""
 FORMER_KEYS_MAX: Final = 256
 """A node that has this many for one service accepts no plan with a further key."""
 PLAN_BYTES_MAX: Final = 64 << 10
@@ -121,13 +124,30 @@ class BackupPlanStore:
         """Store the repositories that a recovery file names, so that `list_repositories` includes them."""
         await self._add_keys(self._directory / RECOVERED_REPOSITORIES_FILE, targets)
 
-    async def _add_keys(self, path: Path, targets: Sequence[BackupTarget]) -> None:
+    async def keep_initial_key(self, repository: str, key: str) -> None:
+        """Store the key with which a node of the member is about to create a repository."""
+        path = self._directory / INITIAL_KEYS_FILE
+        await self._add_keys(path, [BackupTarget(repository, key)], INITIAL_KEYS_MAX)
+
+    def list_initial_keys(self, repository: str) -> list[str]:
+        """Return the keys of the attempts to create a repository, newest first."""
+        targets = self._read_keys(self._directory / INITIAL_KEYS_FILE)
+        return [target.backup_key for target in targets if target.repository == repository]
+
+    def find_planned_key(self, repository: str) -> str:
+        """Return the key that the newest plan for a repository has, or ""."""
+        targets = self._list_plan_targets()
+        return next((target.backup_key for target in targets if target.repository == repository), "")
+
+    async def _add_keys(
+        self, path: Path, targets: Sequence[BackupTarget], count_max: int | None = None
+    ) -> None:
         async with self._lock:
             known = self._read_keys(path)
             if added := [target for target in targets if target not in known]:
                 with translate_disk_errors(path):
                     self._directory.mkdir(mode=0o700, exist_ok=True)
-                await self._write_keys(path, [*added, *known])
+                await self._write_keys(path, [*added, *known][:count_max])
 
     async def _write_keys(self, path: Path, targets: list[BackupTarget]) -> None:
         await asyncio.to_thread(replace_file, path, msgspec.json.encode(targets))
@@ -161,7 +181,7 @@ class BackupPlanStore:
 
     def list_repositories(self) -> list[str]:
         """Return the repositories of all plans, also of disabled ones, and those from a recovery file."""
-        planned = [plan.target.repository for plan in self.plans.values() if plan.changed_ms]
+        planned = [plan.target.repository for plan in self.plans.values()]
         recovered = self._read_keys(self._directory / RECOVERED_REPOSITORIES_FILE)
         return sorted({*planned, *(target.repository for target in recovered)})
 
@@ -179,7 +199,7 @@ class BackupPlanStore:
             if published and (plan is None or _order_plan(published) > _order_plan(plan)):
                 await self._save(service, plan := published)
             readers = [key.node for key in binding.encryption.keys] if binding and binding.encryption else []
-            if plan is None or not plan.changed_ms:
+            if plan is None:
                 return
             if plan != published or not all(node in readers for node in self.list_own_nodes()):
                 member = self._core().member_name(self._core().context.require_member())

@@ -270,8 +270,7 @@ class RecoveryService:
             if service.owner == core.context.require_member()
             and (keys := core.keyring.list_content_keys(service.id))
         }
-        plans = {service: plan for service, plan in store.plans.items() if plan.changed_ms}
-        whole = KeyEscrow(passwords, secret_keys, plans, tuple(store.list_targets()))
+        whole = KeyEscrow(passwords, secret_keys, dict(store.plans), tuple(store.list_targets()))
         others = [node for node in store.list_own_nodes() if node != core.identity.node]
         escrows: dict[bytes, KeyEscrow] = {}
         if secret_keys or whole.targets:

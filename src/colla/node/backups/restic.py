@@ -32,7 +32,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import ServiceId
 from colla.model.text import SSH_LOGIN, SSH_PORT, escape_controls
 from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository
-from colla.node.backups.hosted_store import HostedFile
+from colla.node.backups.hosted_store import HEX_NAME, HostedFile
 from colla.node.backups.schedule import BackupTarget
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.platforms import require_linux
@@ -160,28 +160,36 @@ class ResticRepository:
         self._hosted = hosted
         self._address = hosted.address if hosted else target.repository
 
-    async def open(self, *, create: bool = False) -> bool:
-        """Verify that the key opens the repository. With `create`, create it if there is none.
-
-        Returns:
-            Whether it was created.
-        """
-        if self._hosted and not await self._hosted.exists() and not create:
+    async def open(self) -> None:
+        """Verify that the key opens the repository."""
+        if self._hosted and not await self._hosted.exists():
             text = f"Your backups on {self._address} are gone: that node has no repository of yours."
             hint = "Ask its owner why, and run `colla backup enable SERVICE --to REPOSITORY` to start anew."
             raise CollaError("repository_lost", text, hint)
+        await self._run_briefly("cat", "config", "--no-lock")
+
+    async def create(self) -> None:
+        """Create the repository, and verify that the key opens it. This fails if there is one already.
+
+        No other attempt may have used the same key. `restic init` writes a key file and then the
+        configuration, without a lock. Later, restic takes the first key file that its password opens, and
+        fails if that is from another attempt.
+        """
+        orphans = await self._hosted.list_orphaned_keys() if self._hosted else []
+        if (root := Path(self.target.repository)).is_absolute():
+            with translate_disk_errors(root):
+                await asyncio.to_thread(_delete_orphaned_keys, root)
+        await self._run_briefly("init")
+        await self.open()
+        if self._hosted:
+            # A host accepts one configuration, so only now is it certain that no other attempt needs these.
+            for orphan in orphans:
+                await self._hosted.delete(orphan)
+
+    async def _run_briefly(self, *arguments: str) -> None:
         try:
             async with asyncio.timeout(OPEN_TIMEOUT_S):
-                try:
-                    await self._run("cat", "config", "--no-lock")
-                except CollaError as error:
-                    if error.code != "no_repository" or not create:
-                        raise
-                    if self._hosted and not await self._hosted.exists():
-                        await self._hosted.delete_orphaned_keys()
-                    await self._run("init")
-                    return True
-                return False
+                await self._run(*arguments)
         except TimeoutError:
             raise self._make_error("it does not respond") from None
 
@@ -359,6 +367,12 @@ class ResticRepository:
         if "wrong password" in errors:
             hint = "Run `colla group recovery restore FILE` first, or pass its backup key with `--key-file`."
             raise CollaError("wrong_key", f"The backup key does not open the repository {address}.", hint)
+        if "already contains keys" in errors:
+            text = f"{address} has keys but no configuration, as after an interrupted attempt to create it."
+            hint = (
+                "If it has never held a backup, delete its directory `keys`. Otherwise, choose another path."
+            )
+            raise CollaError("backup_failed", text, hint)
         for secret in filter(None, (self.target.backup_key, *self.target.credentials.values())):
             errors = errors.replace(secret, "…") if len(secret) >= 8 else errors
         lines = [line.strip() for line in errors.splitlines() if line.strip()]
@@ -392,7 +406,7 @@ class ResticRepository:
             run = partial(self._execute_at, arguments, directory, inherited, cache)
             if self._hosted is None:
                 return await run(self.target.repository)
-            async with self._hosted.serve() as server:
+            async with self._hosted.serve(hides_keys=arguments[0] == "init") as server:
                 result = await run(server.url)
                 # A check that could not reach the repository says nothing about its content.
                 if result[0] and server.error:
@@ -442,6 +456,15 @@ class ResticRepository:
             running.cancel()
         output, errors = running.result()
         return await process.wait(), output, errors.decode(errors="replace")
+
+
+def _delete_orphaned_keys(root: Path) -> None:
+    """Delete the keys that an interrupted `restic init` has left, because a recent restic refuses them."""
+    keys = [path for path in root.glob("keys/*") if HEX_NAME.fullmatch(path.name)]
+    has_layout = all((root / name).is_dir() for name in ("data", "index", "snapshots"))
+    if has_layout and not any(any(root.glob(pattern)) for pattern in ("data/*/*", "snapshots/*", "config")):
+        for path in keys:
+            path.unlink(missing_ok=True)
 
 
 def _count_moved_bytes(pid: int, before: int) -> int:

@@ -59,8 +59,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
 
     Attributes:
         interval_s: The time between backups, or 0 if they are disabled.
-        changed_ms: When the plan was set, as Unix time in milliseconds. With 0, the plan only keeps the
-            backup key of a repository that is being created, and is not published.
+        changed_ms: When the plan was set, as Unix time in milliseconds.
         node: The node on which it was set, which makes the first backup.
         status_key: The random key that encrypts the statuses of runs. It changes with the repository.
         service_name: The name that the service had then, by which the plan is found after a purge.

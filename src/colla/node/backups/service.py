@@ -16,7 +16,7 @@ import os
 import tempfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -42,6 +42,7 @@ from colla.node.backups.backup_tree import (
     remove_directory,
 )
 from colla.node.backups.committed_state import CommittedStateReader
+from colla.node.backups.coordination import BackupCoordinator
 from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository, choose_host
 from colla.node.backups.plan_store import BackupPlanStore
 from colla.node.backups.restic import (
@@ -70,6 +71,9 @@ SHARING_RETRY_TICKS: Final = 12
 PROBE_TICKS: Final = 12
 """How often a node asks whether a repository on another member's node is still there."""
 RESTORE_PREFIX: Final = "restore-"
+ENABLING_LOCK: Final = "enabling"
+"""All repositories share this lock, because one repository can have several addresses."""
+ENABLING_WAIT_S: Final = 300.0
 ATTEMPTS_MAX: Final = 2
 """A backup that its check finds damaged is made again after the repair."""
 
@@ -110,6 +114,7 @@ class BackupService:
         self._report = report
         self._rpc = rpc
         self.store = BackupPlanStore(self._directory, core, files, requests)
+        self._coordinator = BackupCoordinator(self.store, core, rpc)
         self._background = BackgroundTasks()
         self._running: dict[ServiceId, tuple[BackupPlan, asyncio.Task[RunOutcome]]] = {}
         self.repository_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -132,12 +137,16 @@ class BackupService:
         Raises:
             CollaError: `wrong_key` if no key opens it, or another error of `ResticRepository`.
         """
-        hint = "Run `colla group recovery restore FILE` first, or pass the backup key with `--key-file FILE`."
-        failure = CollaError("wrong_key", "This node has no key for that repository.", hint)
         target = replace(
             target, credentials=target.credentials or self.store.find_credentials(target.repository)
         )
-        for key in [target.backup_key] if target.backup_key else self.store.list_keys(target.repository):
+        keys = [target.backup_key] if target.backup_key else self.store.list_keys(target.repository)
+        return await self._try_keys(target, keys)
+
+    async def _try_keys(self, target: BackupTarget, keys: Sequence[str]) -> ResticRepository:
+        hint = "Run `colla group recovery restore FILE` first, or pass the backup key with `--key-file FILE`."
+        failure = CollaError("wrong_key", "This node has no key for that repository.", hint)
+        for key in dict.fromkeys(keys):
             repository = self.open_repository(replace(target, backup_key=key))
             try:
                 await repository.open()
@@ -183,7 +192,7 @@ class BackupService:
     async def load_plan(self, service: Service) -> BackupPlan:
         """Return the local member's newest plan for the service that this node can get, even if disabled."""
         await self._synchronize(service.id)
-        if (plan := self.store.plans.get(service.id)) and plan.changed_ms:
+        if plan := self.store.plans.get(service.id):
             return plan
         unshared = self._describe_sharing_error(service)
         text = str(unshared[0]) if unshared else f"You have not enabled backups of {service.name}."
@@ -194,7 +203,7 @@ class BackupService:
         found = [
             (service, plan)
             for service, plan in self.store.plans.items()
-            if plan.service_name == name and plan.changed_ms and self._core().catalog.is_removed(service)
+            if plan.service_name == name and self._core().catalog.is_removed(service)
         ]
         return max(found, key=lambda pair: pair[1].changed_ms, default=None)
 
@@ -210,17 +219,46 @@ class BackupService:
                 service, replace(plan, changed_ms=changed_ms, node=self._core().identity.node)
             )
 
-    async def _choose_key(self, target: BackupTarget, before: BackupPlan | None) -> str:
-        same = [plan for plan in self.store.plans.values() if plan.target.repository == target.repository]
-        if planned := [plan for plan in same if plan.changed_ms]:
-            return max(planned, key=lambda plan: plan.changed_ms).target.backup_key
+    async def _open_or_create(self, target: BackupTarget, previous_key: str) -> tuple[BackupTarget, bool]:
+        """Return `target` with the key that a plan should have, and whether the repository was created."""
+        address = target.repository
+        wanted_key = target.backup_key or self.store.find_planned_key(address)
+        new_key = generate_backup_key()
+        keys = [target.backup_key] if target.backup_key else self.store.list_keys(address)
+        keys += self.store.list_initial_keys(address)
+        keys += await self._coordinator.fetch_initial_keys(address)
+        if previous_key and not target.backup_key:
+            keys.append(previous_key)  # The repository may have been moved.
         try:
-            return (await self.unlock_repository(target)).target.backup_key
+            repository = await self._try_keys(target, keys or [new_key])
         except CollaError as error:
-            if error.code not in ("wrong_key", "no_repository", "repository_lost"):
+            if error.code not in ("no_repository", "repository_lost"):
                 raise
-            known = next(iter(same), before)
-            return known.target.backup_key if known else generate_backup_key()
+        else:
+            return await self._choose_key(repository, target, wanted_key), False
+        # The key is stored first, so that no failure leaves a repository that nobody can open.
+        await self._coordinator.share_initial_key(address, new_key)
+        repository = self.open_repository(replace(target, backup_key=new_key))
+        await repository.create()
+        log.info("created the backup repository %s", self.format_address(address))
+        if wanted_key := wanted_key or previous_key:
+            await repository.add_key(wanted_key)
+        return replace(target, backup_key=wanted_key or new_key), True
+
+    async def _choose_key(
+        self, repository: ResticRepository, target: BackupTarget, wanted_key: str
+    ) -> BackupTarget:
+        """Return `target` with the key that a plan should have for an existing, open `repository`."""
+        if wanted_key not in ("", repository.target.backup_key):
+            if not await repository.list_snapshots():
+                await repository.add_key(wanted_key)  # Its creation was interrupted before this step.
+            repository = await self.unlock_repository(target)
+        if any(key.current and key.recovery_file for key in await repository.list_keys()):
+            # A plan needs a key of its own, because that of a recovery file is removed when the file ends.
+            target = replace(target, backup_key=generate_backup_key())
+            await repository.add_key(target.backup_key)
+            return target
+        return repository.target
 
     async def enable(
         self, service: Service, target: BackupTarget, interval_s: float, restored_from: str = ""
@@ -234,34 +272,32 @@ class BackupService:
             restored_from: As in `BackupPlan`.
         """
         self._require_owner(service)
-        await self._synchronize(service.id)
-        before = self.store.plans.get(service.id)
-        if before and before.target.repository == target.repository and not target.credentials:
-            target = replace(target, credentials=before.target.credentials)
-        target = replace(target, backup_key=target.backup_key or await self._choose_key(target, before))
-        repository = self.open_repository(target)
         if _is_inside(target.repository, self._directory.parent):
             text = f"{target.repository} is inside this node's data directory, and would be lost with it."
             raise CollaError("bad_option", text, "Choose a directory on another disk.")
-        if before is None:
-            # The key is stored first, so that no failure leaves a repository that nobody can open.
-            draft = self._make_plan(service.id, replace(target, credentials={}), 0.0)
-            await self.store.save(service.id, replace(draft, changed_ms=0))
-        is_new = await repository.open(create=True)
-        if not is_new and any(key.current and key.recovery_file for key in await repository.list_keys()):
-            # A plan needs a key of its own, because that of a recovery file is removed when the file ends.
-            target = replace(target, backup_key=generate_backup_key())
-            await repository.add_key(target.backup_key)
-        plan = self._make_plan(service.id, target, interval_s)
-        # Earlier runs count only if their backups are still there, and were not followed by a pause.
-        before = self.store.plans[service.id]
-        runs = self.store.list_runs(service.id)
-        is_lost = is_new or schedule.is_repository_lost(runs) or schedule.has_recent_loss(runs, time.time())
-        if not is_lost and before.interval_s and before.target.repository == target.repository:
-            plan = replace(plan, status_key=before.status_key)
-        plan = replace(plan, restored_from=restored_from or plan.restored_from)
-        await self._set_plan(service.id, plan)
+        async with self._coordinator.hold_lock(ENABLING_LOCK, ENABLING_WAIT_S):
+            # Another node may have just set a plan that has the repository's key.
+            for planned in self._list_planned_services():
+                if planned.id == service.id or planned.id not in self._sharing_errors:
+                    await self._synchronize(planned.id)
+            before = self.store.plans.get(service.id)
+            if before and before.target.repository == target.repository and not target.credentials:
+                target = replace(target, credentials=before.target.credentials)
+            target, is_new = await self._open_or_create(target, before.target.backup_key if before else "")
+            plan = self._make_plan(service.id, target, interval_s)
+            if not is_new and self._can_keep_runs(service.id, target.repository):
+                plan = replace(plan, status_key=self.store.plans[service.id].status_key)
+            plan = replace(plan, restored_from=restored_from or plan.restored_from)
+            await self._set_plan(service.id, plan)
         return plan
+
+    def _can_keep_runs(self, service: ServiceId, repository: str) -> bool:
+        """Return whether the backups of earlier runs are in `repository`, and no pause has followed them."""
+        before = self.store.plans.get(service)
+        if before is None or not before.interval_s or before.target.repository != repository:
+            return False
+        runs = self.store.list_runs(service)
+        return not (schedule.is_repository_lost(runs) or schedule.has_recent_loss(runs, time.time()))
 
     async def disable(self, service: Service) -> None:
         """Stop the service's backups, and forget the credentials. The repository and the key are kept.
@@ -270,11 +306,7 @@ class BackupService:
         """
         await self._synchronize(service.id)
         plan = self.store.plans.get(service.id)
-        if (
-            self._is_owned(service)
-            and not (plan and plan.changed_ms)
-            and service.id not in self._sharing_errors
-        ):
+        if self._is_owned(service) and plan is None and service.id not in self._sharing_errors:
             self._require_owner(service)
             self._report(BackupScheduled(service.id, 0, 0, 0, 0))
             return
@@ -285,7 +317,7 @@ class BackupService:
     def _needs_new_plan(self, service: Service) -> bool:
         """Return whether the local member has received a service that its former owner backed up."""
         plan = self.store.plans.get(service.id)
-        if not self._is_owned(service) or (plan and plan.changed_ms):
+        if not self._is_owned(service) or plan is not None:
             return False
         return self._core().problems.find_stopped_backups(service, now()) is not None
 
@@ -321,7 +353,7 @@ class BackupService:
         """Tell the core when the next backup is due, so that other nodes notice if it is not made."""
         core = self._core()
         plan = self.store.plans.get(service)
-        if plan is None or not plan.changed_ms:
+        if plan is None:
             return
         entries = filter(None, map(core.presence.entry, self.store.list_own_nodes()))
         grace_s = schedule.find_grace_s(
@@ -466,8 +498,9 @@ class BackupService:
         try:
             await self._synchronize(service.id)
             repository = self.open_repository(plan.target)
-            # Retention and checks lock the whole repository, which several services may share.
-            async with self.repository_locks[plan.target.repository]:
+            # Retention and checks lock the whole repository, which several services and nodes may share.
+            address = plan.target.repository
+            async with self.repository_locks[address], self._coordinator.hold_lock(address):
                 await repository.open()  # A node that cannot use it must not copy the volume in vain.
                 # This comes first, because whoever removes backups can also make every later step fail.
                 status = self._detect_loss(service.id, plan, await repository.list_snapshots(), status)
@@ -671,8 +704,7 @@ class BackupService:
 
     def has_plan(self, service: ServiceId) -> bool:
         """Return whether this node knows that the member has enabled or disabled a service's backups."""
-        plan = self.store.plans.get(service)
-        return plan is not None and plan.changed_ms > 0
+        return service in self.store.plans
 
     def find_nearest_node(self, service: ServiceId) -> NodeId | None:
         """Return the node at whose site the scheduled backups of a service are stored.
@@ -681,7 +713,7 @@ class BackupService:
         server on its LAN. The result is None for a server on the Internet, and without an enabled plan.
         """
         plan = self.store.plans.get(service)
-        if plan is None or not (plan.interval_s and plan.changed_ms):
+        if plan is None or not plan.interval_s:
             return None
         if hosted := self._find_hosted(plan.target):
             return hosted.node

@@ -371,7 +371,7 @@ async def repository(tmp_path: Path) -> HostingGroup:
 async def test_a_backup_is_restored_after_a_compromised_node_has_deleted_everything(tmp_path: Path) -> None:
     group = HostingGroup(tmp_path)
     await expect_error("repository_lost", group.restic.open())
-    assert await group.restic.open(create=True)
+    await group.restic.create()
     backup = await group.back_up(PHOTO)
     before_ns = time.time_ns()
     for kind in ("keys", "data", "index", "snapshots"):
@@ -398,8 +398,9 @@ async def test_a_repository_is_created_after_a_crash_between_its_directories(tmp
 @pytest.mark.extended
 async def test_an_interrupted_creation_leaves_no_key_behind(repository: HostingGroup) -> None:
     (repository.store.get_root(ANNA) / "config").unlink()
-    assert await repository.restic.open(create=True)
-    assert len(repository.store.list_files(ANNA, "keys")) == 1 and not await repository.restic.open()
+    target = replace(repository.restic.target, backup_key="a new key")
+    await (restic := ResticRepository(target, repository.base / "cache", repository.hosted)).create()
+    assert [key.current for key in await restic.list_keys()] == [True]
 
 
 @needs_restic

@@ -279,7 +279,7 @@ def test_credentials_cannot_set_other_variables() -> None:
 async def test_a_missing_restic_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(CollaError, match="apt install restic"):
-        await ResticRepository(BackupTarget(str(tmp_path), "key"), tmp_path).open(create=True)
+        await ResticRepository(BackupTarget(str(tmp_path), "key"), tmp_path).create()
 
 
 async def back_up(volume: BackedUpVolume, repository: ResticRepository) -> ResticSummary:
@@ -298,7 +298,7 @@ async def test_a_second_backup_reads_one_photo_and_a_commit_that_keeps_size_and_
     repository = ResticRepository(target, tmp_path / "cache")
     with pytest.raises(CollaError, match="No repository"):
         await repository.open()
-    assert await repository.open(create=True)
+    await repository.create()
     photos = [
         change for number in range(50) for change in make_file(b"data/%d.jpg" % number, rng.randbytes(999))
     ]
@@ -313,7 +313,7 @@ async def test_a_second_backup_reads_one_photo_and_a_commit_that_keeps_size_and_
     await repository.restore(second.snapshot_id, tmp_path / "out")
     await volume.assert_restores(tmp_path / "out", tmp_path)
     with pytest.raises(CollaError, match="does not open"):
-        await ResticRepository(replace(target, backup_key="other"), tmp_path / "cache").open(create=True)
+        await ResticRepository(replace(target, backup_key="other"), tmp_path / "cache").open()
 
 
 @needs_restic
@@ -329,7 +329,7 @@ async def test_checks_and_repairs_over_sftp(
     repository = ResticRepository(
         check_target(BackupTarget(f"sftp:me@nas:{stored}", "key")), tmp_path / "cache"
     )
-    await repository.open(create=True)
+    await repository.create()
     volume.commit(*make_file(b"data/a", Random(3).randbytes(50_000)))
     first = await back_up(volume, repository)
     assert not (await verify_repository(repository, ALL_DATA)).had_errors

@@ -1,0 +1,165 @@
+"""The creation of a repository with real restic, by several commands at once and after an interruption."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
+from msgspec.structs import replace
+from rpc_network import RpcNetwork
+from s3_server import CREDENTIALS, serve_s3
+
+from colla.model.errors import CollaError
+from colla.node.backups import coordination, service
+from colla.node.backups.restic import ResticRepository
+from colla.node.backups.schedule import BackupTarget
+
+SFTP_SERVER = Path("/usr/lib/openssh/sftp-server")
+STORED = "storage/club"
+OWNERS = {b"desk": b"anna", b"laptop": b"anna", b"attic": b"ben"}
+needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+
+
+class OwnerNodes:
+    """Real `BackupService`s that can call each other, but whose plans never reach each other."""
+
+    def __init__(self, base: Path) -> None:
+        self.base = base
+        self.network = RpcNetwork()
+
+    def start(self, node: bytes) -> service.BackupService:
+        core = MagicMock(identity=Mock(node=node), node_name=bytes.decode)
+        core.catalog.service.return_value = None
+        core.context.require_member.return_value = OWNERS[node]
+        core.membership.owner_of = OWNERS.get
+        core.membership.nodes.return_value = [Mock(id=known, member=OWNERS[known]) for known in OWNERS]
+        (home := self.base / node.decode()).mkdir(exist_ok=True)
+        rpc = self.network.add(core)
+        backups = service.BackupService(home / "backups", lambda: core, Mock(), rpc, *[Mock()] * 5)
+        backups._synchronize = AsyncMock()
+        return backups
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> OwnerNodes:
+    return OwnerNodes(tmp_path)
+
+
+@pytest.fixture
+def target(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[BackupTarget]:
+    """An address without a repository, whose files are in `STORED`. It is a directory by default."""
+    kind = getattr(request, "param", "directory")
+    if kind == "s3":
+        with serve_s3((tmp_path / STORED).parent) as port:
+            yield BackupTarget(f"s3:http://127.0.0.1:{port}/club", "", CREDENTIALS)
+    elif kind == "sftp":
+        if not SFTP_SERVER.exists():
+            pytest.skip("openssh-sftp-server is not installed")
+        (tmp_path / "ssh").write_text(f"#!/bin/sh\nexec {SFTP_SERVER}\n")
+        (tmp_path / "ssh").chmod(0o755)
+        monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+        yield BackupTarget(f"sftp:me@nas:{tmp_path / STORED}", "")
+    else:
+        yield BackupTarget(str(tmp_path / STORED), "")
+
+
+async def enable(backups: service.BackupService, name: bytes, target: BackupTarget) -> BackupTarget:
+    return (await backups.enable(Mock(id=name, owner=b"anna"), target, 86400)).target
+
+
+async def interrupt_after_init(backups: service.BackupService, target: BackupTarget) -> None:
+    run = ResticRepository._run
+
+    async def run_and_cancel(repository: ResticRepository, *arguments: str) -> bytes:
+        output = await run(repository, *arguments)
+        if arguments == ("init",):
+            raise asyncio.CancelledError
+        return output
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(asyncio.CancelledError):
+        patch.setattr(ResticRepository, "_run", run_and_cancel)
+        await enable(backups, b"wiki", target)
+
+
+@needs_restic
+@pytest.mark.parametrize(
+    "target",
+    [
+        pytest.param("directory", marks=pytest.mark.extended),
+        pytest.param("sftp", marks=pytest.mark.nightly),
+        pytest.param("s3", marks=pytest.mark.nightly),
+    ],
+    indirect=True,
+)
+async def test_three_commands_on_two_nodes_create_one_repository(
+    nodes: OwnerNodes, target: BackupTarget
+) -> None:
+    desk = nodes.start(b"desk")
+    laptop = nodes.start(b"laptop")
+    wiki, notes, diary = await asyncio.gather(
+        enable(desk, b"wiki", target), enable(desk, b"notes", target), enable(laptop, b"diary", target)
+    )
+    assert wiki == notes == diary
+    assert len(await desk.open_repository(wiki).list_keys()) == 1
+
+
+@needs_restic
+@pytest.mark.extended
+@pytest.mark.parametrize("was_online", [True, False])
+async def test_another_node_continues_an_interrupted_creation(
+    nodes: OwnerNodes, target: BackupTarget, was_online: bool
+) -> None:
+    if was_online:
+        nodes.start(b"laptop")
+    await interrupt_after_init(nodes.start(b"desk"), target)
+    if was_online:
+        del nodes.network.nodes[b"desk"]
+    laptop = nodes.start(b"laptop")
+    await laptop.open_repository(await enable(laptop, b"wiki", target)).open()
+
+
+@needs_restic
+@pytest.mark.nightly
+@pytest.mark.parametrize("has_config", [True, False])
+async def test_a_chosen_key_opens_the_repository_after_an_interruption(
+    nodes: OwnerNodes, target: BackupTarget, has_config: bool
+) -> None:
+    target = replace(target, backup_key="the chosen key")
+    await interrupt_after_init(nodes.start(b"desk"), target)
+    (first_key,) = (nodes.base / STORED / "keys").iterdir()
+    if not has_config:
+        (nodes.base / STORED / "config").unlink()
+    desk = nodes.start(b"desk")
+    assert await enable(desk, b"wiki", target) == target
+    await desk.open_repository(target).open()
+    assert first_key.exists() == has_config
+
+
+async def test_another_member_gets_no_key_and_no_lock(nodes: OwnerNodes) -> None:
+    nodes.start(b"desk")
+    nodes.start(b"attic")
+    for method, request in (
+        (coordination.HOLD_LOCK, "/disk"),
+        (coordination.LIST_INITIAL_KEYS, "/disk"),
+        (coordination.KEEP_INITIAL_KEY, BackupTarget("/disk", "key")),
+    ):
+        with pytest.raises(CollaError, match="Only the nodes of one member"):
+            await nodes.network.nodes[b"attic"].call(b"desk", method, request, None)
+
+
+async def test_a_lock_ends_with_its_holder_and_a_waiter_that_gives_up_keeps_none(nodes: OwnerNodes) -> None:
+    desk = nodes.start(b"desk")._coordinator
+    laptop = nodes.start(b"laptop")._coordinator
+    async with desk.hold_lock("/disk"), laptop.hold_lock("/other"):
+        with pytest.raises(CollaError, match="desk is still busy"):
+            async with laptop.hold_lock("/disk", 0.05):
+                pytest.fail("two nodes have the lock")
+    await nodes.network.wait_until_idle()
+    assert not any(lock.locked() for node in (desk, laptop) for lock in node._locks.values())
