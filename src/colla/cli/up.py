@@ -6,6 +6,7 @@ either ends with a running node and a complete group directory, or leaves nothin
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import getpass
 import os
@@ -16,8 +17,8 @@ import subprocess
 import sys
 import time
 import unicodedata
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -49,6 +50,7 @@ from colla.files.text_files import read_stdin_lines
 from colla.host import service_units
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError, disk_full_error
+from colla.platforms.files import lock_directory
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import TERMINAL_PATH, replace_process, start_detached
 
@@ -58,6 +60,7 @@ JOIN_TIMEOUT_S = 600.0
 """This is long enough for a member to switch on a node, or to confirm this one."""
 STOP_TIMEOUT_S = 20.0
 TERMINATE_TIMEOUT_S = 10.0
+LOCK_POLL_S = 0.1
 ERROR_CHARACTERS_MAX = 2000
 FREE_BYTES_MIN = 1024 * 1024
 
@@ -155,6 +158,31 @@ async def read_group_status(directory: Path) -> LocalGroupStatus:
     )
 
 
+@asynccontextmanager
+async def _take_turn(directory: Path, on_wait: Callable[[], None] = lambda: None) -> AsyncIterator[None]:
+    """Lock a directory, and call `on_wait` if another command has it. Polling keeps Ctrl-C working."""
+    has_waited = False
+    with ExitStack() as held:
+        while True:
+            with suppress(BlockingIOError):
+                held.enter_context(lock_directory(directory, wait=False))
+                break
+            if not has_waited:
+                on_wait()
+            has_waited = True
+            await asyncio.sleep(LOCK_POLL_S)
+        yield
+
+
+def _lock_data_directory(context: CommandContext) -> AbstractAsyncContextManager[None]:
+    """Keep other commands from choosing the same gateway port, or taking over a join that is under way."""
+    from colla.node.storage.group_directory import create_data_directory
+
+    create_data_directory(context.home)
+    text = "Waiting for another command that is creating or joining a group on this computer."
+    return _take_turn(context.home, partial(context.out.note, text))
+
+
 async def create(
     context: CommandContext,
     name: Annotated[str, typer.Argument(help="The group name: lowercase letters, digits and hyphens.")],
@@ -197,18 +225,20 @@ async def create(
     member = member or _choose_member_name(context, may_ask=may_ask)
     defaults = build_default_contribution(resources)
     contribution = choose_contribution(context.out, options, defaults, resources, may_ask=may_ask)
-    directory = create_group(
-        context.home,
-        name,
-        election.value,
-        member,
-        node_name or _get_default_node_name(),
-        contribution,
-        port,
-        gateway_port,
-        lan,
-        ask_group_relays(context.out, public_relays, may_ask=may_ask),
-    )
+    uses_relays = ask_group_relays(context.out, public_relays, may_ask=may_ask)
+    async with _lock_data_directory(context):
+        directory = create_group(
+            context.home,
+            name,
+            election.value,
+            member,
+            node_name or _get_default_node_name(),
+            contribution,
+            port,
+            gateway_port,
+            lan,
+            uses_relays,
+        )
     try:
         offer_autostart(context.out, directory, autostart, may_ask=not options.is_specified)
         if not up:
@@ -316,32 +346,34 @@ async def join_with_token(
     member = member or _choose_member_name(context, may_ask=may_ask and not join_token.own_node)
     resources = inspect_host(context.home)
     contribution = choose_contribution(context.out, options, NO_CONTRIBUTION, resources, may_ask=may_ask)
-    before = list_group_directories(context.home)
-    directory = prepare_join(
-        context.home,
-        text,
-        member,
-        node_name or _get_default_node_name(),
-        contribution,
-        port,
-        gateway_port,
-        lan,
-        ask_node_relays(context.out, join_token.public_relays, public_relays, may_ask=may_ask),
-    )
-    try:
-        offer_autostart(context.out, directory, autostart, may_ask=not options.is_specified)
-        text = f"joining {directory.name}"
-        with context.out.show_progress(text) as progress:
-            await start_in_background(directory)
-            node = await _wait_until_joined(
-                context, directory, timeout, lambda why: progress.update(f"{text}: {why}")
-            )
-    except BaseException:
-        # An earlier, interrupted attempt may have been admitted, so its directory and keys are kept.
-        await stop_node(directory)
-        if directory not in before:
-            _discard_node(directory)
-        raise
+    uses_relays = ask_node_relays(context.out, join_token.public_relays, public_relays, may_ask=may_ask)
+    async with _lock_data_directory(context):
+        before = list_group_directories(context.home)
+        directory = prepare_join(
+            context.home,
+            text,
+            member,
+            node_name or _get_default_node_name(),
+            contribution,
+            port,
+            gateway_port,
+            lan,
+            uses_relays,
+        )
+        try:
+            offer_autostart(context.out, directory, autostart, may_ask=not options.is_specified)
+            text = f"joining {directory.name}"
+            with context.out.show_progress(text) as progress:
+                await start_in_background(directory)
+                node = await _wait_until_joined(
+                    context, directory, timeout, lambda why: progress.update(f"{text}: {why}")
+                )
+        except BaseException:
+            # An earlier, interrupted attempt may have been admitted, so its directory and keys are kept.
+            await stop_node(directory)
+            if directory not in before:
+                _discard_node(directory)
+            raise
     _print_node_ready(context, directory, node, contribution, next_step)
     async with Client(directory) as client:
         await warn_about_environments(context.out, client, contribution)
@@ -597,6 +629,12 @@ async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_
     Raises:
         CollaError: The node's own start-up error, `start_failed` or `timeout`.
     """
+    async with _take_turn(directory):
+        # Another command may have started it since the caller looked.
+        return await _fetch_node(directory) or await _start_node(directory, timeout_s)
+
+
+async def _start_node(directory: Path, timeout_s: float) -> LocalNodeInfo:
     errors = directory / START_ERRORS_NAME
     if (report := await _start_service(directory, errors, timeout_s)) is not None:
         return report

@@ -12,7 +12,8 @@ import re
 import stat
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -145,6 +146,28 @@ def lock_exclusively(descriptor: int) -> None:
             os.lseek(descriptor, position, os.SEEK_SET)
     else:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@contextmanager
+def lock_directory(directory: Path, *, wait: bool = True) -> Iterator[None]:
+    """Hold an advisory lock on a directory, unless the system cannot lock one, as Windows cannot.
+
+    Raises:
+        BlockingIOError: Someone else has the lock, and `wait` is false.
+    """
+    if sys.platform == "win32":
+        yield
+    else:
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+            except OSError as error:
+                if error.errno not in (errno.ENOTSUP, errno.ENOLCK, errno.EBADF):  # Network file systems.
+                    raise
+            yield
+        finally:
+            os.close(descriptor)
 
 
 # -- permissions ---------------------------------------------------------------------------------------------

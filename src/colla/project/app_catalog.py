@@ -38,6 +38,7 @@ from colla.http.destinations import is_internal_host
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.service import SHORT_DIGEST_CHARACTERS, AppOrigin
+from colla.platforms.files import lock_directory
 from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import read_compose
 from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions, to_dns_label
@@ -451,6 +452,12 @@ class AppCatalogStore:
         Raises:
             CollaError: `bad_catalog` if the catalog is invalid or too many are stored, or `too_large`.
         """
+        catalog = read_catalog_with_limits(source)
+        self._directory.mkdir(parents=True, exist_ok=True)
+        with lock_directory(self._directory):
+            return self._store(source, catalog)
+
+    def _store(self, source: str, catalog: AppCatalog) -> AppCatalog:
         others = [catalog for catalog in self.list_catalogs() if catalog.source != normalize_source(source)]
         if len(others) >= CATALOGS_MAX:
             raise CollaError(
@@ -458,12 +465,10 @@ class AppCatalogStore:
                 f"The limit of {CATALOGS_MAX} app catalogs has been reached.",
                 "Remove one with `colla app catalog CATALOG --remove`.",
             )
-        catalog = read_catalog_with_limits(source)
         taken = {app.name for catalog in others for app in catalog.apps}
         taken |= read_recipes().keys()
         own = tuple(app for app in catalog.apps if app.name not in taken)
         catalog = replace(catalog, apps=own, left_out=len(catalog.apps) - len(own))
-        self._directory.mkdir(parents=True, exist_ok=True)
         stored = {FORMAT_VERSION_KEY: CATALOG_VERSION} | msgspec.to_builtins(catalog)
         write_atomically(self._path(source), msgspec.json.encode(stored))
         return catalog

@@ -6,6 +6,8 @@ import base64
 import json
 import re
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -120,3 +122,20 @@ def test_only_the_owner_upgrades_an_active_app() -> None:
         with pytest.raises(CollaError) as refusal:
             require_upgradable(replace(service, **change), "anna")
         assert refusal.value.code == code
+
+
+def test_two_catalogs_that_are_added_at_once_share_no_app_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    both_download = threading.Barrier(2)
+
+    def download(source: str) -> app_catalog.AppCatalog:
+        both_download.wait()
+        return app_catalog.AppCatalog(
+            source=source, apps=(app_catalog.CatalogApp("notes", "", source, (), 0),)
+        )
+
+    monkeypatch.setattr(app_catalog, "read_catalog_with_limits", download)
+    with ThreadPoolExecutor(2) as pool:
+        added = pool.map(lambda source: AppCatalogStore(tmp_path).add(source), ("/first", "/second"))
+        assert sorted(len(catalog.apps) for catalog in added) == [0, 1]

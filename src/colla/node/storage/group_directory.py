@@ -453,22 +453,34 @@ def _pick_directory_name(data_dir: Path, name: str) -> str:
     )
 
 
-@contextlib.contextmanager
-def _create_directory_atomically(data_dir: Path, name: str) -> Iterator[Path]:
-    """Yield a temporary directory to fill, and rename it to `name` if the block succeeds."""
-    directory = data_dir / name
-    if directory.exists():
-        raise _group_exists_error(directory)
-    try:
+def create_data_directory(data_dir: Path) -> None:
+    """Create the directory for all groups, unless it exists. Raises `CollaError` (`bad_data_directory`)."""
+    with _translate_creation_errors(data_dir):
         data_dir.mkdir(parents=True, exist_ok=True)
-        _remove_stale_temp_directories(data_dir)
-        temp_directory = Path(tempfile.mkdtemp(prefix=NEW_GROUP_PREFIX, dir=data_dir))
+
+
+@contextlib.contextmanager
+def _translate_creation_errors(directory: Path) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise CollaError(
             "bad_data_directory",
             f"Cannot create {directory}: {error.strerror}.",
             "Choose another data directory with `--home`.",
         ) from None
+
+
+@contextlib.contextmanager
+def _create_directory_atomically(data_dir: Path, name: str) -> Iterator[Path]:
+    """Yield a temporary directory to fill, and rename it to `name` if the block succeeds."""
+    directory = data_dir / name
+    if directory.exists():
+        raise _group_exists_error(directory)
+    create_data_directory(data_dir)
+    with _translate_creation_errors(directory):
+        _remove_stale_temp_directories(data_dir)
+        temp_directory = Path(tempfile.mkdtemp(prefix=NEW_GROUP_PREFIX, dir=data_dir))
     try:
         make_private(temp_directory)
         write_directory_version(temp_directory)
