@@ -21,6 +21,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 from colla.model.errors import CollaError
 
@@ -279,6 +280,16 @@ class TaskFailureLog:
             self._failures[key] = TaskFailure(*key, before.times + 1 if before else 1, time.monotonic())
             if len(self._failures) > FAILURES_MAX:
                 del self._failures[next(iter(self._failures))]
+
+
+class NamedLocks:
+    """One lock for each name. A lock takes memory only while a task holds it or waits for it."""
+
+    def __init__(self) -> None:
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def __getitem__(self, name: str) -> asyncio.Lock:
+        return self._locks.setdefault(name, asyncio.Lock())
 
 
 class BackgroundTasks:

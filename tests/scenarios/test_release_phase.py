@@ -312,7 +312,7 @@ async def test_rollback_skips_a_version_that_never_replaced_the_one_before(repai
         wanted = replace(existing.specification, env={"STEP": step}, release_command=("true",))
         if how == "variable":
             body = ChangeVariablesRequest({"STEP": step})
-            await variable_routes._change_variables(make_api_call(group, service, body))
+            await variable_routes._write_variables(make_api_call(group, service, body))
         elif how == "rollback":
             await volume_routes._rollback(make_api_call(group, service, RollbackRequest()))
         else:

@@ -96,6 +96,8 @@ class ContributeRequest(msgspec.Struct, frozen=True):
     """A request to replace this node's whole contribution (the resources that it offers to the group)."""
 
     contribution: Contribution
+    expected: Contribution | None = None
+    """If given, the request fails with `busy` unless this is still the node's contribution."""
 
 
 class ContributeResponse(msgspec.Struct, frozen=True):

@@ -396,6 +396,10 @@ class DeployRequest(msgspec.Struct, frozen=True):
     The new version then gets no request until it has passed its health check. If it fails that, the earlier
     version and data are in effect again. See `ServiceChangeResponse.release`.
     """
+    generated_secrets: tuple[str, ...] = ()
+    """The names of the `secrets` that were generated because the service had none. If it has one of them by
+    now, the request fails with `busy`.
+    """
 
     def __repr__(self) -> str:
         return f"DeployRequest({self.specification.name})"

@@ -598,7 +598,9 @@ async def deploy_starter_app(
             if before
             else []
         )
-        await _deploy_project(context, client, plan, wait_s, generate_secrets(plan, stored) | secrets)
+        generated = generate_secrets(plan, [*stored, *secrets])
+        plan = msgspec.structs.replace(plan, generated_secrets=tuple(generated))
+        await _deploy_project(context, client, plan, wait_s, generated | secrets)
 
 
 def _print_changes(

@@ -212,7 +212,7 @@ async def _offer_consent(context: CommandContext, client: Client, domain: Domain
         return
     question = "Open ports 80 and 443 of this computer to the Internet, also on your router?"
     if context.out.ask_yes_no(question, default=False):
-        await client.contribute(replace(node.contribution, https=True))
+        await client.update_contribution(lambda current: replace(current, https=True))
         context.out.note("This node is now a gateway. Turn this off with `colla node contribute --no-https`.")
 
 

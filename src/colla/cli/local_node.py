@@ -355,8 +355,9 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
                 context.out.print_pairs(describe_contribution(await _resolve_member_names(client, current)))
             return
         confirm_root_containers(context.out, options)
-        response = await client.contribute(
-            apply_contribution_options(options, current, inspect_host(context.home))
+        resources = inspect_host(context.home)
+        response = await client.update_contribution(
+            lambda latest: apply_contribution_options(options, latest, resources)
         )
         await warn_about_environments(context.out, client, response.contribution)
         if set(response.contribution.environments) - set(current.environments):
@@ -519,8 +520,7 @@ async def resume(context: CommandContext) -> None:
 
 
 async def _update_contribution(client: Client, **changes: bool) -> ContributeResponse:
-    contribution: Contribution = (await client.get_node()).contribution
-    return await client.contribute(msgspec.structs.replace(contribution, **changes))
+    return await client.update_contribution(lambda current: msgspec.structs.replace(current, **changes))
 
 
 async def connect(

@@ -157,9 +157,8 @@ async def offer_lan_gateway(out: CommandOutput, client: Client) -> None:
     node = await client.get_node()
     question = "Let phones on this network reach the group's apps? Private apps need an access token."
     if not node.contribution.gateway and out.ask_yes_no(question, default=True):
-        await client.contribute(
-            replace(node.contribution, gateway=f"{LAN_ADDRESS}:{node.gateway.rpartition(':')[2]}")
-        )
+        address = f"{LAN_ADDRESS}:{node.gateway.rpartition(':')[2]}"
+        await client.update_contribution(lambda current: replace(current, gateway=address))
         out.note("This node is now a LAN gateway. Turn this off with `colla node contribute --gateway none`.")
 
 

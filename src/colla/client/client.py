@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import os
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
@@ -190,6 +190,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.platforms.local_sockets import open_local_connection
 
+UPDATE_ATTEMPTS_MAX = 10
 T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 60.0
@@ -1608,6 +1609,19 @@ class Client:
         `contribution` replaces all previous settings, and takes effect at once.
         """
         return await self._call("POST", "contribute", ContributeResponse, ContributeRequest(contribution))
+
+    async def update_contribution(self, change: Callable[[Contribution], Contribution]) -> ContributeResponse:
+        """Apply `change` to this node's contribution, and start over if another command changes it first."""
+        attempts_left = UPDATE_ATTEMPTS_MAX
+        while True:
+            current = (await self.get_node()).contribution
+            request = ContributeRequest(change(current), current)
+            try:
+                return await self._call("POST", "contribute", ContributeResponse, request)
+            except CollaError as error:
+                attempts_left -= 1
+                if error.code != "busy" or not attempts_left:
+                    raise
 
     async def connect(self, address: str) -> None:
         """Make the local node dial `address` (`host:port`), where another node of the group may listen."""

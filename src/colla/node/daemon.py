@@ -124,7 +124,7 @@ from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import handle_signal, raise_open_file_limit, release_directory
-from colla.tasks import BackgroundTasks, TaskFailureLog, spawn_awaited
+from colla.tasks import BackgroundTasks, NamedLocks, TaskFailureLog, spawn_awaited
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -158,6 +158,8 @@ class NodeDaemon:
         self.identity = NodeIdentity(group, read_node_key(directory, self.settings.current))
         self.node_events = NodeEventLog()
         self.operations = OperationRegistry()
+        self.service_locks = NamedLocks()
+        self.contribution_lock = asyncio.Lock()
         self.corruption = CorruptionMonitor(self.node_events.publish)
         self.task_failures = TaskFailureLog()
         self.runner = IdleCoreRunner() if is_start_check() else CoreRunner()

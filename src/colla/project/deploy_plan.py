@@ -562,6 +562,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The paths of the settings that were detected or estimated, because the user specified none."""
     guarded: bool = False
     """See `DeployRequest.guarded`."""
+    generated_secrets: tuple[str, ...] = ()
+    """See `DeployRequest.generated_secrets`."""
     private_in_volume: tuple[str, ...] = ()
     """The paths in a program's volume that look private. They are uploaded unless they are part of `data`."""
     data: tuple[LocalData, ...] = ()
@@ -630,6 +632,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
             origins=SettingOrigins(FILES, tuple(flags), self.defaults, app=self.options.app),
             unset=self.options.unset,
             guarded=self.guarded,
+            generated_secrets=self.generated_secrets,
         )
 
 

@@ -189,6 +189,7 @@ def test_missing_values_are_generated_or_requested(read: Read) -> None:
       db: {image: mariadb, environment: [P=$DB_PASSWORD]}"""
     project = read(text)
     assert project.generated == ("DB_PASSWORD",) and "SMTP_PASSWORD" not in resolved_env(project)
+    assert project.plan.build_request("", 0).generated_secrets == ("DB_PASSWORD",)
     with pytest.raises(CollaError, match=r"- TAG.*\n- LICENCE: from the shop"):
         project.check_required_variables()
     answered = read(text, options=DeployOptions(env={"TAG": "1", "LICENCE": "x", "MORE": "y"}))

@@ -29,6 +29,7 @@ from colla.core.presence.messages import Reconnect
 from colla.core.services.replicas import ProgramPhase
 from colla.core.volumes.controller import LAUNCHED
 from colla.environments.protocol import THREATS
+from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.api.diagnostics import (
@@ -167,10 +168,13 @@ async def _as_stream(reports: Sequence[NodeEventInfo]) -> AsyncIterator[NodeEven
         yield report
 
 
-@routes.post("contribute", "bad_contribution", dashboard="write")
+@routes.post("contribute", "bad_contribution", "busy", dashboard="write")
 async def _contribute(call: ApiCall[ContributeRequest]) -> ContributeResponse:
     """Change the resources that this node contributes. The change takes effect immediately."""
-    done = await call.node.contribute(call.body.contribution)
+    async with call.node.contribution_lock:
+        if call.body.expected not in (None, call.core.contribution):
+            raise CollaError("busy", "Another command has just changed the contribution.", "Try again.")
+        done = await call.node.contribute(call.body.contribution)
     return ContributeResponse(done.contribution, done.replicas_left)
 
 
@@ -225,13 +229,15 @@ async def _list_environments(call: ApiCall[None]) -> tuple[EnvironmentSummary, .
 async def _add_environment(call: ApiCall[AddEnvironmentRequest]) -> EnvironmentSummary:
     """Register the custom execution environment that a command starts, and contribute it."""
     command = tuple(call.body.command)
-    return _describe_environment(call.node, await call.node.custom_environments.add(command), command)
+    async with call.node.contribution_lock:
+        return _describe_environment(call.node, await call.node.custom_environments.add(command), command)
 
 
 @routes.delete("environments/{kind}", "not_found")
 async def _remove_environment(call: ApiCall[None]) -> EmptyResponse:
     """Remove a custom execution environment and stop its replicas on this node."""
-    await call.node.custom_environments.remove(call.path["kind"])
+    async with call.node.contribution_lock:
+        await call.node.custom_environments.remove(call.path["kind"])
     return EmptyResponse()
 
 

@@ -79,7 +79,7 @@ from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.restore_points.service import RestorePointService
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.local_http import LocalSocketSite
-from colla.tasks import TaskFailureLog, describe_error, format_traceback, spawn_awaited
+from colla.tasks import NamedLocks, TaskFailureLog, describe_error, format_traceback, spawn_awaited
 
 log = logging.getLogger(__name__)
 
@@ -144,6 +144,10 @@ class NodeComponents(Protocol):
     settings: SettingsStore
     node_events: NodeEventLog
     operations: OperationRegistry
+    service_locks: NamedLocks
+    """Held, by the service's name, from reading a service's settings until all of them are written back."""
+    contribution_lock: asyncio.Lock
+    """Held likewise by the requests that change this node's contribution."""
     objects: ObjectStore
     corruption: CorruptionMonitor
     task_failures: TaskFailureLog

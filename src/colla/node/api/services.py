@@ -648,6 +648,11 @@ async def _deploy(call: ApiCall[DeployRequest]) -> ServiceChangeResponse:
 
 async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChangeResponse:
     """Create a service, or update this member's service of the same name. Raises `CollaError`."""
+    async with call.node.service_locks[body.specification.name]:
+        return await _create_or_update_service(call, body)
+
+
+async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> ServiceChangeResponse:
     if body.replicas is not None and not 1 <= body.replicas <= REPLICAS_MAX:
         raise CollaError(
             "bad_replicas",
@@ -739,6 +744,14 @@ def _check_access_unchanged(call: ApiContext, existing: Service) -> None:
         raise CollaError("busy", text, "Deploy again.")
 
 
+def _check_generated_secrets(body: DeployRequest, existing: Service) -> None:
+    """Raise `CollaError` (`busy`) if a deploy would replace a password that a database may already have."""
+    for secret in existing.secrets:
+        if secret.name in body.generated_secrets and SECRET_PREFIX + secret.name not in body.unset:
+            text = f"Another command has set up {existing.name} and its secrets, so this one changed nothing."
+            raise CollaError("busy", text, "Check it with `colla ls`, and repeat the command to update it.")
+
+
 async def _update_service(
     call: ApiContext,
     body: DeployRequest,
@@ -759,6 +772,7 @@ async def _update_service(
         )
         raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)
     core.catalog.require_changeable(existing.id, core.context.require_member())
+    _check_generated_secrets(body, existing)
     written = ServiceWritten(existing.id, 1)
     findings = list[Finding]()
     stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}

@@ -39,6 +39,11 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
 
     The response's `changes` is empty if every variable already had its value. Nothing restarts then.
     """
+    async with call.node.service_locks[call.resolve_service().name]:
+        return await _write_variables(call)
+
+
+async def _write_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceChangeResponse:
     from colla.node.api.variable_changes import plan_variable_change
     from colla.project.compose.variables import looks_private
 

@@ -12,7 +12,6 @@ import contextlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from typing import Final
-from weakref import WeakValueDictionary
 
 from colla.core.node import Core
 from colla.model.errors import CollaError
@@ -21,6 +20,7 @@ from colla.node.backups.plan_store import INITIAL_KEYS_MAX, BackupPlanStore
 from colla.node.backups.restic import check_target
 from colla.node.backups.schedule import BackupTarget
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
+from colla.tasks import NamedLocks
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class BackupCoordinator:
         self._store = store
         self._core = core
         self._rpc = rpc
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._locks = NamedLocks()
         rpc.register(HOLD_LOCK, self._serve_lock, authorize=self._require_own_node)
         rpc.register(KEEP_INITIAL_KEY, self._keep_key, authorize=self._require_own_node)
         rpc.register(LIST_INITIAL_KEYS, self._list_keys, authorize=self._require_own_node)
@@ -101,7 +101,7 @@ class BackupCoordinator:
             raise CollaError("not_allowed", "Only the nodes of one member coordinate their backups.")
 
     async def _serve_lock(self, caller: NodeId, name: str) -> AsyncGenerator[bool, None]:
-        async with self._locks.setdefault(name, asyncio.Lock()):
+        async with self._locks[name]:
             yield True
             await asyncio.Event().wait()
 

@@ -250,6 +250,7 @@ class AppInstaller:
             options = replace(options, name=name, app=await asyncio.to_thread(app.describe_origin))
             plan = await asyncio.to_thread(plan_starter_app, app.name, options, existing)
             secrets = generate_secrets(plan, [secret.name for secret in existing.secrets] if existing else ())
+            plan = replace(plan, generated_secrets=tuple(secrets))
             written, _ = await deploy_from_dashboard(self._node, plan, secrets, partial(self._report, name))
         # The secrets of a starter app are internal keys, which nobody needs to see.
         return self._describe_result(written, {}, tuple(app.usage.splitlines()))

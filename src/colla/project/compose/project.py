@@ -445,8 +445,9 @@ class _ProjectReader:
             requests += request_data_in_image(image, plan.data)
         require_grants(self.name, requests, requested.grants)
         compose_context.raise_errors()
+        missing = tuple(name for name in self.variables.generated if name not in self.inputs.stored_secrets)
         return ComposeProject(
-            plan,
+            replace(plan, generated_secrets=missing),
             images={directory: image for image, directory in self.images.items()},
             files=self.mounts.files,
             secrets={

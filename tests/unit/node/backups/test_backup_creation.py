@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Iterator
+import socket
+from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -13,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 from rpc_network import RpcNetwork
 from s3_server import CREDENTIALS, serve_s3
+from waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.node.backups import coordination, service
@@ -45,22 +47,28 @@ class OwnerNodes:
         return backups
 
 
+async def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 @pytest.fixture
 def nodes(tmp_path: Path) -> OwnerNodes:
     return OwnerNodes(tmp_path)
 
 
 @pytest.fixture
-def target(
+async def target(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[BackupTarget]:
+) -> AsyncIterator[BackupTarget]:
     """An address without a repository, whose files are in `STORED`. It is a directory by default."""
     kind = getattr(request, "param", "directory")
     if kind == "s3":
         with serve_s3((tmp_path / STORED).parent) as port:
+            await eventually(lambda: is_listening(port))
             yield BackupTarget(f"s3:http://127.0.0.1:{port}/club", "", CREDENTIALS)
     elif kind == "sftp":
-        if not SFTP_SERVER.exists():
+        if not shutil.which(SFTP_SERVER):
             pytest.skip("openssh-sftp-server is not installed")
         (tmp_path / "ssh").write_text(f"#!/bin/sh\nexec {SFTP_SERVER}\n")
         (tmp_path / "ssh").chmod(0o755)
@@ -142,6 +150,22 @@ async def test_a_chosen_key_opens_the_repository_after_an_interruption(
     assert first_key.exists() == has_config
 
 
+@needs_restic
+@pytest.mark.nightly
+@pytest.mark.parametrize("target", ["sftp"], indirect=True)
+async def test_a_key_that_is_left_on_a_server_is_harmless_or_named(
+    nodes: OwnerNodes, target: BackupTarget
+) -> None:
+    await interrupt_after_init(desk := nodes.start(b"desk"), target)
+    (nodes.base / STORED / "config").unlink()
+    (outcome,) = await asyncio.gather(enable(desk, b"wiki", target), return_exceptions=True)
+    if isinstance(outcome, CollaError):  # Only a recent restic refuses.
+        assert "delete its directory `keys`" in outcome.hint
+        shutil.rmtree(nodes.base / STORED / "keys")
+        outcome = await enable(desk, b"wiki", target)
+    await desk.open_repository(outcome).open()
+
+
 async def test_another_member_gets_no_key_and_no_lock(nodes: OwnerNodes) -> None:
     nodes.start(b"desk")
     nodes.start(b"attic")
@@ -162,4 +186,4 @@ async def test_a_lock_ends_with_its_holder_and_a_waiter_that_gives_up_keeps_none
             async with laptop.hold_lock("/disk", 0.05):
                 pytest.fail("two nodes have the lock")
     await nodes.network.wait_until_idle()
-    assert not any(lock.locked() for node in (desk, laptop) for lock in node._locks.values())
+    assert not any(node._locks["/disk"].locked() for node in (desk, laptop))
