@@ -65,6 +65,7 @@ async def target(
     kind = getattr(request, "param", "directory")
     if kind == "s3":
         with serve_s3((tmp_path / STORED).parent) as port:
+            (tmp_path / STORED).mkdir()
             await eventually(lambda: is_listening(port))
             yield BackupTarget(f"s3:http://127.0.0.1:{port}/club", "", CREDENTIALS)
     elif kind == "sftp":
