@@ -60,7 +60,7 @@ class FrontBench:
         await front.listen(listeners)
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._stack.callback(writer.transport.abort)
+        self._abort_at_exit(writer)
         self.heads.append(head := await reader.readuntil(b"\r\n\r\n"))
         if head.startswith(b"GET"):
             size_bytes = int(head.split()[1][1:])
@@ -82,8 +82,12 @@ class FrontBench:
         reader, writer = await asyncio.open_connection(
             *self._address, ssl=context, server_hostname=PROBE_HOST, local_addr=(source, 0)
         )
-        self._stack.callback(writer.transport.abort)
+        self._abort_at_exit(writer)
         return reader, writer
+
+    def _abort_at_exit(self, writer: asyncio.StreamWriter) -> None:
+        # The function refers to the writer, because asyncio closes one that is collected.
+        self._stack.callback(lambda: writer.transport.abort())
 
 
 @pytest.fixture
