@@ -232,7 +232,7 @@ async def write_data_directory(target: Path) -> None:
 
 def main() -> None:
     """Write the set with the next number. A run that fails leaves no partial set behind."""
-    number = max(int(path.parent.name) for path in GOLDEN.glob(f"*/{SAMPLES_NAME}")) + 1
+    number = max((int(path.parent.name) for path in GOLDEN.glob(f"*/{SAMPLES_NAME}")), default=0) + 1
     with tempfile.TemporaryDirectory() as scratch:
         (target := Path(scratch, f"{number:04}")).mkdir()
         write_samples(target)

@@ -52,6 +52,7 @@ from colla.model.service import VolumeOrigin
 from colla.node.api.terminals import OPEN_TERMINAL
 from colla.node.backups import host as backup_host
 from colla.node.backups.backup_tree import BackupManifest
+from colla.node.backups.coordination import KEEP_INITIAL_KEY
 from colla.node.backups.recovery import KeyEscrow, RecoveryState
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.ingress.origin_file import StoredOrigins
@@ -145,6 +146,7 @@ _TYPES: dict[str, Any] = {
     "rpc/backup-file": backup_host.LIST_FILES.request,
     "rpc/backup-file-range": backup_host.READ_FILE.request,
     "rpc/backup-file-listing": backup_host.LIST_FILES.response,
+    "rpc/initial-backup-key": KEEP_INITIAL_KEY.request,
     "rpc/frame": RpcFrame,
     "rpc/error": ApiError,
     "rpc/installer-query": InstallerQuery,
