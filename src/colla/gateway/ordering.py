@@ -30,9 +30,9 @@ from colla.gateway.upstream_attempt import UpstreamAttempt, UpstreamRequest
 SILENCE_S_MAX: Final = 5.0
 """A write that a replica has received delays others until it has made no progress for this long."""
 JOIN_S_MAX: Final = 5.0
-"""For this long into a release, a new write is held too. Later ones wait for those, but not for each other.
+"""For this long into a release, a new write is held too. After that, it is held only if the backlog shrinks.
 
-A client that never pauses would otherwise be limited to one write at a time for good.
+If not, it waits but delays no other, so that a client that never pauses gets its concurrency back.
 """
 RELEASE_S_MAX: Final = 30.0
 """After a release has lasted for this long, the remaining requests are sent at once."""
@@ -46,10 +46,18 @@ class _ClientWrites:
     def __init__(self) -> None:
         self.pending: list[OrderedRequest] = []
         self.released_s: float | None = None
+        self._initial_backlog = 0
 
     def begin_release(self, now_s: float) -> None:
         if self.released_s is None:
             self.released_s = now_s
+            self._initial_backlog = len(self.pending)
+
+    def may_join(self, now_s: float) -> bool:
+        """Return whether the release is young, or fast enough to end within `RELEASE_S_MAX`."""
+        release_s = self.measure_release_s(now_s)
+        backlog_max = self._initial_backlog * (1 - release_s / RELEASE_S_MAX)
+        return release_s < JOIN_S_MAX or len(self.pending) <= backlog_max
 
     def measure_release_s(self, now_s: float) -> float:
         return 0.0 if self.released_s is None else now_s - self.released_s
@@ -145,7 +153,7 @@ class OrderedRequest:
                     writes.begin_release(now_s)
                 if now_s - attempt.progressed_at >= SILENCE_S_MAX:
                     continue
-            if writes.measure_release_s(now_s) < JOIN_S_MAX:
+            if writes.may_join(now_s):
                 self._has_waited = True
             return earlier
         return None

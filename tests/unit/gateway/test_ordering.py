@@ -78,6 +78,12 @@ async def test_a_release_may_last_longer_than_the_wait_for_a_replica(notebook):
     assert notebook.saved == [0, 1, 2, 3, 4]
 
 
+async def test_writes_that_arrive_late_in_a_long_release_keep_their_order(notebook):
+    held = [notebook.send(note, 0.1 * note, 1.0) for note in range(8)]
+    await asyncio.gather(*held, notebook.start(1.0), notebook.send(8, 7.2, 0.5), notebook.send(9, 8.4))
+    assert notebook.saved == list(range(10))
+
+
 async def test_the_order_survives_a_second_failover_and_a_client_that_leaves(notebook, group):
     loop = asyncio.get_running_loop()
     held = [asyncio.create_task(notebook.send(note, 0.1 * note, 1.0 - 0.2 * note)) for note in range(5)]
