@@ -6,8 +6,8 @@ Linux, the kernel reports which user owns the other end of a connection (sock_di
 session cookie instead.
 
 Invariants:
-- A session requires a login code, which is valid once and for `LOGIN_CODE_TTL_S`. Only the member's own node
-  issues codes.
+- A session requires a login code, which is valid once, at one host name and for `LOGIN_CODE_TTL_S`. Only the
+  member's own node issues codes.
 - A session is valid only for the host name and the user for which it was created. Browsers send cookies to
   every port of a host, where other users may listen.
 - A connection whose owner is unknown is not treated as the member's.
@@ -164,7 +164,7 @@ class LocalAuthenticator:
     def __init__(self) -> None:
         self._trusts_user_ids = trusts_user_ids()
         self._secret = secrets.token_bytes(32)
-        self._codes: OrderedDict[str, float] = OrderedDict()
+        self._codes: OrderedDict[tuple[str, str], float] = OrderedDict()
         self._users: WeakKeyDictionary[object, int | None] = WeakKeyDictionary()
 
     def is_member(self, request: web.BaseRequest, host: str) -> bool:
@@ -186,24 +186,24 @@ class LocalAuthenticator:
         user = self._get_peer_uid(request)
         return self._trusts_user_ids and user == get_user_id()
 
-    def create_login_code(self) -> str:
+    def create_login_code(self, host: str = "localhost") -> str:
         """Return a new random code for a login link, which a browser exchanges for a session cookie.
 
-        The code works once and expires after `LOGIN_CODE_TTL_S` seconds. Beyond `LOGIN_CODES_MAX` unused
-        codes, the oldest is dropped.
+        The code works once, only at the host name `host`, and expires after `LOGIN_CODE_TTL_S` seconds.
+        Beyond `LOGIN_CODES_MAX` unused codes, the oldest is dropped.
         """
         code = secrets.token_urlsafe(24)
-        self._codes[code] = time.monotonic() + LOGIN_CODE_TTL_S
+        self._codes[host, code] = time.monotonic() + LOGIN_CODE_TTL_S
         if len(self._codes) > LOGIN_CODES_MAX:
             self._codes.popitem(last=False)
         return code
 
-    def redeem_login_code(self, code: str) -> bool:
+    def redeem_login_code(self, code: str, host: str) -> bool:
         """Use up the single-use code from a browser's login link, and return whether it is accepted.
 
-        The result is False if the code is unknown, has expired or was already used.
+        The result is False if the code is unknown at the host name `host`, has expired or was already used.
         """
-        return self._codes.pop(code, 0.0) > time.monotonic()
+        return self._codes.pop((host, code), 0.0) > time.monotonic()
 
     def set_session_cookie(self, request: web.BaseRequest, host: str, response: web.Response) -> None:
         """Log a browser in as this node's owner by adding a session cookie to `response`.

@@ -25,11 +25,26 @@ async def test_the_nodes_own_user_needs_a_login(open_access, group, host):
     for path in ("/", LOGIN_PATH):
         async with access.ask(path, host=host) as answer:
             assert answer.headers.get("X-Colla-Error") == "login_required"
-    code = access.gateway.authenticator.create_login_code()
+    code = access.gateway.authenticator.create_login_code(host)
     async with access.ask(f"{LOGIN_PATH}?code={code}", host=host) as answer:
         session = answer.headers["Set-Cookie"].partition(";")[0]
     async with access.ask(host=host, headers={"Cookie": session}) as answer:
         assert await answer.text() == "private"
+
+
+@pytest.mark.parametrize(("host", "status"), [("blog.localhost", 303), ("localhost", 403)])
+async def test_the_code_that_a_service_can_read_opens_only_that_service(access, host, status):
+    code = access.gateway.authenticator.create_login_code()
+    async with access.ask(f"{LOGIN_PATH}?code={code}&to=blog", host="localhost") as answer:
+        query = answer.headers["Location"].partition("?")[2]
+    async with access.ask(f"{LOGIN_PATH}?{query}", host=host) as answer:
+        assert answer.status == status
+
+
+async def test_a_login_at_one_service_yields_no_code_for_another(access):
+    code = access.gateway.authenticator.create_login_code("blog.localhost")
+    async with access.ask(f"{LOGIN_PATH}?code={code}&to=diary", host="blog.localhost") as answer:
+        assert answer.headers["Location"] == "/"
 
 
 @pytest.mark.parametrize("open_forward", [PortForwardManager.open, PortForwardManager.open_shared])

@@ -138,7 +138,7 @@ async def test_login_code_is_consumed_by_an_authenticated_browser(access):
     code = access.gateway.authenticator.create_login_code()
     async with access.ask(f"{LOGIN_PATH}?code={code}&to=blog", host="localhost") as answer:
         assert answer.headers["Location"] == f"http://blog.localhost:{access.port}/"
-    assert not access.gateway.authenticator.redeem_login_code(code)
+    assert not access.gateway.authenticator.redeem_login_code(code, "localhost")
 
 
 async def test_other_local_user_needs_a_login_code(access, group, monkeypatch):
@@ -155,7 +155,7 @@ async def test_other_local_user_needs_a_login_code(access, group, monkeypatch):
     async with access.ask(f"{LOGIN_PATH}?to=blog", host="localhost", headers=page) as answer:
         assert answer.status == 403
 
-    enter = f"{LOGIN_PATH}?code={access.gateway.authenticator.create_login_code()}"
+    enter = f"{LOGIN_PATH}?code={access.gateway.authenticator.create_login_code('blog.localhost')}"
     async with access.ask(enter) as answer:
         assert (answer.status, answer.headers["Location"]) == (303, "/")
         said = answer.headers["Set-Cookie"]

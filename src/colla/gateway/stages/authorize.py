@@ -26,7 +26,7 @@ from colla.gateway.error_pages import (
     GatewayRejectionError,
     make_error_response,
 )
-from colla.gateway.hosts import ServiceHost, is_host_name
+from colla.gateway.hosts import FrontPageHost, ServiceHost, is_host_name
 from colla.gateway.interface import ResolvedService, Resolver, TokenCaller
 from colla.gateway.local_auth import LocalAuthenticator
 from colla.gateway.route_cache import RequestSupervisor
@@ -165,18 +165,22 @@ class RequestAuthorizer:
             raise GatewayRejectionError(denial)
         request = incoming.request
         query = request.rel_url.query
-        if not self._authenticator.redeem_login_code(query.get("code", "")) and denial is not None:
+        is_front_page = isinstance(incoming.host_route, FrontPageHost)
+        code_host = "localhost" if is_front_page else incoming.host_name
+        if not self._authenticator.redeem_login_code(query.get("code", ""), code_host) and denial is not None:
             return make_error_response(request, LOGIN_REQUIRED)
         name = query.get("to", "")
         location = "/"
-        if is_host_name(name):
+        # A session at one service must not lead to a session at another.
+        if is_host_name(name) and is_front_page:
+            host = f"{name}.localhost"
             # The service's scripts can read this URL, so include a login code only if one is needed.
             path = (
                 "/"
                 if self._authenticator.runs_as_member(request)
-                else f"{LOGIN_PATH}?code={self._authenticator.create_login_code()}"
+                else f"{LOGIN_PATH}?code={self._authenticator.create_login_code(host)}"
             )
-            location = _build_origin(incoming, name + ".localhost") + path
+            location = _build_origin(incoming, host) + path
         reply = web.Response(status=303, headers={**PAGE_HEADERS, "Location": location})
         self._authenticator.set_session_cookie(request, incoming.host_name, reply)
         return reply
