@@ -782,7 +782,8 @@ async def _watch_startup(
 
     monitor.was_ready = True
     specification = report.specification
-    page = await request_home_page(report.url) if report.url else None
+    create_link = partial(client.create_login_link, report.name)
+    page = await request_home_page(report.url, create_link) if report.url else None
     while True:
         await asyncio.sleep(FAILURE_CHECK_INTERVAL_S)
         await monitor.check()

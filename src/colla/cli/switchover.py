@@ -151,14 +151,19 @@ async def _plan_drill(context: CommandContext, client: Client, name: str | None)
     return plan
 
 
+async def _request_status(client: Client, report: ServiceInfo) -> int:
+    """Return the HTTP status of a service's home page, or 0 if the program does not respond."""
+    from colla.project.home_page import request_home_page
+
+    return (await request_home_page(report.url, lambda: client.create_login_link(report.name))).status
+
+
 async def _drill_service(
     context: CommandContext, client: Client, name: str, standbys: list[str]
 ) -> list[DrillStep]:
-    from colla.project.home_page import request_home_page
-
     report = await _wait_until_running(client, name)
     steps = []
-    usual_status = (await request_home_page(report.url)).status if report.url else None
+    usual_status = await _request_status(client, report) if report.url else None
     home = [location.node_name for location in report.locations[:1]]
     try:
         for node in [*(standby for standby in standbys if standby not in home), *home]:
@@ -188,8 +193,6 @@ async def _run_step(client: Client, report: ServiceInfo, node: str, usual_status
     Args:
         usual_status: The status of its home page before the drill, 0 if it gave none, or None without one.
     """
-    from colla.project.home_page import request_home_page
-
     began_s = time.monotonic()
 
     def conclude(passed: bool, detail: str) -> DrillStep:
@@ -198,7 +201,7 @@ async def _run_step(client: Client, report: ServiceInfo, node: str, usual_status
     async def check() -> DrillStep:
         # The lookup also makes the local gateway route the request to the new replica.
         before = await client.get_service(report.name)
-        status = None if usual_status is None else (await request_home_page(report.url)).status
+        status = None if usual_status is None else await _request_status(client, report)
         after = await client.get_service(report.name)
         if before.locations != after.locations or [location.node_name for location in after.locations] != [
             node

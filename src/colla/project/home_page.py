@@ -1,17 +1,18 @@
 """Requests a deployed service's home page as a visitor would, and explains what is wrong with it.
 
-Invariant: every request goes to the local gateway, under the service's own host name. A redirect therefore
-cannot make this computer request anything else in the member's name.
+Invariant: every request goes to the local gateway, under the service's own host name or to log in. A
+redirect therefore cannot make this computer request anything else in the member's name.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Literal, NamedTuple, assert_never
 from urllib.parse import quote, urljoin, urlsplit
 
+from colla.api.dashboard import LoginLinkResponse
 from colla.http.head import HEAD_END, encode_head, parse_status, split_head
 from colla.model.processes import get_main_worker
 from colla.model.service import Specification
@@ -46,8 +47,14 @@ def has_home_page(specification: Specification) -> bool:
     return has_port and not specification.raw_tcp and not get_main_worker(specification)
 
 
-async def request_home_page(url: str) -> HomePage:
-    """Request `url`, which is a service's address at the local gateway, and follow its redirects."""
+async def request_home_page(
+    url: str, create_login_link: Callable[[], Awaitable[LoginLinkResponse]] | None = None
+) -> HomePage:
+    """Request `url`, which is a service's address at the local gateway, and follow its redirects.
+
+    Args:
+        create_login_link: Creates the service's login link, for a gateway that trusts no user ID.
+    """
     home = urlsplit(url)
     cookies = dict[str, str]()
     # Whatever prevents a readable response is reported as `unchecked`.
@@ -55,6 +62,9 @@ async def request_home_page(url: str) -> HomePage:
         async with asyncio.timeout(TIMEOUT_S):
             for redirects in range(REDIRECTS_MAX + 1):
                 status, headers = await _request_head(url, cookies)
+                if create_login_link and headers.get("x-colla-error") == "login_required":
+                    await _log_in((await create_login_link()).url, cookies)
+                    status, headers = await _request_head(url, cookies)
                 if not status or ("x-colla-error" in headers and status != 502):
                     return HomePage("unchecked", url)
                 if status in REFUSAL_STATUSES or status >= 500:
@@ -68,6 +78,13 @@ async def request_home_page(url: str) -> HomePage:
                     return HomePage("misdirected" if is_wrong else "unchecked", url, status)
             return HomePage("loops", url, status)
     return HomePage("unchecked", url)
+
+
+async def _log_in(link: str, cookies: dict[str, str]) -> None:
+    """Follow a login link to its service, and add the session there to `cookies`."""
+    _, headers = await _request_head(link, {})
+    if "location" in headers:
+        await _request_head(headers["location"], cookies)
 
 
 async def _request_head(url: str, cookies: dict[str, str]) -> tuple[int, dict[str, str]]:

@@ -7,9 +7,11 @@ from random import Random
 import pytest
 from aiohttp import web
 
+from colla.api.dashboard import LoginLinkResponse
 from colla.gateway.port_forward import PortForwardManager
 from colla.gateway.stages.authorize import LOGIN_PATH
 from colla.model.errors import CollaError
+from colla.project.home_page import request_home_page
 
 pytestmark = pytest.mark.usefixtures("in_node_image")
 
@@ -45,6 +47,16 @@ async def test_a_login_at_one_service_yields_no_code_for_another(access):
     code = access.gateway.authenticator.create_login_code("blog.localhost")
     async with access.ask(f"{LOGIN_PATH}?code={code}&to=diary", host="blog.localhost") as answer:
         assert answer.headers["Location"] == "/"
+
+
+async def test_a_deploy_or_drill_logs_in_to_check_the_home_page(access, group):
+    async def create_link() -> LoginLinkResponse:
+        query = f"code={access.gateway.authenticator.create_login_code()}&to=blog"
+        return LoginLinkResponse("blog", f"http://localhost:{access.port}{LOGIN_PATH}?{query}", True)
+
+    await group.add(greet)
+    page = await request_home_page(f"http://blog.localhost:{access.port}/", create_link)
+    assert (page.outcome, page.status) == ("works", 200)
 
 
 @pytest.mark.parametrize("open_forward", [PortForwardManager.open, PortForwardManager.open_shared])
