@@ -37,6 +37,7 @@ REMOUNT = 0x20
 BIND = 0x1000
 MOVE = 0x2000
 ALL_PRIVATE = 0x4_4000
+ALL_SLAVE = 0x8_4000
 MOUNT_SETATTR = 442
 AT_RECURSIVE = 0x8000
 END_WITH_PARENT = 1
@@ -72,7 +73,8 @@ def build_root(root: Path, volume_dir: str, visible_paths: list[str]) -> None:
     """
     system_call("unshare", NAMESPACES["mnt"])
     os.umask(0o022)
-    _mount("", Path("/"), ALL_PRIVATE)
+    # A private copy of the host's mounts would keep a disk in use after its owner has unmounted it.
+    _mount("", Path("/"), ALL_SLAVE)
     _mount("tmpfs", root, NO_SUID, b"tmpfs")
     for directory in visible_paths:
         _bind_mount(directory, root / directory[1:], READ_ONLY)
@@ -81,6 +83,7 @@ def build_root(root: Path, volume_dir: str, visible_paths: list[str]) -> None:
         size = ctypes.c_size_t(len(attributes))
         _LIBC.syscall(MOUNT_SETATTR, -1, bytes(root / directory[1:]), AT_RECURSIVE, attributes, size)
     _bind_mount(volume_dir, root / VOLUME_ROOT[1:], 0)
+    _mount("", root, ALL_PRIVATE)  # What the host mounts later would be writable.
 
 
 def enter_root(root: Path) -> None:

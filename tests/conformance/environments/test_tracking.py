@@ -544,3 +544,29 @@ def test_excluded_and_deleted_files_fail_before_the_disk_quota_kills(program):
     # a further request makes sure that the file system has seen it before that pass.
     program.confirm("os.close(first); os.statvfs(data)")
     program.confirm(f"os.posix_fallocate(second, 0, {SCRATCH_BYTES_MAX // 3})")
+
+
+UNMOUNT_BESIDE_JAIL = """
+import os, subprocess, sys
+from pathlib import Path
+from colla.capture import jail
+disk, volume, root = sys.argv[1:]
+subprocess.run(["mount", "-t", "tmpfs", "none", disk], check=True)
+Path(disk, "file").touch()
+host = subprocess.Popen(["sh", "-c", 'read line; umount "$0"', disk], stdin=subprocess.PIPE)
+jail.build_root(Path(root), volume, [])
+host.communicate()
+print(os.listdir(disk))
+"""
+
+
+@pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount here")
+def test_confined_server_does_not_hold_on_to_a_disk_that_the_host_unmounts(tmp_path):
+    directories = [tmp_path / name for name in ("disk", "volume", "root")]
+    for directory in directories:
+        directory.mkdir()
+    # The outer namespace keeps the mounts from this computer. The inner one shares them, as systemd does.
+    host = ["unshare", "--mount", "unshare", "--mount", "--propagation", "shared"]
+    assert (
+        subprocess.check_output([*host, sys.executable, "-c", UNMOUNT_BESIDE_JAIL, *directories]) == b"[]\n"
+    )
