@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
 from colla.crashes import REPORTS_MAX, CrashSpool, find_crash_error
+from colla.environments.protocol import EnvironmentCallError
+from colla.environments.static import StaticDriver
+from colla.files import htaccess
 from colla.model.service import SecretText
 from colla.node.alerts import delivery
+from colla.project.limited_call import call_with_limits
 
 CONSEQUENCE = "bwrap: no mount\nTraceback (most recent call last):\n  File x\nOSError: a consequence\n"
 
@@ -43,3 +49,19 @@ async def test_a_crashed_delivery_is_logged_without_its_url(tmp_path, monkeypatc
         delivery.DeliveryJob(SecretText("json://hunter2.invalid"), "info", is_dry_run=True)
     )
     assert "KeyError" in caplog.text and "hunter2" not in caplog.text
+
+
+def test_a_crashed_parser_is_logged_without_its_input(caplog):
+    with pytest.raises(RuntimeError):
+        call_with_limits(partial(int, "hunter2"), "The file")
+    assert "in _serve" in caplog.text and "ValueError" in caplog.text and "hunter2" not in caplog.text
+
+
+async def test_a_crashed_scan_of_htaccess_files_is_logged_and_does_not_blame_them(tmp_path, monkeypatch):
+    (tmp_path / ".htaccess").touch()
+    (tmp_path / "scan.py").write_text("raise KeyError")
+    monkeypatch.setattr(htaccess, "__file__", str(tmp_path / "scan.py"))
+    spool = CrashSpool(tmp_path)
+    with pytest.raises(EnvironmentCallError, match=r"colla's own .* KeyError"):
+        await StaticDriver("test").launch(Mock(artifact=str(tmp_path)), Mock(crashes=spool))
+    assert "scan.py" in spool.take()[0]

@@ -540,6 +540,10 @@ class StaticDriver:
             rules = await asyncio.to_thread(htaccess.scan, root)
         except OSError as error:
             raise OSError(f"its .htaccess files cannot be evaluated: {error}") from None
+        except htaccess.ScanCrashedError as error:
+            crash = paths.crashes.add("the scan of .htaccess files", str(error))
+            message = f"One of colla's own processes crashed: {crash}."
+            raise make_error("internal", message, "The node's log has the traceback.") from None
         replica = StaticReplica(spec, paths, StaticSite(root, rules.denied))
         await replica.open()
         return replica

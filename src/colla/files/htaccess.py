@@ -28,6 +28,7 @@ from typing import Final, NamedTuple
 
 FILE_NAME: Final = ".htaccess"
 SCAN_S_MAX: Final = 30.0
+EXIT_UNREADABLE: Final = 3
 UNCONDITIONAL_SECTIONS: Final = ("ifmodule", "ifversion", "ifdefine", "requireall", "requireany")
 """The sections whose rules always count. Apps use them to deny access with every version of Apache."""
 
@@ -46,11 +47,16 @@ class HtaccessReport(NamedTuple):
     ignored: dict[str, list[str]]
 
 
+class ScanCrashedError(RuntimeError):
+    """The child process has failed through no fault of the files. The message is its standard error."""
+
+
 def scan(root: Path) -> HtaccessReport:
     """Evaluate all `.htaccess` files below `root`. This blocks.
 
     Raises:
         OSError: A file cannot be read, or the evaluation takes longer than `SCAN_S_MAX` seconds.
+        ScanCrashedError: This module has a bug.
     """
     if not any(FILE_NAME in names for _, _, names in os.walk(root)):
         return HtaccessReport(frozenset(), {})
@@ -59,6 +65,8 @@ def scan(root: Path) -> HtaccessReport:
         done = subprocess.run(command, capture_output=True, text=True, timeout=SCAN_S_MAX, check=False)
     except subprocess.TimeoutExpired:
         raise OSError(f"matching their patterns took longer than {SCAN_S_MAX:.0f} s") from None
+    if done.returncode == 1:  # Python exits with this after a traceback.
+        raise ScanCrashedError(done.stderr)
     if done.returncode:
         raise OSError(done.stderr.strip().rpartition("\n")[2])
     denied, ignored = json.loads(done.stdout)
@@ -92,7 +100,9 @@ def _evaluate(root: Path) -> tuple[list[str], dict[str, list[str]]]:
             elif entry.is_symlink():
                 links.append(prefix + entry.name)
     direct = frozenset(denied)
-    denied += [link for link in links if is_denied(direct, os.path.relpath((root / link).resolve(), root))]
+    # Before Python 3.13, `Path.resolve` raises an error for a loop of links.
+    targets = {link: os.path.relpath(os.path.realpath(root / link), root) for link in links}
+    denied += [link for link, target in targets.items() if is_denied(direct, target)]
     return denied, dict(sorted(ignored.items()))
 
 
@@ -161,9 +171,13 @@ def _compile(scope: str) -> _NameMatcher:
     try:
         # PCRE allows this flag anywhere in a pattern, and Python only at its start.
         return re.compile(pattern.replace("(?i)", ""), re.IGNORECASE if "(?i)" in pattern else 0).search
-    except re.error:
+    except (re.error, OverflowError, RecursionError, ValueError):
         return bool
 
 
 if __name__ == "__main__":
-    json.dump(_evaluate(Path(sys.argv[1])), sys.stdout)
+    try:
+        json.dump(_evaluate(Path(sys.argv[1])), sys.stdout)
+    except OSError as error:
+        print(error, file=sys.stderr)
+        sys.exit(EXIT_UNREADABLE)

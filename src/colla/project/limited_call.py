@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from colla.crashes import log_crash, print_traceback
 from colla.model.errors import CollaError
 from colla.platforms import IS_WINDOWS
 from colla.platforms.processes import limit_own_resources, ran_out_of_real_time, was_killed
@@ -57,6 +58,7 @@ def call_with_limits(work: Callable[[], T], subject: str, cpu_s: int = 0) -> T:
     if was_killed(child.returncode):
         raise _too_large_error(subject, f"{cpu_s} s of processor time, or more memory than is free")
     if child.returncode:
+        log_crash("the parser of a project or catalog", child.stderr)
         raise RuntimeError(f"reading {subject} failed: {child.stderr.decode(errors='replace')[-2000:]}")
     outcome: tuple[T, Exception | None] = pickle.loads(child.stdout)
     if outcome[1] is not None:
@@ -88,4 +90,5 @@ def _serve(cpu_s: int, memory_bytes: int) -> None:
 
 
 if __name__ == "__main__":
+    sys.excepthook = print_traceback  # A message could quote a secret of the project.
     _serve(*map(int, sys.argv[1:]))
