@@ -24,7 +24,7 @@ import msgspec
 from colla.api.backups import HOSTED_RETENTION_DAYS
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, MemberId
-from colla.node.storage.durable_files import remove_tree
+from colla.node.storage.durable_files import path_exists, remove_tree
 from colla.platforms.files import rename_over, retry_while_in_use, sync_directory, sync_path
 
 RETENTION_NS: Final = HOSTED_RETENTION_DAYS * 86400 * 10**9
@@ -149,7 +149,7 @@ class HostedRepositoryStore:
             for directory in (root, root.parent, self.directory, self.directory.parent):
                 sync_directory(directory)
             self.used_bytes.setdefault(owner, 0)
-        if not path.exists():
+        if not path_exists(path):
             size_bytes = upload.stat().st_size
             path.parent.mkdir(exist_ok=True)
             rename_over(upload, path)
@@ -163,14 +163,14 @@ class HostedRepositoryStore:
         """Take a file out of the repository, if it is there. Raises `not_allowed` for `config`."""
         if file.kind == "config":
             raise CollaError("not_allowed", "The repository's configuration cannot be deleted.")
-        if not (path := self.get_path(owner, file)).exists():
+        if not path_exists(path := self.get_path(owner, file)):
             return
         if file.kind == "locks":
             self._destroy(owner, path)
             return
         target = self.get_root(owner).with_name("deleted") / f"{file.kind}-{file.name.hex()}-{now_ns}"
         # With a coarse clock, the name may be taken by an older copy, which has been there for longer.
-        if target.exists():
+        if path_exists(target):
             self._destroy(owner, path)
         else:
             rename_over(path, target)
@@ -210,7 +210,7 @@ class HostedRepositoryStore:
                 if kind == "locks" or not _is_dated_at_most(path, at_ns):
                     self.delete(owner, HostedFile(kind, bytes.fromhex(path.name)), now_ns)
         for file, path in revived.items():
-            if not (target := self.get_path(owner, file)).exists():
+            if not path_exists(target := self.get_path(owner, file)):
                 target.parent.mkdir(exist_ok=True)
                 rename_over(path, target)
                 sync_directory(target.parent)

@@ -33,7 +33,7 @@ from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.node.backups.schedule import PLAN_VERSION, BackupPlan, BackupRunStatus, BackupTarget
 from colla.node.objects.service import ObjectService, PutOptions
 from colla.node.runner import CoreClient
-from colla.node.storage.durable_files import replace_file, translate_disk_errors
+from colla.node.storage.durable_files import path_exists, replace_file, translate_disk_errors
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +158,7 @@ class BackupPlanStore:
         if path not in self._key_files or len(self._key_files[path]) >= FORMER_KEYS_MAX:
             try:
                 with translate_disk_errors(path):
-                    text = path.read_bytes() if path.exists() else b"[]"
+                    text = path.read_bytes() if path_exists(path) else b"[]"
                 self._key_files[path] = msgspec.json.decode(text, type=list[BackupTarget])
             except DECODE_ERRORS:
                 raise CollaError("bad_backup", f"{path} is damaged.", "Move it to a safe place.") from None

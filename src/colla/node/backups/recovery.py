@@ -44,7 +44,7 @@ from colla.node.backups.schedule import BackupPlan, BackupTarget
 from colla.node.backups.service import BackupService
 from colla.node.objects.service import ObjectService, PutOptions
 from colla.node.runner import CoreClient
-from colla.node.storage.durable_files import replace_file, translate_disk_errors
+from colla.node.storage.durable_files import path_exists, replace_file, translate_disk_errors
 
 log = logging.getLogger(__name__)
 
@@ -144,7 +144,7 @@ class RecoveryService:
         self._state = RecoveryState()
         path = self._directory / STATE_FILE
         try:
-            if path.exists():
+            if path_exists(path):
                 self._state = msgspec.json.decode(path.read_bytes(), type=RecoveryState)
         except (OSError, *DECODE_ERRORS) as error:
             log.warning("cannot read %s: %s", path, error)

@@ -34,7 +34,7 @@ from colla.model.text import SSH_LOGIN, SSH_PORT, escape_controls
 from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository
 from colla.node.backups.hosted_store import HEX_NAME, HostedFile
 from colla.node.backups.schedule import BackupTarget
-from colla.node.storage.durable_files import translate_disk_errors
+from colla.node.storage.durable_files import path_exists, translate_disk_errors
 from colla.platforms import require_linux
 from colla.tasks import spawn_awaited
 
@@ -462,7 +462,10 @@ def _delete_orphaned_keys(root: Path) -> None:
     """Delete the keys that an interrupted `restic init` has left, because a recent restic refuses them."""
     keys = [path for path in root.glob("keys/*") if HEX_NAME.fullmatch(path.name)]
     has_layout = all((root / name).is_dir() for name in ("data", "index", "snapshots"))
-    if has_layout and not any(any(root.glob(pattern)) for pattern in ("data/*/*", "snapshots/*", "config")):
+    if not has_layout or path_exists(root / "config"):
+        return
+    # `glob` would take a directory that it cannot read for an empty one.
+    if not any(any(directory.iterdir()) for directory in (root / "snapshots", *(root / "data").iterdir())):
         for path in keys:
             path.unlink(missing_ok=True)
 

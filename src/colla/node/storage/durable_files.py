@@ -67,6 +67,18 @@ def read_file_bytes(path: Path, *, from_disk: bool = False) -> bytes:
         return file.read()
 
 
+def path_exists(path: Path) -> bool:
+    """Return whether `path` exists, and raise `OSError` if the disk does not tell.
+
+    Since Python 3.14, `Path.exists` returns False after any error, so unreadable data would count as absent.
+    """
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
 def remove_tree(path: Path) -> None:
     """Remove a file or a directory tree, even if it is read-only. Symbolic links are never followed."""
     if path.is_dir() and not path.is_symlink():

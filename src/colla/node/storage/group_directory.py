@@ -40,7 +40,7 @@ from colla.model.ids import KEY_BYTES, GroupId, check_name
 from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_MEMBERSHIP, SignedRecord, verify_record
 from colla.model.text import ELSEWHERE
-from colla.node.storage.durable_files import replace_file, translate_disk_errors
+from colla.node.storage.durable_files import path_exists, replace_file, translate_disk_errors
 from colla.node.storage.settings import (
     DEFAULT_GATEWAY_PORT,
     MEMBER_KEY,
@@ -289,7 +289,7 @@ def reconcile_founding_records(
             silently.
     """
     path = directory / FOUNDING_FILE
-    if not path.exists():
+    if not path_exists(path):
         return []
     try:
         records = _filter_founding_records(

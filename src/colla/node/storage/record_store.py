@@ -45,7 +45,7 @@ from colla.model.errors import CollaError, disk_full_error
 from colla.model.formats import check_format_version
 from colla.model.ids import digest
 from colla.model.record import SignedRecord
-from colla.node.storage.durable_files import ignore_disk_full, translate_disk_errors
+from colla.node.storage.durable_files import ignore_disk_full, path_exists, translate_disk_errors
 from colla.node.storage.sqlite_salvage import WriteAheadLog, copy_with_wal_applied, readable_rows
 from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import describe_failure, start_thread
@@ -353,7 +353,7 @@ class RecordStore:
     def _install_repaired(self) -> str:
         """Move a repaired database into place, if one exists. Return the corrupt file's new name, or ""."""
         repaired = self._path.with_name(self._path.name + REPAIRED_SUFFIX)
-        if not repaired.exists():
+        if not path_exists(repaired):
             return ""
         number = 1 + max((_copy_number(path) for path in _corrupt_copies(self._path)), default=0)
         backup = self._path.with_name(f"{self._path.name}.corrupt-{number}")

@@ -20,6 +20,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from colla.node.storage.durable_files import path_exists
+
 WAL_SUFFIX = "-wal"
 _WAL_HEADER = struct.Struct(">8I")
 """Magic number, format version, page size, checkpoint number, two salts and two checksums."""
@@ -54,7 +56,7 @@ class WriteAheadLog:
     def __init__(self, database: Path) -> None:
         """Read the log that belongs to `database`. Raises `OSError` if it cannot be read."""
         path = database.with_name(database.name + WAL_SUFFIX)
-        self.data = path.read_bytes() if path.exists() else b""
+        self.data = path.read_bytes() if path_exists(path) else b""
         self.page_bytes = 0
         self.frames: list[WalFrame] = []
         if len(self.data) >= _WAL_HEADER.size + _FRAME_HEADER.size:

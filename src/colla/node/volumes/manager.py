@@ -49,6 +49,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, GateState, VolumePosition, add_reserve
 from colla.node.links import LinkStream
+from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
@@ -869,9 +870,9 @@ def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
     salvaged = volume_replica.directory / SALVAGED_DIRECTORY
     if (
         volume_replica.head.position == NO_POSITION
-        and (volume_replica.directory / CORRUPT_STORE_FILE).exists()
-        and live.exists()
-        and not salvaged.exists()
+        and path_exists(volume_replica.directory / CORRUPT_STORE_FILE)
+        and path_exists(live)
+        and not path_exists(salvaged)
     ):
         live.rename(salvaged)
         text = (

@@ -46,6 +46,7 @@ from colla.model.volume import (
     describe_fullness,
 )
 from colla.node.links import LinkStream
+from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import wire
 from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.store import (
@@ -339,7 +340,7 @@ class VolumeReplica:
                             self.directory / f"{CORRUPT_STORE_FILE}{suffix}"
                         )
                 self._corrupt = False
-            if create or (self.directory / STORE_FILE).exists():
+            if create or path_exists(self.directory / STORE_FILE):
                 self._store = VolumeStore(self.directory / STORE_FILE)
 
         async with self._open_lock:
