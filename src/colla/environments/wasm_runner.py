@@ -274,7 +274,8 @@ async def _serve(config: WasmRunnerConfig, instances: WasmInstanceRunner, listen
     server = RedactingServer(
         WasmHttpHandler(instances, concurrency, config.request_s).handle_request, access_log=None
     )
-    serving = await loop.create_unix_server(server, sock=listener)
+    # Since Python 3.13, `create_unix_server` looks up and later deletes the path, which is the environment's.
+    serving = await loop.create_server(server, sock=listener)
     await ending.wait()
     serving.close()
     server.pre_shutdown()
