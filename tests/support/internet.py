@@ -310,8 +310,10 @@ class SmallInternet:
         directory = self.directory
         request = ("req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
         names = ("-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{address}")
+        usage = ("-addext", "keyUsage=digitalSignature,keyCertSign")  # Python 3.13 requires it of an issuer.
         files = ("-keyout", "ca.key", "-out", "ca.pem")
-        subprocess.run(["openssl", *request, *names, *files], cwd=directory, check=True, capture_output=True)
+        command = ["openssl", *request, *names, *usage, *files]
+        subprocess.run(command, cwd=directory, check=True, capture_output=True)
         config = {
             "listenAddress": ":14000",
             "managementListenAddress": ":15000",
