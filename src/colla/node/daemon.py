@@ -160,6 +160,7 @@ class NodeDaemon:
         self.operations = OperationRegistry()
         self.service_locks = NamedLocks()
         self.contribution_lock = asyncio.Lock()
+        self.domains_lock = asyncio.Lock()
         self.corruption = CorruptionMonitor(self.node_events.publish)
         self.task_failures = TaskFailureLog()
         self.runner = IdleCoreRunner() if is_start_check() else CoreRunner()

@@ -277,6 +277,7 @@ async def test_exec_is_refused_if_audit_record_fails(group: FakeCluster) -> None
         (terminals.OPEN_TERMINAL, TerminalOpening(SERVICE, 0, 0, command=("ls",)), "cdx"),
         (methods.START_JOB, methods.JobStartRequest(SERVICE, "mail"), "cx"),
         (methods.CHECK_CONTAINERS, None, "x"),
+        (methods.CHECK_STARTING, "container", "x"),
         (methods.READ_CAPACITY, methods.ReplicaRequest(SERVICE), "x"),
         (methods.READ_READINESS, None, "x"),
     ],

@@ -62,8 +62,11 @@ async def _check_node(call: ApiContext, service: Service, node: NodeId) -> AppNo
     if not service.allows_node(node, core.membership.owner_of(node)):
         return AppNodeCheck(name, False, False, f"{name} cannot run it: --runs-on excludes it.")
     where = "" if node == core.context.me else f"{ELSEWHERE}on {name}"
-    kind = choose_environment(service.specification, core.contribution.environments)
-    is_starting = node == core.context.me and call.node.replicas.is_starting(kind)
+    if (entry := core.context.presence.entry(node)) is None:
+        return AppNodeCheck(name, False, False, f"{name} has just gone offline.")
+    announced = entry.announcement
+    kind = choose_environment(service.specification, announced.contribution.environments)
+    is_starting = kind not in announced.environments and await call.node.replica_rpc.is_starting(node, kind)
     refusal = await find_refusal(call, service.id, service.specification, node, must_be_ready=not is_starting)
     if refusal is None and node != core.context.me:
         accepts = await call.node.replica_rpc.check_containers(node)
@@ -80,8 +83,7 @@ async def _check_node(call: ApiContext, service: Service, node: NodeId) -> AppNo
         # The user does not build an app's images, so the advice about platforms does not apply.
         fix = "" if refusal.code == "platform" else suggest_node_change(service.specification, info, where)
         text = f"{name} cannot run it: {refusal.reason}. {fix}".rstrip()
-    entry = core.context.presence.entry(node)
-    allows_internet = entry is not None and entry.announcement.contribution.allows_egress
+    allows_internet = announced.contribution.allows_egress
     if not allows_internet:
         text += f" For Internet access, it needs `colla node contribute --egress`{where}."
     return AppNodeCheck(name, refusal is None, allows_internet, text)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import wraps
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -45,7 +47,20 @@ LOCAL_SUFFIXES = ("local", "localhost", "internal", "lan", "arpa")
 """Top-level names that are never in public DNS."""
 _CHANGE_ERRORS = ("bad_domain", "not_found", "not_a_member", *WRITE_ERRORS)
 
+_ChangeHandler = Callable[[ApiCall[Any]], Awaitable[DomainChangeResponse]]
+
 routes = RouteTable()
+
+
+def _take_turns(handler: _ChangeHandler) -> _ChangeHandler:
+    """Make a handler wait for the other changes, because each writes back all settings of its domain."""
+
+    @wraps(handler)
+    async def handle(call: ApiCall[Any]) -> DomainChangeResponse:
+        async with call.node.domains_lock:
+            return await handler(call)
+
+    return handle
 
 
 @routes.get("domains", dashboard="read")
@@ -55,6 +70,7 @@ async def _list_domains(call: ApiCall[None]) -> tuple[DomainInfo, ...]:
 
 
 @routes.post("domains", *_CHANGE_ERRORS, dashboard="write")
+@_take_turns
 async def _add_domain(call: ApiCall[DomainAddRequest]) -> DomainChangeResponse:
     """Add a domain, or change the owner, gateways, DNS or certificate authority of an existing one."""
     body = call.body
@@ -131,6 +147,7 @@ def _apply_dns_options(
 
 
 @routes.delete("domains/{name}", *_CHANGE_ERRORS, dashboard="write")
+@_take_turns
 async def _remove_domain(call: ApiCall[None]) -> DomainChangeResponse:
     """Remove a domain. Its gateways stop serving it over HTTPS."""
     domain = require_domain(call.core, call.path["name"])
@@ -160,6 +177,7 @@ async def _get_domain_setup(call: ApiCall[None]) -> DomainSetup:
 
 
 @routes.post("hosts", "domain_taken", *_CHANGE_ERRORS, dashboard="write")
+@_take_turns
 async def _bind_host(call: ApiCall[HostBindRequest]) -> DomainChangeResponse:
     """Make a host name in one of the group's domains lead to a service."""
     host, domain = _resolve_host(call, call.body.host)
@@ -177,6 +195,7 @@ async def _bind_host(call: ApiCall[HostBindRequest]) -> DomainChangeResponse:
 
 
 @routes.delete("hosts/{name}", *_CHANGE_ERRORS, dashboard="write")
+@_take_turns
 async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
     """Undo the binding of a host name to a service."""
     host, domain = _resolve_host(call, call.path["name"])
@@ -190,6 +209,7 @@ async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
 
 
 @routes.post("domains/{name}/ports", "bad_option", "not_public", "port_in_use", *_CHANGE_ERRORS)
+@_take_turns
 async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeResponse:
     """Forward a TCP or UDP port of a domain's gateways to a public port of a service."""
     domain = require_domain(call.core, call.path["name"])
@@ -227,6 +247,7 @@ async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeRespon
 
 
 @routes.delete("domains/{name}/ports/{port}", "bad_option", *_CHANGE_ERRORS, dashboard="write")
+@_take_turns
 async def _unpublish_port(call: ApiCall[None]) -> DomainChangeResponse:
     """Close a published port, given as `NUMBER-tcp` or `NUMBER-udp`, and end its connections."""
     domain = require_domain(call.core, call.path["name"])

@@ -148,6 +148,8 @@ class NodeComponents(Protocol):
     """Held, by the service's name, from reading a service's settings until all of them are written back."""
     contribution_lock: asyncio.Lock
     """Held likewise by the requests that change this node's contribution."""
+    domains_lock: asyncio.Lock
+    """Held likewise by the requests that change a domain."""
     objects: ObjectStore
     corruption: CorruptionMonitor
     task_failures: TaskFailureLog

@@ -116,6 +116,7 @@ READ_FAILURES: Final = RpcMethod(
 )
 READ_CAPACITY: Final = RpcMethod("read-capacity", ReplicaRequest, ExecutorCapacity, concurrent_max=16)
 CHECK_CONTAINERS: Final = RpcMethod("check-containers", NoneType, bool, concurrent_max=16)
+CHECK_STARTING: Final = RpcMethod("check-starting", str, bool, concurrent_max=16)
 READ_READINESS: Final = RpcMethod("read-readiness", NoneType, ReadinessReport, concurrent_max=16)
 EXEC_COMMAND: Final = RpcMethod(
     "exec",
@@ -193,6 +194,7 @@ class ReplicaRpc:
         rpc.register(READ_FAILURES, self._read_failures, authorize=self._authorize_reading)
         rpc.register(READ_CAPACITY, self._read_capacity, authorize=rpc.require_member)
         rpc.register(CHECK_CONTAINERS, self._check_containers, authorize=rpc.require_member)
+        rpc.register(CHECK_STARTING, self._check_starting, authorize=rpc.require_member)
         rpc.register(READ_READINESS, self._read_readiness, authorize=rpc.require_member)
         rpc.register(EXEC_COMMAND, self._run_command, authorize=self._authorize_command)
         rpc.register(START_JOB, self._run_job, authorize=self._authorize_job)
@@ -319,6 +321,12 @@ class ReplicaRpc:
         with contextlib.suppress(CollaError):
             return await self._rpc.call(node, CHECK_CONTAINERS, None, QUICK_TIMEOUT_S)
         return None
+
+    async def is_starting(self, node: NodeId, kind: str) -> bool:
+        """Ask `node` whether its contributed environment `kind` is still starting. No response means no."""
+        with contextlib.suppress(CollaError):
+            return await self._rpc.call(node, CHECK_STARTING, kind, QUICK_TIMEOUT_S)
+        return False
 
     async def fetch_readiness(self, node: NodeId) -> ReadinessReport | None:
         """Ask `node` which services it could take over.
@@ -495,6 +503,9 @@ class ReplicaRpc:
         member = context.membership.owner_of(caller)
         owner = context.membership.owner_of(context.me)
         return member is not None and check_unbounded_policy(context.own.contribution, owner, member) is None
+
+    async def _check_starting(self, caller: NodeId, kind: str) -> bool:
+        return self._replicas.is_starting(kind)
 
     async def _read_readiness(self, caller: NodeId, request: None) -> ReadinessReport:
         core = self._core()
