@@ -261,7 +261,14 @@ def test_only_group_agents_watch_and_sole_agent_is_watched() -> None:
 
 @pytest.mark.extended
 def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
-    group = make_lossy_group(30, seed=2, settle_s=40.0)
+    """The heartbeats are averaged over seeds, because their number depends on which packets are lost."""
+    rates = [check_idle_traffic(seed) for seed in (1, 2, 3)]
+    assert 4.0 <= sum(rates) / len(rates) <= 4.8
+
+
+def check_idle_traffic(seed: int) -> float:
+    """Check the links and the bytes of an idle group, and return its heartbeats per node and second."""
+    group = make_lossy_group(30, seed=seed, settle_s=40.0)
     ears = EffectRecorder(group)
     seconds = 60.0
     group.run(seconds)
@@ -270,11 +277,11 @@ def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
     beats = [message for message in messages if isinstance(message, Heartbeat | Probe)]
     payload = sum(len(group[0].core.codec.encode(message)) for message in messages)
     links = sum(len(host.core.presence._links._kept) for host in group.hosts) / len(group.hosts)
-    assert 4.0 <= len(beats) / node_seconds <= 4.8
     assert (len(messages) - len(beats)) / node_seconds <= 0.2
     assert links <= 8.5
     # iroh adds 48 bytes per second for each link that presence keeps open.
     assert ((payload + UDP_AND_QUIC_BYTES * len(messages)) / node_seconds + 48 * links) * 8 <= 8000
+    return len(beats) / node_seconds
 
 
 @pytest.mark.extended
