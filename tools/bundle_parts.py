@@ -27,7 +27,7 @@ from colla.version import write_version_stamp
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-CONDA_PYTHON = "3.11"
+CONDA_PYTHON = "3.14"
 """The Python version that the files in `tools/pythons` pin: the newest that all platforms have."""
 # Tests, GUI modules, build tools, and modules that link to libraries under the GPL or a similar license.
 EXCLUDED = shutil.ignore_patterns(

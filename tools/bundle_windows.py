@@ -26,6 +26,7 @@ PYTHON = f"python{CONDA_PYTHON.replace('.', '')}"
 PROGRAM_FILES = (
     *("python.exe", "python3.dll", f"{PYTHON}.dll", "vcruntime140.dll", "vcruntime140_1.dll", "zlib.dll"),
     *(f"Library/bin/{name}.dll" for name in ("ffi-8", "libbz2", "libexpat", "liblzma", "sqlite3")),
+    *(f"Library/bin/{name}.dll" for name in ("libmpdec-4", "zstd")),
     *(f"Library/bin/lib{name}-3-x64.dll" for name in ("crypto", "ssl")),
 )
 """The files that go beside `python.exe`, where Windows looks for libraries first."""
@@ -46,6 +47,8 @@ def build_windows_bundle(platform: str, version: str, directory: Path) -> bytes:
             shutil.copy(source / name, program)
         for name in ("Lib", "DLLs"):
             shutil.copytree(source / name, program / name, ignore=EXCLUDED)
+    # `platform` works without this module, which crashes in the Wine of our tests.
+    (program / "DLLs" / "_wmi.pyd").unlink()
     packages = program / "Lib" / "site-packages"
     install_packages(packages, "x86_64-pc-windows-msvc", CONDA_PYTHON, version)
     (program / "Scripts").mkdir()

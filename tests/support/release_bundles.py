@@ -142,8 +142,14 @@ def list_distribution_edits(url: str, public_key: str) -> list[SourceEdit]:
 def write_wiki_index(directory: Path) -> None:
     """Download the wiki's packages into a web server's root, with a package index at `/simple`."""
     lock = get_recipe_directory("wiki") / "requirements.lock"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(ROOT / "tools")
+        from bundle_parts import CONDA_PYTHON
     # These are the Python and the platforms of the bundle.
-    options = ["--python-version=3.11", *(f"--platform=manylinux_2_{minor}_x86_64" for minor in (17, 28))]
+    options = [
+        f"--python-version={CONDA_PYTHON}",
+        *(f"--platform=manylinux_2_{minor}_x86_64" for minor in (17, 28)),
+    ]
     download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]
     subprocess.run([*download, *options, "-r", lock, "--dest", directory], check=True)
     for wheel in directory.glob("*.whl"):

@@ -34,7 +34,8 @@ ACTIVATE = "import colla.node.__main__, colla.host.installation as i; i.activate
 
 def unpack(bundle: bytes, directory: Path) -> None:
     """Fill a directory with this program and its bundle, with which this computer can invite the next one."""
-    shutil.copytree(find_running_program(), directory, dirs_exist_ok=True)
+    # The default, `copy2`, calls CopyFile2, which the Wine of our tests lacks.
+    shutil.copytree(find_running_program(), directory, copy_function=shutil.copy, dirs_exist_ok=True)
     (directory / BUNDLE_NAME).write_bytes(bundle)
 
 
