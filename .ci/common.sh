@@ -45,7 +45,10 @@ PYTHONS=(3.11 3.12 3.13 3.14 3.15)
 
 # Install conda-forge's build of the Python VERSION unless it is cached, and print the path of its program.
 install_python() {
-  local prefix=${XDG_CACHE_HOME:-$HOME/.cache}/colla-tests/python-$1
+  local cache=${XDG_CACHE_HOME:-$HOME/.cache}
+  # Some of root's tests run Python as another user, who cannot enter root's home directory.
+  [ "$(id -u)" != 0 ] || cache=/var/cache
+  local prefix=$cache/colla-tests/python-$1
   if [ ! -e "$prefix/.installed" ]; then
     command -v micromamba >/dev/null || {
       echo "ci: micromamba is needed to install Python $1. See https://mamba.readthedocs.io" >&2
