@@ -66,7 +66,8 @@ def nas(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[str]]:
             run(*prefix, "podman", "rm", "--all", "--force", "--time=0")
 
 
-async def start_nas(cluster: WikiCluster, nas: list[str]) -> None:
+async def start_nas(cluster: WikiCluster, nas: list[str]) -> list[str]:
+    """Start the node's container, and return the prefix of commands that run in the NAS's network."""
     invite = await cluster.nodes[0].ask(lambda client: client.create_invite(InviteRequest()))
     override = cluster.base / "override.yaml"
     override.write_text(json.dumps(OVERRIDE))
@@ -76,6 +77,7 @@ async def start_nas(cluster: WikiCluster, nas: list[str]) -> None:
     files = ("-f", ROOT / "packaging/compose.yaml", "-f", override)
     print(await asyncio.to_thread(run, *prefix, PODMAN_COMPOSE, *files, "up", "--detach"))
     cluster.stack.callback(lambda: print(run(*nas, "podman", "logs", "colla")))
+    return prefix
 
 
 def test_container_without_the_options_is_told_about_the_compose_file(nas: list[str]) -> None:
@@ -95,7 +97,7 @@ async def test_node_in_the_image_takes_over_the_wiki(nas: list[str], tmp_path: P
         await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
         await cluster.write_until_confirmed(laptop)
         await desktop.run_colla("app", "install", "wiki", "--name", "starter", "--timeout", "600", prefix=())
-        await start_nas(cluster, nas)
+        on_nas = await start_nas(cluster, nas)
         for name in ("wiki", "starter"):
             await desktop.ask(lambda client, name=name: client.set_allowed_nodes(name, ["any"]))
         for name in ("wiki", "starter"):
@@ -113,6 +115,6 @@ async def test_node_in_the_image_takes_over_the_wiki(nas: list[str], tmp_path: P
             run(*nas, "podman", "exec", "colla", "colla", "node", "environment", "ls", "--json")
         )
         assert [report["isolation"] for report in reports if report["kind"] == "process"] == ["bubblewrap"]
-        inside = (*nas, "podman", "exec", "colla")
+        inside = (*on_nas, "podman", "exec", "colla")
         url = run(*inside, "colla", "dashboard", "--print").strip()
         assert run(*inside, "python", "-c", PRINT_STATUS, url).strip() == "403"
