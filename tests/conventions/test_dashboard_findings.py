@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import subprocess
-from pathlib import Path
 from typing import get_args
 
 import msgspec
-import playwright
+from nodejs import find_nodejs
 
 from colla.model.findings import FIX_SENTENCES, Finding, Fix, FixAction
 from colla.node.dashboard.server import STATIC_DIRECTORY
 
-NODE = Path(playwright.__file__).parent / "driver" / "node"
 LIST_BUTTONS = """
 const [, directory, findings] = process.argv
 globalThis.location = { hash: '#/' }
@@ -36,7 +34,7 @@ console.log(JSON.stringify(JSON.parse(findings).map(draw)))
 
 def list_buttons(*findings: Finding) -> list[list[str]]:
     """Return the labels of each finding's buttons for anna on `attic`. ben owns `cellar` and `shop`."""
-    command = [NODE, "--no-warnings", "--input-type=module", "--eval", LIST_BUTTONS]
+    command = [find_nodejs(), "--no-warnings", "--input-type=module", "--eval", LIST_BUTTONS]
     command += [STATIC_DIRECTORY.as_uri(), msgspec.json.encode(findings).decode()]
     return msgspec.json.decode(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 

@@ -9,11 +9,10 @@ import json
 import subprocess
 from pathlib import Path
 
-import playwright
+from nodejs import find_nodejs
 
 from colla.node.dashboard.server import STATIC_DIRECTORY
 
-NODE = Path(playwright.__file__).parent / "driver" / "node"
 """The Node.js that comes with Playwright, so that this check is never skipped."""
 LINK_MODULES = """
 const fs = require('fs'), path = require('path'), vm = require('vm')
@@ -36,7 +35,7 @@ def find_errors(directory: Path) -> list[str]:
     """Return an error for each module that a browser could not load. No module is run."""
     modules = sorted(directory.glob("*.js"))
     assert modules
-    command = [NODE, "--experimental-vm-modules", "--no-warnings", "--eval", LINK_MODULES, *modules]
+    command = [find_nodejs(), "--experimental-vm-modules", "--no-warnings", "--eval", LINK_MODULES, *modules]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 
 
@@ -61,4 +60,4 @@ def test_a_size_that_rounds_up_gets_the_next_unit() -> None:
     source = (STATIC_DIRECTORY / "texts.js").read_text("utf-8")
     function = source[source.index("function formatSize") :].partition("\n}\n")[0]
     code = function + "}; console.log([1023.6, 1000 * 1024, 2 ** 30 - 1].map(formatSize).join())"
-    assert subprocess.check_output([NODE, "--eval", code], text=True) == "1 KiB,1000 KiB,1 GiB\n"
+    assert subprocess.check_output([find_nodejs(), "--eval", code], text=True) == "1 KiB,1000 KiB,1 GiB\n"
