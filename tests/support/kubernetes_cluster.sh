@@ -88,7 +88,7 @@ kubelet --kubeconfig admin.conf --config kubelet.yaml --root-dir "$here/kubelet"
 soon kubectl wait --for=condition=Ready node/lab --timeout=1s
 
 # There is no storage provisioner, so the node's claim gets this volume.
-install -d -o 1000 -g 1000 data
+install -d -o 60842 -g 60842 data
 kubectl apply -f - >&2 <<END
 ---
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: data},
