@@ -9,8 +9,6 @@ both. Figures are medians, and ratios are replica to bare.
 - *static*: no program is executed. The baseline is busybox's web server with the same file.
 - *process*: a short asyncio program. With *port*, the shim proxies every byte into the sandbox. With
   *LISTEN_FDS*, the program accepts on the replica's socket directly.
-- *wasm*: one module instance per request, one at a time. The baseline creates the same instances in a loop,
-  without HTTP.
 - *container*: busybox's web server, which forks for each connection, inside and outside a container.
 
 *Start* runs from the command or call until the first complete response. *Requests/s* uses a closed loop of
@@ -72,31 +70,6 @@ async def main():
         await loop.create_server(Answering, "127.0.0.1", int(os.environ["PORT"]))
     await asyncio.Event().wait()
 asyncio.run(main())
-"""
-WAT = f"""
-(module
- (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
- (memory (export "memory") 1)
- (data (i32.const 64) "Content-Type: text/plain\\0a\\0a")
- (func (export "_start")
-  (i32.store (i32.const 0) (i32.const 64)) (i32.store (i32.const 4) (i32.const {26 + BODY_BYTES}))
-  (drop (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 8)))))
-"""
-BARE_MODULE = """
-import sys, time
-from colla.environments.wasm_runner import WasmInstanceRunner, WasmRunnerConfig
-config = WasmRunnerConfig(module=sys.argv[1], name="app.wasm", directory=sys.argv[2], arguments=(), env={},
-                          memory_bytes=32 << 20, processes=1)
-instances = WasmInstanceRunner(config)
-instances.start_epoch_ticker()
-assert len(instances.call({}, b"")[0]) > 10_000
-print("answered", flush=True)
-count, began = 0, time.monotonic()
-while time.monotonic() - began < float(sys.argv[3]):
-    instances.call({}, b"")
-    count += 1
-print(count / (time.monotonic() - began), flush=True)
-sys.stdin.read()
 """
 Address = str | int
 """The path of a Unix socket, or a loopback port."""
@@ -268,28 +241,6 @@ class BenchmarkRun:
     async def bare_python(self) -> Measurement:
         return await self.bare([sys.executable, str(self.app / "app.py")], choose_free_port(os.getpid()))
 
-    async def bare_module(self) -> Measurement:
-        (compiled,) = (self.directory / "wasm" / "compiled").glob("*.cwasm")
-        arguments = [str(compiled), str(self.directory), str(self.options.seconds)]
-        began_s = time.monotonic()
-        process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-c",
-            BARE_MODULE,
-            *arguments,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-        )
-        assert process.stdout is not None
-        try:
-            assert await process.stdout.readline() == b"answered\n"
-            start_s = time.monotonic() - began_s
-            rate = float(await process.stdout.readline())
-            return Measurement(start_s, rate, memory_of([psutil.Process(process.pid)]))
-        finally:
-            process.kill()
-            await process.wait()
-
     # -- as a replica ----------------------------------------------------------------------------------------
 
     async def environment(self, kind: str) -> EnvironmentClient:
@@ -304,7 +255,7 @@ class BenchmarkRun:
         await client.prepare(artifact)
         limits = (
             ResourceLimits(memory_bytes=32 << 20, cpus=1.0, processes=64)
-            if kind in ("wasm", "container")
+            if kind == "container"
             else ResourceLimits()
         )
         spec = make_replica_spec(
@@ -373,16 +324,6 @@ async def rows_of(bench: BenchmarkRun) -> AsyncIterator[EnvironmentCase]:
         wanted = {"command": ("python3", "app.py"), "listen": listen}
         replica = partial(bench.replica, "process", bench.app, **wanted)
         yield EnvironmentCase(f"process ({how}), {name}", bench.bare_python, replica)
-    try:
-        from wasmtime import wat2wasm
-
-        bundle = bench.directory / "module"
-        bundle.mkdir()
-        (bundle / "app.wasm").write_bytes(bytes(wat2wasm(WAT)))
-        await (await bench.environment("wasm")).prepare(bundle)
-        yield EnvironmentCase("wasm", bench.bare_module, partial(bench.replica, "wasm", bundle))
-    except ImportError as error:
-        print(f"wasm is skipped: {error}")
     if problem := oci.problem():
         print(f"container is skipped: {problem}")
         return

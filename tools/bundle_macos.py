@@ -30,9 +30,7 @@ def build_macos_bundle(platform: str, version: str, directory: Path) -> bytes:
     install_packages(packages, "aarch64-apple-darwin", CONDA_PYTHON, version)
     programs.mkdir()
     (packages / "bin" / "uv").rename(programs / "uv")
-    # WebAssembly runs only on Linux.
-    for unused in (packages / "bin", *packages.glob("wasmtime*")):
-        shutil.rmtree(unused)
+    shutil.rmtree(packages / "bin")
     shutil.copy(ROOT / "LICENSE", directory)
     (programs / "python").symlink_to(f"../python/bin/{PYTHON}")
     (programs / "colla").write_text(LAUNCHER.replace("exec ", f"{CERTIFICATES}exec "), "utf-8")

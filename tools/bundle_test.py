@@ -34,7 +34,7 @@ STEP_TIMEOUT_S = 240
 NET = "10.77.0"
 PAGE = "Books we love"
 JOIN_OPTIONS = f"--contribute all --no-lan --timeout {STEP_TIMEOUT_S}"
-IMPORTS = "import _decimal, bz2, ctypes, lzma, sqlite3, ssl, wasmtime, yaml, zeroconf, uv; uv.find_uv_bin()"
+IMPORTS = "import _decimal, bz2, ctypes, lzma, sqlite3, ssl, yaml, zeroconf, uv; uv.find_uv_bin()"
 
 
 def main() -> None:

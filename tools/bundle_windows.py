@@ -53,8 +53,7 @@ def build_windows_bundle(platform: str, version: str, directory: Path) -> bytes:
     install_packages(packages, "x86_64-pc-windows-msvc", CONDA_PYTHON, version)
     (program / "Scripts").mkdir()
     next(packages.glob("*/uv.exe")).rename(program / "Scripts" / "uv.exe")
-    # WebAssembly runs only on Linux.
-    for unused in (*packages.glob("bin"), *packages.glob("Scripts"), *packages.glob("wasmtime*")):
+    for unused in (*packages.glob("bin"), *packages.glob("Scripts")):
         shutil.rmtree(unused)
     # With this file, Python ignores the registry, the user's packages and PYTHONPATH.
     (program / f"{PYTHON}._pth").write_bytes(b"Lib\r\nDLLs\r\nLib\\site-packages\r\n")

@@ -142,7 +142,7 @@ CONTRIBUTION = {
     "denied_labels": "Services that require one of these labels do not run here.",
     "min_isolation": (
         "The minimum isolation for services of members other than the owner and `allowed_members`: "
-        "`landlock`, `bubblewrap`, `container`, `webassembly` or `nothing-executed`. Empty allows any."
+        "`landlock`, `bubblewrap`, `container` or `nothing-executed`. Empty allows any."
     ),
     "egress": "Whether services that use `network:internet` may reach the Internet from here. Default: no.",
     "runtimes": "Ignored here. The node finds its runtimes itself, and announces them in this field.",
@@ -223,10 +223,7 @@ PROJECT = {
         "The platforms on which the service runs: `linux-x86_64`, `linux-aarch64` or `any`. Default: those "
         "for which it has wheels, images or native programs."
     ),
-    "request_timeout_s": (
-        "The seconds that the program may take to start a response. Default: one hour, or five minutes for a "
-        "WebAssembly module."
-    ),
+    "request_timeout_s": "The seconds that the program may take to start a response. Default: one hour.",
     "release": (
         "A command that must succeed before a new version serves, such as a database migration. Default: the "
         "Procfile's `release` line. "

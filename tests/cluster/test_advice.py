@@ -186,10 +186,10 @@ CASES |= {f"refused-{name}": (build_refusal_case(*row[:3]), row[3:]) for name, r
 
 @covers("node contribute --environments")
 def removed_environment_is_reported(user: AdviceUser) -> None:
-    output = user.run("node contribute --environments static,wasm")
+    output = user.run("node contribute --environments static")
     assert "warning: This removed process from the environments." in output
     assert "warning: This removed" not in user.follow(output, "node contribute")
-    assert user.get_contribution().environments == ("static", "wasm", "process")
+    assert user.get_contribution().environments == ("static", "process")
 
 
 @covers("deploy --runs-on")

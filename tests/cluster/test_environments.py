@@ -1,4 +1,4 @@
-"""WebAssembly modules and containers are deployed with the CLI and reached through the gateway."""
+"""Containers are deployed with the CLI and reached through the gateway."""
 
 from __future__ import annotations
 
@@ -13,16 +13,6 @@ from real_nodes import RealNode, everything
 from waiting import eventually
 
 pytestmark = pytest.mark.cluster
-
-ANSWERING = """
-(module
- (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
- (memory (export "memory") 1)
- (data (i32.const 16) "Content-Type: text/plain\\n\\nfrom a module")
- (func (export "_start")
-  (i32.store (i32.const 0) (i32.const 16)) (i32.store (i32.const 4) (i32.const 39))
-  (drop (call $write (i32.const 1) (i32.const 0) (i32.const 1) (i32.const 8)))))
-"""
 
 
 async def deploy(node: RealNode, *words: str) -> None:
@@ -39,20 +29,12 @@ async def page(node: RealNode, service: str) -> tuple[int, str]:
 
 
 @pytest.fixture
-async def attic(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[RealNode]:
+async def attic(tmp_path: Path) -> AsyncIterator[RealNode]:
     node = RealNode(tmp_path, "attic")
-    node.create_group("circle", "hashing", everything((request.param,)))
+    node.create_group("circle", "hashing", everything(("container",)))
     await node.up()
     yield node
     node.cut_power()
-
-
-@pytest.mark.parametrize("attic", ["wasm"], indirect=True)
-async def test_wasm_module_is_deployed(tmp_path: Path, attic: RealNode) -> None:
-    wasmtime = pytest.importorskip("wasmtime", reason="wasmtime is not installed")
-    (tmp_path / "hello.wasm").write_bytes(wasmtime.wat2wasm(ANSWERING))
-    await deploy(attic, str(tmp_path / "hello.wasm"))
-    assert await page(attic, "hello") == (200, "from a module")
 
 
 @pytest.fixture
@@ -63,7 +45,6 @@ def podman(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
-@pytest.mark.parametrize("attic", ["container"], indirect=True)
 async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: RealNode) -> None:
     # A container's first process only exits on SIGTERM if it installs a handler.
     script = "trap 'exit 0' TERM; /bin/busybox httpd -f -p 8080 -h /www & wait"
@@ -88,7 +69,6 @@ async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: RealNod
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
-@pytest.mark.parametrize("attic", ["container"], indirect=True)
 async def test_a_directory_with_a_dockerfile_is_built(tmp_path: Path, podman: None, attic: RealNode) -> None:
     recipe = (
         'FROM scratch\nADD root.tar /\nCOPY index.html /www/\nVOLUME /notes\nCMD ["/bin/sh", "-uc", "echo '

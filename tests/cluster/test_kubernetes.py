@@ -317,7 +317,7 @@ async def check_image_on_a_nas(group: MixedGroup) -> None:
     """Join with the node's image and the engine's defaults, and serve a site before and after a restart."""
     invite = await group.gateway.ask(lambda client: client.create_invite(InviteRequest()))
     run = ["podman", "run", "--detach", "--name=nas", "--network=host", "--volume=colla:/data"]
-    options = "--member carl --node-name nas --contribute all --environments static,wasm --no-lan"
+    options = "--member carl --node-name nas --contribute all --environments static --no-lan"
     group.cluster.run(*run, f"--env=COLLA_INVITE={invite.join_token}", NODE_IMAGE, *options.split())
     (site := group.base / "site").mkdir()
     (site / "index.html").write_text("from the NAS")

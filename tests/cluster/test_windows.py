@@ -195,7 +195,7 @@ async def test_objects_are_stored_on_windows_byte_for_byte(group: MixedGroup) ->
 async def test_programs_are_refused_with_advice(group: MixedGroup) -> None:
     refused = await group.laptop.colla("node", "contribute", "--environments", "+process", check=False)
     assert refused.code and "only on Linux" in refused.stderr and "WSL 2" in refused.stderr
-    wanted = everything(("static", "wasm"))
+    wanted = everything(("static", "container"))
     with pytest.raises(CollaError, match="only on Linux"):
         await group.laptop.ask(lambda client: client.contribute(wanted))
 

@@ -107,7 +107,7 @@ async def test_untrusted_program_is_refused_without_process_limits(tmp_path: Pat
         await other.up()
         await run(other, "forks", FORKS)
         await eventually(refused)
-        assert "only static and wasm" in given.stderr
+        assert "only static sites" in given.stderr
         await run(attic, "own", FORKS)
         await eventually(lambda: fetch_front_page(attic, "own"))
     finally:

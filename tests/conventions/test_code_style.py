@@ -238,7 +238,7 @@ def test_no_text_suggests_installing_colla_from_pypi(root: Path) -> None:
     """The name `colla` on PyPI does not belong to this project."""
     assert all(
         INSTALL_FROM_INDEX.search(command.format("colla"))
-        for command in ("pip install -U {}", "{}[wasm]", "uvx {}")
+        for command in ("pip install -U {}", "{}[container]", "uvx {}")
     )
     below = [path for directory in (*DIRECTORIES, "examples") for path in (root / directory).rglob("*")]
     texts = [path for path in (*below, *root.glob("*")) if path.suffix in TEXT_SUFFIXES and path.is_file()]

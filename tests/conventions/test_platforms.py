@@ -14,7 +14,7 @@ LINUX_ONLY = (
     # Running programs, and capturing and restoring their files.
     "capture/", "environments/cgroups.py", "environments/conformance/", "environments/container/",
     "environments/kubernetes/", "environments/memory_", "environments/packages.py", "environments/process.py",
-    "environments/sandbox.py", "environments/shim/", "environments/volume_mounts.py", "environments/wasm",
+    "environments/sandbox.py", "environments/shim/", "environments/volume_mounts.py",
     "environments/host_programs.py", "recipes/wiki/",
     "environments/terminal.py", "node/volumes/ingest.py", "node/volumes/warm_tree.py",
     # Features that other systems refuse with `require_linux`.

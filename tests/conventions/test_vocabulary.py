@@ -32,7 +32,7 @@ DIRECTORIES = (
     *("fuzz", "lab", "sim", "src", "tests", "tools"),
 )
 GENERATED_DIRECTORIES = frozenset({"__pycache__", "node_modules", "vendor"})
-BINARY_SUFFIXES = frozenset({".gif", ".png", ".wasm", ".webp"})
+BINARY_SUFFIXES = frozenset({".gif", ".png", ".webp"})
 
 
 def find_coined_words(text: str) -> list[str]:

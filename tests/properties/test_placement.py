@@ -30,7 +30,7 @@ def candidates(draw: st.DrawFn, number: int = 0) -> PlacementCandidate:
     contribution = Contribution(
         cpus=cpus,
         memory_bytes=1000,
-        environments=draw(st.sampled_from([("static",), ("static", "wasm"), ()])),
+        environments=draw(st.sampled_from([("static",), ("static", "container"), ()])),
         allowed_members=members,
         denied_members=draw(st.sampled_from([(), (), tuple(NAMES.values())[:1]])),
         allowed_labels=draw(st.sampled_from([(), (), (("arch", "arm"),)])),
@@ -74,7 +74,7 @@ def specifications(draw: st.DrawFn) -> SignedSpecification:
         version=1,
         object=ObjectId(b"o" * 32),
         object_bytes=100,
-        environment=draw(st.sampled_from(["static", "wasm"])),
+        environment=draw(st.sampled_from(["static", "container"])),
         limits=ResourceLimits(draw(st.sampled_from([0.1, 0.5, 1.0])), draw(st.sampled_from([50, 500]))),
         labels=dict(draw(st.sampled_from([(), (), (("arch", "arm"),)]))),
     )

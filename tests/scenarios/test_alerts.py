@@ -511,7 +511,7 @@ def test_slowest_causes_are_reported_in_time_although_the_sender_dies(cause: str
     deploy_on(group, "pair", group[2], group[3])
     group.run(30.0)
     if cause == "start":
-        specification = replace(group.make_specification("new", group[3]), environment="wasm")
+        specification = replace(group.make_specification("new", group[3]), environment="container")
         group[3].put_object(specification.object, specification.object_bytes)
         group.call(group[3], CreateService(specification, 1, True))
     else:

@@ -419,7 +419,7 @@ async def test_offline_site_is_one_cause() -> None:
 
 
 async def test_offline_node_that_could_not_help_is_not_the_cause() -> None:
-    group = make_group(replace(DEFAULT_CONTRIBUTION, environments=("wasm",)))
+    group = make_group(replace(DEFAULT_CONTRIBUTION, environments=("container",)))
     group.crash(group[1])
     (cause,) = await list_causes(group)
     assert cause.startswith("Fewer than two nodes")
@@ -432,7 +432,7 @@ async def test_offline_node_that_could_not_help_is_not_the_cause() -> None:
         (({},), CONSISTENT, "Fewer than three nodes"),
         (({}, {}), replace(CONSISTENT, replicas=1), "Only one node is meant to store the data, so a and b"),
         (({"paused": True},), None, "n1 is paused, so a and b have no spare. Run `colla node resume` on n1."),
-        (({"environments": ("wasm",)},), None, "n1 does not offer the environment static, so a and b"),
+        (({"environments": ("container",)},), None, "n1 does not offer the environment static, so a and b"),
         (({"cpus": 0.0},), None, "n1 cannot take over (it contributes no CPU), so a and b"),
     ],
 )

@@ -121,7 +121,7 @@ def test_missing_replicas_are_reported_and_explained_per_node(new_scenario):
     scenario = new_scenario(6, replicas=0)
     group = scenario.group
     unfit = group[5]
-    unfit.contribute(msgspec.structs.replace(unfit.settings.contribution, environments=("wasm",)))
+    unfit.contribute(msgspec.structs.replace(unfit.settings.contribution, environments=("container",)))
     group.run(2.0)
     web = group.deploy("web", replicas=7, at=group[0])
     group.run_until(lambda: group.count_serving(web) == 5, 3.0, "all that can be had")

@@ -54,7 +54,7 @@ def test_the_bill_of_materials_lists_what_is_shipped() -> None:
     from release_sbom import build_sbom
 
     names = {component["name"] for component in json.loads(build_sbom("1.0"))["components"]}
-    assert names >= {"iroh", "certifi", "uv", "wasmtime", "python", "openssl", "caddy", "htm", "xterm"}
+    assert names >= {"iroh", "certifi", "uv", "python", "openssl", "caddy", "htm", "xterm"}
     assert not names & {"pytest", "hatchling", "patchelf"}
 
 

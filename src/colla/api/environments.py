@@ -16,7 +16,7 @@ class EnvironmentSummary(msgspec.Struct, frozen=True):
         error: Why it is not attached.
         replicas: The number of replicas that run in it.
         isolation: From weakest to strongest: `none`, `root-container`, `landlock`, `bubblewrap`,
-            `container`, `webassembly` or `nothing-executed`.
+            `container` or `nothing-executed`.
         limits_enforced: Which of `cpus`, `memory_bytes` and `processes` it can limit.
         capabilities: The optional operations that it supports, such as `logs` and `exec`.
         needs_consent: Why the node's owner must consent before anything runs in it. Empty if it sandboxes

@@ -6,7 +6,6 @@ owner specifies change. A node always runs the user agent, because its owner rea
 
 from __future__ import annotations
 
-import importlib
 import os
 import shutil
 from collections.abc import Callable, Sequence
@@ -46,7 +45,7 @@ from colla.model.service import KIND_PATTERN
 from colla.platforms import IS_LINUX, check_environments
 
 DEFAULT_DISK_BYTES_MAX = 10_000_000_000
-BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container", "kubernetes")
+BUILT_IN_ENVIRONMENTS = ("static", "process", "container", "kubernetes")
 FORWARDING_HINT = " (turn it on with --forwarding)"
 ANY = "any"
 NONE = "none"
@@ -63,7 +62,6 @@ class HostResources(msgspec.Struct, frozen=True):
 
     Attributes:
         has_sandbox: Whether bubblewrap works, so that other members' programs can be isolated.
-        has_webassembly: Whether the WebAssembly runtime, wasmtime, is installed.
     """
 
     cpus: int
@@ -71,7 +69,6 @@ class HostResources(msgspec.Struct, frozen=True):
     disk_free_bytes: int
     disk_bytes: int
     has_sandbox: bool
-    has_webassembly: bool = False
     has_container_engine: bool = False
     """Whether Podman or Docker seems to be installed. Only a probe shows whether it works."""
 
@@ -92,7 +89,7 @@ EnvironmentsOption = Annotated[
     str | None,
     _declare_option(
         "--environments",
-        "Allowed environments, such as static,process,wasm,container, or `none`. "
+        "Allowed environments, such as static,process,container, or `none`. "
         "+KIND adds one, -KIND removes one.",
         "LIST",
     ),
@@ -364,7 +361,6 @@ def inspect_host(home: Path) -> HostResources:
         disk_free_bytes=disk.free,
         disk_bytes=disk.total,
         has_sandbox=not bubblewrap.find_problem(),
-        has_webassembly=IS_LINUX and importlib.util.find_spec("wasmtime") is not None,
         has_container_engine=has_engine(),
     )
 
@@ -393,11 +389,10 @@ def build_default_contribution(host: HostResources) -> Contribution:
 def list_safe_environments(host: HostResources) -> tuple[str, ...]:
     """Return the runtimes to enable by default, which are those that can isolate untrusted code on `host`.
 
-    That is always `static`, plus `process` if bubblewrap works and `wasm` if wasmtime is installed.
+    That is always `static`, plus `process` if bubblewrap works.
     `container` is never included, because the owner must enable it explicitly.
     """
-    found = {"static": True, "process": host.has_sandbox, "wasm": host.has_webassembly}
-    return tuple(name for name, safe in found.items() if safe)
+    return ("static", "process") if host.has_sandbox else ("static",)
 
 
 def apply_contribution_options(
@@ -541,7 +536,7 @@ def _parse_limit(text: str | None, current_bytes: int, option: str) -> int | Non
 
 
 def _edit_list(text: str, current: Sequence[str], option: str, known: Sequence[str] = ()) -> str:
-    """Return the comma-separated list that results from edits such as `+container,-wasm` to `current`.
+    """Return the comma-separated list that results from edits such as `+container,-process` to `current`.
 
     A list without signs replaces `current`, so it is returned unchanged.
 

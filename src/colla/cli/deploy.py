@@ -103,7 +103,7 @@ EnvironmentOption = Annotated[
     str | None,
     typer.Option(
         "--environment",
-        help="The execution environment: static, process, wasm, container or a custom one. "
+        help="The execution environment: static, process, container or a custom one. "
         "Default: detected from the files.",
     ),
 ]
@@ -229,9 +229,7 @@ WatchOption = Annotated[
 ]
 DeployPathArgument = Annotated[
     str,
-    typer.Argument(
-        help="A directory, a .wasm module, an image archive, a Compose file, an image's name or a Git URL."
-    ),
+    typer.Argument(help="A directory, an image archive, a Compose file, an image's name or a Git URL."),
 ]
 GatewayOption = Annotated[
     str,
@@ -283,9 +281,8 @@ async def deploy(
 
     colla detects what PATH contains. A directory with an index.html is a website. A directory with a Procfile
     or a Python, Node.js or PHP application is a program. Projects with a build step (Vite, MkDocs, Hugo, a
-    Dockerfile) are built on this computer first. A .wasm file is a WASI module that serves requests through
-    CGI. An archive from `podman save` or `docker save` is a container. A Compose file, or a directory that
-    contains one, becomes one service with several containers.
+    Dockerfile) are built on this computer first. An archive from `podman save` or `docker save` is a
+    container. A Compose file, or a directory that contains one, becomes one service with several containers.
 
     A Procfile's `release` line runs first. If it fails, the earlier version and its volume stay as they were.
 

@@ -135,7 +135,7 @@ async def warn_about_environments(out: CommandOutput, client: Client, contributi
 
     Environments report this only once they have started, so this waits while they are starting.
     """
-    if all(kind in ("static", "wasm") for kind in contribution.environments):
+    if all(kind == "static" for kind in contribution.environments):
         return
     reports = await poll_until(
         client.list_environments,
@@ -156,5 +156,5 @@ async def warn_about_environments(out: CommandOutput, client: Client, contributi
             out.warn(
                 f"This node cannot enforce all resource limits in the {report.kind} environment (see "
                 "`colla node environment ls`). It therefore runs only your programs there, and those of "
-                "members listed in --allow-member. Other members can use only static and wasm."
+                "members listed in --allow-member. Other members can host only static sites."
             )

@@ -57,10 +57,6 @@ def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation
         return ProcessDriver(instance, directory, isolation)
     # These drivers need optional dependencies, so they are imported only on demand.
     try:
-        if kind == "wasm":
-            from colla.environments.wasm import WasmDriver
-
-            return WasmDriver(instance, directory)
         if kind == "kubernetes":
             from colla.environments.kubernetes.driver import KubernetesDriver
 
@@ -123,7 +119,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m colla.environments", description="Run an execution environment server."
     )
-    parser.add_argument("kind", choices=["static", "process", "wasm", "container", "kubernetes", "openapi"])
+    parser.add_argument("kind", choices=["static", "process", "container", "kubernetes", "openapi"])
     parser.add_argument(
         "--runtime", type=Path, help="directory for the server's socket and the state of its replicas"
     )

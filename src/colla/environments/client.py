@@ -95,7 +95,7 @@ class _ServerUnreachableError(Exception):
 class EnvironmentClient:
     """A node's client for one environment server, the separate process that runs replicas of one kind.
 
-    There is one server each for static sites, WebAssembly, programs and containers. The client starts the
+    There is one server each for static sites, programs and containers. The client starts the
     server again if it has died or was stopped for being idle. Create the client with `launch`. Close it with
     `detach`, which leaves the replicas running, or with `shut_down`, which stops them.
     """
@@ -140,7 +140,7 @@ class EnvironmentClient:
         an incompatible protocol version is shut down, together with its replicas, and replaced.
 
         Args:
-            kind: `static`, `process`, `wasm` or `container`, or any name if `program` is given.
+            kind: `static`, `process` or `container`, or any name if `program` is given.
             runtime: The directory that holds the server's lock, sockets and replica records.
             allow_unsandboxed: Whether the node's owner consents to running programs without a sandbox.
             isolation: The sandbox to use: `auto`, `bubblewrap`, `landlock` or `none`.

@@ -103,9 +103,7 @@ prefix.
 """
 
 ReplicaPhase = Literal["starting", "ready", "unhealthy", "stopping", "exited"]
-Isolation = Literal[
-    "nothing-executed", "webassembly", "container", "bubblewrap", "landlock", "root-container", "none"
-]
+Isolation = Literal["nothing-executed", "container", "bubblewrap", "landlock", "root-container", "none"]
 ExitReason = Literal["exited", "killed", "stopped", "out_of_memory", "not_started", "never_listened", "lost"]
 ExitCause = Literal[
     "environment_failed",
@@ -302,7 +300,7 @@ class RecoverReplicaRequest(ReplicaScopedStruct, frozen=True, kw_only=True):
 class PrepareRequest(ProtocolStruct, frozen=True, kw_only=True):
     """A request to do the slow work for a service's files in advance, so that its replicas start quickly.
 
-    The environment may compile modules, install packages or load images. The request can be repeated at any
+    The environment may install packages or load images. The request can be repeated at any
     time. `artifact` is the absolute path of the directory with the service's files.
 
     The result must stay cached for as long as that directory exists.

@@ -112,7 +112,7 @@ class HealthProblem(NamedTuple):
 class RunningReplica(Protocol):
     """The interface through which the environment server monitors and stops one launched replica.
 
-    Each kind of environment (static site, program, WebAssembly, container) provides an implementation.
+    Each kind of environment (static site, program, container) provides an implementation.
     """
 
     @property
@@ -273,7 +273,7 @@ make_builtin_info: Final = partial(
 
 
 class EnvironmentDriver(Protocol):
-    """The interface that launches replicas of one kind: static sites, programs, WebAssembly or containers.
+    """The interface that launches replicas of one kind: static sites, programs or containers.
 
     The environment server, which all kinds share, calls it. The server itself handles the HTTP API, health
     checks, events and the saved state of replicas.
@@ -293,7 +293,7 @@ class EnvironmentDriver(Protocol):
     def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
         """Do the slow work for the service's files in the directory `artifact` in advance, yielding progress.
 
-        Examples are compiling modules, installing packages and loading images. It makes later launches fast.
+        Examples are installing packages and loading images. It makes later launches fast.
         """
 
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> RunningReplica:

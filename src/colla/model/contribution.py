@@ -42,7 +42,6 @@ ISOLATIONS: Final = (
     "landlock",
     "bubblewrap",
     "container",
-    "webassembly",
     "nothing-executed",
 )
 """The levels at which an environment can isolate a service from the host, weakest first."""

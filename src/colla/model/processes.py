@@ -68,8 +68,8 @@ def check_processes(specification: Specification) -> None:
 def _find_worker_fault(specification: Specification) -> tuple[str, str] | None:
     if specification.containers:
         return "A Compose app cannot have workers.", "Add each worker as a service of its Compose file."
-    if specification.environment in ("static", "wasm"):
-        message = f"A service of the environment {specification.environment} cannot have workers."
+    if specification.environment == "static":
+        message = "A static service cannot have workers."
         return message, "Remove them, or run the service as a program or container."
     if len(specification.workers) > WORKERS_MAX:
         return f"A service can have at most {WORKERS_MAX} workers.", "Move some to another service."
@@ -91,8 +91,8 @@ def _find_worker_fault(specification: Specification) -> tuple[str, str] | None:
 
 
 def _find_job_fault(specification: Specification) -> tuple[str, str] | None:
-    if specification.environment in ("static", "wasm"):
-        message = f"A {specification.environment} service cannot run commands, so it cannot have jobs."
+    if specification.environment == "static":
+        message = "A static service cannot run commands, so it cannot have jobs."
         return message, "Add the job to a service that runs a program or container."
     if len(specification.jobs) > JOBS_MAX:
         return f"A service can have at most {JOBS_MAX} jobs.", "Combine some of them."

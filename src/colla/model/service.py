@@ -424,9 +424,7 @@ class Specification(msgspec.Struct, frozen=True):
     Gateways rewrite between it and the URL that the client requested.
     """
     request_timeout_s: _Seconds = 0.0
-    """How long the program may take to start a response, in seconds. With 0, the limit is one hour, or five
-    minutes for a WebAssembly module.
-    """
+    """How long the program may take to start a response, in seconds. With 0, the limit is one hour."""
     user_header: str = ""
     """The request header in which the program is told the caller's user name, such as `Remote-User`."""
     oidc_redirects: tuple[str, ...] = ()

@@ -129,8 +129,8 @@ def _find_fault(specification: Specification, text: str) -> tuple[str, str] | No
         return f"{text!r} is not a port.", "Write it like 2222 or 27015/udp."
     if len(specification.expose) + len(specification.public_ports) > PORTS_MAX:
         return f"A service can declare at most {PORTS_MAX} ports.", "List fewer."
-    if specification.environment in ("static", "wasm"):
-        return f"A {specification.environment} service has no ports.", "Run it as a program or container."
+    if specification.environment == "static":
+        return "A static service has no ports.", "Run it as a program or container."
     if specification.environment == "process" and port[0] < UNPRIVILEGED_PORT_MIN:
         hint = f"Let it listen on {UNPRIVILEGED_PORT_MIN} or higher. A domain can publish that as {text}."
         return f"A program runs without root, so it cannot listen on port {text}.", hint

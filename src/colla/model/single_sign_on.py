@@ -111,9 +111,9 @@ def find_single_sign_on_fault(specification: Specification) -> CollaError | None
     elif uses_single_sign_on(specification) and specification.raw_tcp:
         message = "Single sign-on needs HTTP, but this service accepts raw TCP."
         hint = "Let the program authenticate its users itself."
-    elif redirects and specification.environment in ("static", "wasm"):
-        message = f"A {specification.environment} service cannot connect to an OpenID Connect provider."
-        hint = "Read the user from the X-Colla-Member header, or run the service as a program or container."
+    elif redirects and specification.environment == "static":
+        message = "A static service cannot connect to an OpenID Connect provider."
+        hint = "Remove the redirect URIs, or run the service as a program or container."
     elif len(redirects) > REDIRECTS_MAX or not all(map(_REDIRECT.fullmatch, redirects)):
         message = "The redirect URIs for OpenID Connect are not valid."
         hint = (

@@ -16,7 +16,6 @@ import itertools
 import os
 import re
 import shlex
-import shutil
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -190,9 +189,6 @@ def _is_own_code(directory: Path) -> bool:
     return directory.name != "node_modules" and not os.path.lexists(directory / "pyvenv.cfg")
 
 
-MODULE_SUFFIX = ".wasm"
-
-
 class StagedDirectory(msgspec.Struct, frozen=True):
     """A directory that is ready to upload.
 
@@ -280,8 +276,6 @@ def stage_plan(
             warnings += image_warnings
         elif environment == CONTAINER and not path.is_dir():
             unpack_image(path, directory)
-        elif environment == WASM and not path.is_dir():
-            shutil.copyfile(path, directory / path.name)
         elif environment != PROCESS:
             copy_project_files(path, directory, is_program=False)
             blank_denied_files(directory, review.denied)
@@ -355,7 +349,6 @@ def _read_platforms(plan: DeployPlan, directory: Path) -> FilePlatforms:
 SETTINGS_NAME = "colla.toml"
 STATIC = "static"
 PROCESS = "process"
-WASM = "wasm"
 CONTAINER = "container"
 DOCKERFILE_NAMES = ("Dockerfile", "Containerfile")
 PROJECT_FILE_NAME = re.compile(r"Procfile|package\.json|(?!colla\.).*\.(py|php|toml|ya?ml)")
@@ -401,7 +394,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     """The schema of the `colla.toml` file in a deployed directory.
 
     Attributes:
-        environment: The runtime, such as `static`, `process`, `wasm` or `container`. Detected if empty.
+        environment: The runtime, such as `static`, `process` or `container`. Detected if empty.
         uses: The services that this one may connect to, and whether it may reach the Internet.
         used_by: The services that may connect to this one, or None for all services of its owner.
         secrets: The names of the secrets that the service needs to start. Their values are never stored in
@@ -452,7 +445,7 @@ class DeployOptions(msgspec.Struct, frozen=True):
     """The caller's options for a deployment. None or empty leaves a setting to colla.toml or to detection.
 
     Attributes:
-        environment: The runtime, such as `static`, `process`, `wasm` or `container`.
+        environment: The runtime, such as `static`, `process` or `container`.
         activate: Whether to start the service after deploying it.
         runs_on: The members and nodes that may run the service.
         volume_paths: The directories to persist and replicate.
@@ -538,7 +531,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """
 
     path: Path
-    """A directory, a WebAssembly module or an image archive. `stage_plan` turns it into a directory."""
+    """A directory or an image archive. `stage_plan` turns it into a directory."""
     description: str
     specification: Specification
     replicas: int
@@ -648,7 +641,7 @@ def read_service_name(path: Path, options: DeployOptions) -> str:
 
 
 def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployPlan:
-    """Detect how to run the directory, WebAssembly module or image archive at `path`, and return a plan.
+    """Detect how to run the directory or image archive at `path`, and return a plan.
 
     `options` take precedence over the project's colla.toml, which takes precedence over detection. This only
     reads files: nothing is built, uploaded or started.
@@ -754,10 +747,10 @@ def _add_release(plan: DeployPlan, settings: CollaTomlSettings) -> DeployPlan:
     if line is None:
         line = read_procfile(plan.path / "Procfile").get("release", "") if plan.uses_procfile else ""
     command = _read_command(line)
-    if command and specification.environment in (STATIC, WASM):
+    if command and specification.environment == STATIC:
         raise CollaError(
             "not_supported",
-            f"A {specification.environment} service cannot run a release command.",
+            "A static service cannot run a release command.",
             f"Remove `release` from {SETTINGS_NAME}.",
         )
     if command and specification.environment == PROCESS:
@@ -971,8 +964,6 @@ def _detect_file(
     path: Path, content: DirectoryContent, environment: str, command: tuple[str, ...]
 ) -> tuple[str, tuple[str, ...], str]:
     name = path.name.lower()
-    if name.endswith(MODULE_SUFFIX) and environment in ("", WASM):
-        return WASM, (path.name, *command), "a WebAssembly module"
     if name.endswith(IMAGE_SUFFIXES) and environment in ("", CONTAINER):
         return CONTAINER, command, "a container image"
     hint = (
@@ -1170,9 +1161,6 @@ def _detect_without_reading(
     path: Path, content: DirectoryContent, environment: str, command: tuple[str, ...]
 ) -> tuple[str, tuple[str, ...], str] | None:
     """Return the environment, command and description if options and file names determine them, or None."""
-    modules = [name for name in sorted(content.top_level) if name.endswith(MODULE_SUFFIX)]
-    if environment == WASM or (modules and not environment and not command):
-        return _detect_wasm(path, modules, command)
     if environment == CONTAINER and "manifest.json" in content.top_level:
         return CONTAINER, command, "an unpacked container image"
     if environment == CONTAINER:
@@ -1187,28 +1175,6 @@ def _detect_without_reading(
             raise CollaError("bad_command", "A static web site runs no command.", hint)
         return STATIC, (), "a web site"
     return (PROCESS, command, "a program") if command else None
-
-
-def _detect_wasm(
-    path: Path, modules: list[str], command: tuple[str, ...]
-) -> tuple[str, tuple[str, ...], str]:
-    """Choose the WebAssembly module to run from the directory's top level. The other files are its data."""
-    if command and command[0] not in modules:
-        hint = (
-            f"Name one of: {', '.join(modules)}."
-            if modules
-            else "Put the module at the top level of the directory."
-        )
-        raise CollaError("bad_command", f"{path} has no module {command[0]!r} at its top level.", hint)
-    if not command and len(modules) != 1:
-        hint = "Choose one with: --environment wasm --command NAME.wasm"
-        what = (
-            f"has several modules: {', '.join(modules)}"
-            if modules
-            else "has no .wasm module at its top level"
-        )
-        raise CollaError("ambiguous" if modules else "not_recognized", f"{path} {what}.", hint)
-    return WASM, command or (modules[0],), f"a WebAssembly module ({(command or modules)[0]})"
 
 
 def _not_an_image_error(path: Path) -> CollaError:

@@ -27,10 +27,8 @@ from colla.project.compose.context import ComposeInputs
 from colla.project.compose.variables import to_secret_name
 from colla.project.deploy_plan import (
     CONTAINER,
-    MODULE_SUFFIX,
     OPTION_SETTINGS,
     STATIC,
-    WASM,
     DeployOptions,
     DeployPlan,
     plan_deploy,
@@ -66,20 +64,15 @@ def recall_options(options: DeployOptions, service: DeployedService, paths: list
 
 
 def recall_directory_options(path: Path, options: DeployOptions, service: DeployedService) -> DeployOptions:
-    """Return `options` with the earlier flags that apply to a directory, module or image at `path`."""
+    """Return `options` with the earlier flags that apply to a directory or image at `path`."""
     flags = list(service.origins.flags)
     deployed = service.specification
-    file_kind = ""
-    if path.is_file():
-        file_kind = WASM if path.name.lower().endswith(MODULE_SUFFIX) else CONTAINER
-    file_kind = CONTAINER if options.pulled_image else file_kind
+    file_kind = CONTAINER if path.is_file() or options.pulled_image else ""
     if (options.environment or file_kind or deployed.environment) != deployed.environment or (
         options.command and deployed.environment == STATIC
     ):
         flags = [flag for flag in flags if flag not in PROGRAM_SETTINGS]
     options = recall_options(options, service, flags)
-    if file_kind == WASM and "command" in options.recalled:
-        options = replace(options, command=deployed.command[1:])  # The plan adds the module's name.
     if options.consistency or options.replicas:
         options = recall_options(options, service, [VOLUME_PATHS])
     return options

@@ -149,11 +149,10 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
     Raises:
         CollaError: `bad_volume` if a setting is invalid or the runtime does not support volumes.
     """
-    if environment in ("static", "wasm"):
-        what = "A static site" if environment == "static" else "A WebAssembly module"
+    if environment == "static":
         raise CollaError(
             "bad_volume",
-            f"{what} cannot have a volume, because it writes no files.",
+            "A static site cannot have a volume, because it writes no files.",
             "Remove --volume and [volume].",
         )
     if settings.consistency not in ("", *CONSISTENCY_MODES):

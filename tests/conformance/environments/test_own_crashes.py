@@ -16,10 +16,10 @@ from colla.capture import supervisor
 from colla.environments import sandbox, volume_mounts
 from colla.environments.client import EnvironmentClient
 from colla.environments.conformance.subject import make_replica_spec
-from colla.environments.process import ProcessDriver, make_runner_spec
+from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import ReplicaRecord, RuntimeDirectory
-from colla.model.service import ResourceLimits, VolumeSpec
+from colla.model.service import VolumeSpec
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="programs run only on Linux")
 
@@ -94,11 +94,11 @@ async def test_exit_names_the_crash_of_a_helper(driver, runtime, tmp_path, monke
 
 @pytest.mark.parametrize("is_runner", [False, True])
 async def test_only_a_runners_traceback_is_a_crash_of_colla(runtime, tmp_path, is_runner):
-    spec = make_replica_spec(tmp_path / "app")
-    spec = make_runner_spec(spec, "timeit", {}, ResourceLimits(), "1 / 0")
+    spec = make_replica_spec(tmp_path / "app", command=(sys.executable, "-c", "1 / 0"))
     replica = await launch(ProcessDriver("instance", runtime, "none"), runtime, spec)
-    replica.is_runner = is_runner
     ended = await replica.wait_for_exit()
+    if is_runner:
+        ended = replica.explain_runner_exit(ended)
     assert (ended.cause == "environment_failed") == (LAST_LINE in ended.message) == is_runner
     assert bool(runtime.crashes.take()) == is_runner
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import oci
 import pytest
 import pytest_asyncio
-from samples import container_sample, wasm_sample
+from samples import container_sample
 
 from colla.capture.landlock import ABI_MIN, get_landlock_abi
 from colla.environments.conformance import (
@@ -30,19 +30,16 @@ PROGRAMS = {
     "process-bubblewrap": (*OURS, "process", "--isolation", "bubblewrap"),
     "process-none": (*OURS, "process", "--isolation", "none"),
     "process-landlock": (*OURS, "process", "--isolation", "landlock"),
-    "wasm": (*OURS, "wasm"),
     "container": (*OURS, "container"),
     "node": ("node", str(EXAMPLE / "environment.mjs")),
 }
 SAMPLES = {
     "node": lambda base: SampleService(EXAMPLE / "hello"),
-    "wasm": wasm_sample,
     "container": container_sample,
 }
 # Each container costs about 1.5 s of CPU, or two minutes in total. Landlock differs from no isolation only in
 # test_escapes.py.
 TIERS = {
-    "wasm": pytest.mark.extended,
     "process-none": pytest.mark.extended,
     "container": pytest.mark.nightly,
     "process-landlock": pytest.mark.nightly,
@@ -72,8 +69,6 @@ def program(
         pytest.skip(bubblewrap)
     if request.param == "process-landlock" and get_landlock_abi() < ABI_MIN:
         pytest.skip("the kernel's Landlock is too old")
-    if request.param == "wasm":
-        pytest.importorskip("wasmtime", reason="wasmtime is not installed")
     if request.param == "node" and (problem := node_problem()):
         pytest.skip(problem)
     if request.param == "container" and (problem := oci.problem()):

@@ -14,7 +14,7 @@ import container_cluster
 import oci
 import pytest
 from real_nodes import NODE_MARKER_ENV
-from samples import container_sample, wasm_sample
+from samples import container_sample
 from unprivileged_user import NOBODY, WITHOUT_NAMESPACES, UnprivilegedUser, unprivileged_user
 
 
@@ -41,12 +41,6 @@ def test_static(nobody: UnprivilegedUser) -> None:
 @pytest.mark.parametrize("isolation", ["auto", "none"])
 def test_process(nobody: UnprivilegedUser, isolation: str) -> None:
     assert_conforms(nobody, "process", "--isolation", isolation)
-
-
-@pytest.mark.nightly
-def test_wasm(nobody: UnprivilegedUser) -> None:
-    pytest.importorskip("wasmtime", reason="wasmtime is not installed")
-    assert_conforms(nobody, "wasm", artifact=wasm_sample(nobody.directory / "wasm").directory)
 
 
 @pytest.mark.nightly  # Two minutes.

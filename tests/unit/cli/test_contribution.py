@@ -284,7 +284,7 @@ def test_signs_edit_lists_and_raise_limits() -> None:
         memory_bytes=5 << 30,
         disk_bytes=11 * 10**9,
     )
-    for wrong in ({"environments": "+wasm,static"}, {"environments": "-proces"}, {"memory": "+13GiB"}):
+    for wrong in ({"environments": "+container,static"}, {"environments": "-proces"}, {"memory": "+13GiB"}):
         with pytest.raises(typer.BadParameter):
             apply_contribution_options(ContributionOptions(**wrong), base, BIG)
 

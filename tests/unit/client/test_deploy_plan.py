@@ -199,7 +199,6 @@ def test_an_unreadable_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyP
         (("index.html", "app.py"), "ambiguous"),
         (("compose.yaml", "web/x"), "not_recognized"),
         (("go.mod",), "not_recognized"),
-        (("one.wasm", "two.wasm"), "ambiguous"),
         (("image.tar.gz",), "not_recognized"),
         (("Procfile",), "bad_procfile"),
     ],
@@ -236,20 +235,18 @@ def test_options_resolve_ambiguity(tmp_path: Path) -> None:
     )
     assert error_code(directory, DeployOptions(environment="static", command="./run")) == "bad_command"
     assert error_code(directory, DeployOptions(environment="container")) == "not_recognized"
-    assert error_code(directory, DeployOptions(environment="wasm")) == "not_recognized"
     assert error_code(directory, DeployOptions(command="python3 'a")) == "bad_command"
 
 
 @pytest.mark.parametrize(
     ("name", "environment", "service", "command"),
     [
-        ("hello.wasm", "wasm", "hello", ("hello.wasm",)),
         ("Shop.tar", "container", "shop", ()),
         ("shop.tar.gz", "container", "shop", ()),
         ("shop.tgz", "container", "shop", ()),
     ],
 )
-def test_module_and_image_files_are_deployable(
+def test_image_files_are_deployable(
     tmp_path: Path, name: str, environment: str, service: str, command: tuple[str, ...]
 ) -> None:
     plan = plan_deploy(write_files(tmp_path, name) / name)
@@ -261,27 +258,11 @@ def test_module_and_image_files_are_deployable(
     assert error_code(tmp_path / name, DeployOptions(environment="static")) == "not_a_directory"
 
 
-def test_a_directory_with_a_module(tmp_path: Path) -> None:
-    directory = write_files(tmp_path, "app.wasm", "data/words.txt")
-    assert plan_deploy(directory, DeployOptions(name="x")).specification.command == ("app.wasm",)
-    assert (
-        plan_deploy(directory, DeployOptions(name="x", environment="wasm")).specification.environment
-        == "wasm"
-    )
-    write_files(tmp_path, "other.wasm")
-    chosen = plan_deploy(directory, DeployOptions(name="x", environment="wasm", command="other.wasm --quiet"))
-    assert chosen.specification.command == ("other.wasm", "--quiet")
-    assert error_code(directory, DeployOptions(environment="wasm", command="none.wasm")) == "bad_command"
-
-
-def test_a_module_is_staged_as_a_directory(tmp_path: Path) -> None:
-    (tmp_path / "app.wasm").write_bytes(b"module")
-    with stage_plan(plan_deploy(tmp_path / "app.wasm")) as ready:
-        directory = ready.directory
-        assert [path.name for path in directory.iterdir()] == ["app.wasm"]
-        assert (directory / "app.wasm").read_bytes() == b"module"
-    assert not directory.exists()
-    with stage_plan(plan_deploy(tmp_path, DeployOptions(name="x", environment="static"))) as same:
+def test_site_with_compiled_browser_code_is_uploaded_as_it_is(tmp_path: Path) -> None:
+    write_files(tmp_path, "index.html", "app.wasm")
+    plan = plan_deploy(tmp_path, DeployOptions(name="x"))
+    assert plan.specification.environment == "static"
+    with stage_plan(plan) as same:
         assert same.directory == tmp_path and not same.notes
 
 

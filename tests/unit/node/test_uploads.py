@@ -120,7 +120,7 @@ def create_files(directory: Path, *names: str) -> Path:
         (("Our Site/index.html",), "Books & More", "static", "books-more"),
         (("shop/app.py",), "", "process", "shop"),
         (("front/dist/index.html", "front/readme"), "", "static", "front"),
-        (("words.wasm",), "", "wasm", "words"),
+        (("words.tar",), "", "container", "words"),
         (("Notes 2026.html",), "", "static", "notes-2026"),
         (("Summer/a.jpg", "Summer/b.png"), "", "static", "summer"),
         (("a.jpg", "b.pdf"), "", "static", "files"),

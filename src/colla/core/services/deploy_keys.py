@@ -302,7 +302,7 @@ class DeployKeyReader:
         if wanted.object_bytes > OBJECT_BYTES_MAX or size_bytes > DEPLOYMENT_BYTES_MAX:
             text = f"A deploy key can deploy {OBJECT_BYTES_MAX >> 30} GiB of files and 46 KiB of settings."
             raise CollaError("too_large", text, "Make the deployment smaller.")
-        if wanted.release_command and (wanted.containers or wanted.environment in ("static", "wasm")):
+        if wanted.release_command and (wanted.containers or wanted.environment == "static"):
             raise _bad_deployment_error("only a program or a single image can have a release command")
         self._check(wanted)
         return VerifiedDeployment(data, content)

@@ -33,7 +33,7 @@ from colla.model.service import Service
 from colla.model.service_state import ServiceState
 from colla.model.volume import NO_POSITION, VolumeReplicaStatus, VolumeStatus
 
-PORTABLE_ENVIRONMENTS = ("static", "wasm")
+PORTABLE_ENVIRONMENTS = ("static",)
 """The environments whose services run on every processor architecture."""
 CONTAINER_ENVIRONMENT = "container"
 """If a service lists no platforms, its image is for one architecture, and other nodes refuse it."""

@@ -727,10 +727,7 @@ class ContainerDriver:
         try:
             path.write_bytes(msgspec.json.encode(plan))
             limits = RUNNER_LIMITS if spec.volume_dir else ResourceLimits(0, 0, 0)
-            # The node finds the runner by the replica's ID on its command line.
-            inner = make_runner_spec(
-                spec, "colla.environments.container.pod", {CONFIG_VARIABLE: str(path)}, limits, spec.replica
-            )
+            inner = make_runner_spec(spec, {CONFIG_VARIABLE: str(path)}, limits)
             runner = await self._processes.launch(inner, paths)
             with suppress(TimeoutError):  # The node retries, or learns how the runner exited.
                 async with asyncio.timeout(SIDECAR_START_TIMEOUT_S):

@@ -30,7 +30,7 @@ def plan_release_phase(
             earlier phase is running.
     """
     specification = settings.specification
-    is_unsupported = specification.containers or specification.environment in ("static", "wasm")
+    is_unsupported = specification.containers or specification.environment == "static"
     if specification.release_command and is_unsupported:
         raise CollaError(
             "not_supported",

@@ -19,7 +19,6 @@ from colla.model.manifest import is_directory_marker
 from colla.project.compose import COMPOSE_NAMES
 from colla.project.deploy_plan import (
     BUILD_OUTPUT_DIRECTORIES,
-    MODULE_SUFFIX,
     PRIVATE_NAMES,
     DeployOptions,
     DeployPlan,
@@ -48,7 +47,7 @@ def plan_upload(
 ) -> DeployPlan:
     """Detect what kind of service the uploaded files are and return a deploy plan.
 
-    A single subdirectory, WebAssembly module or image archive is deployed directly. Files with neither a
+    A single subdirectory or image archive is deployed directly. Files with neither a
     program nor an index page become a static site with a generated index page.
 
     This may create or rename `index.html` in `directory`.
@@ -76,7 +75,7 @@ def plan_upload(
     root = entries[0] if len(entries) == 1 else directory
     options = DeployOptions(name=to_dns_label(name) or None)
     if root.is_file():
-        if root.name.lower().endswith((MODULE_SUFFIX, *IMAGE_SUFFIXES)):
+        if root.name.lower().endswith(IMAGE_SUFFIXES):
             return plan_path(root, options)
         options = DeployOptions(name=options.name or to_dns_label(root.stem))
         root = directory

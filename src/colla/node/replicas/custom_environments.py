@@ -29,7 +29,7 @@ from colla.platforms import check_environments, require_linux
 log = logging.getLogger(__name__)
 
 SANDBOX_POLL_S: Final = 10.0
-BUILT_IN_KINDS: Final = ("static", "process", "wasm", "container", KUBERNETES)
+BUILT_IN_KINDS: Final = ("static", "process", "container", KUBERNETES)
 """Kinds reserved for colla's own environments, in this or another version."""
 CUSTOM_ENVIRONMENTS_MAX: Final = 16
 ARGUMENTS_MAX: Final = 64

@@ -28,7 +28,6 @@ PROGRAM_FAULTS = (
         "pod_malformed",
         "port_malformed",
     ),
-    *("module_is_component", "module_malformed", "module_missing", "module_too_complex", "module_too_large"),
     *("packages_do_not_fit", "packages_failed", "packages_malformed", "packages_too_large"),
 )
 """The codes with which an environment refuses a launch because of the service's files or settings."""

@@ -228,7 +228,7 @@ class PrepareProgressLogger:
 class ReplicaManager:
     """Starts and stops the service instances (replicas) on this node through execution environments.
 
-    An execution environment is a helper process that runs one kind of service, such as `container` or `wasm`.
+    An execution environment is a helper process that runs one kind of service, such as `container`.
     The manager starts these processes and restarts them when they exit.
     """
 

@@ -191,10 +191,10 @@ def test_activate_deactivate_scale_modify_and_remove(ada: CatalogNode) -> None:
         before, epoch=before.epoch + 1
     )
     assert ada.write(ada.editor.scale(service, 5, ADA)) == [service]
-    changed = specification("calendar", EVE, version=77, environment="wasm")
+    changed = specification("calendar", EVE, version=77, environment="container")
     assert ada.write(ada.editor.modify(service, changed, ADA)) == [service]
     (found,) = catalog.services()
-    assert (found.active, found.replicas, found.specification.environment) == (True, 5, "wasm")
+    assert (found.active, found.replicas, found.specification.environment) == (True, 5, "container")
     assert (found.owner, found.specification.version) == (ADA, 2), "owner and version are not the caller's"
     assert ada.write(ada.editor.remove(service, ADA)) == [service]
     assert catalog.services() == () and catalog.is_removed(service)
@@ -276,7 +276,7 @@ def test_identical_concurrent_changes_do_not_conflict(ada: CatalogNode, ada2: Ca
 def test_removal_wins_over_concurrent_change(ada: CatalogNode, ada2: CatalogNode) -> None:
     service = ada.create("calendar")
     ada2.sync_from(ada)
-    ada2.write(ada2.editor.modify(service, specification("calendar", ADA, environment="wasm"), ADA), 50)
+    ada2.write(ada2.editor.modify(service, specification("calendar", ADA, environment="container"), ADA), 50)
     ada2.write(ada2.editor.activate(service, ADA), 60)
     ada.write(ada.editor.remove(service, ADA), 1)
     assert ada.sync_from(ada2) == [] and ada2.sync_from(ada) == [service]
@@ -379,7 +379,7 @@ def test_name_claim_survives_modification_but_not_rename(ada: CatalogNode, ben: 
     first = ada.create("calendar", seconds=10)
     second = ben.create("calendar", seconds=20)
     ada.sync_from(ben)
-    ada.write(ada.editor.modify(first, specification("calendar", ADA, environment="wasm"), ADA), 90)
+    ada.write(ada.editor.modify(first, specification("calendar", ADA, environment="container"), ADA), 90)
     ada.write(ada.editor.modify(first, specification("calendar", ADA, environment="static"), ADA), 91)
     holder = ada.catalog.by_name("calendar")
     assert holder is not None and holder.id == first

@@ -63,7 +63,7 @@ def at(seconds: float) -> Instant:
     [
         ({"paused": True}, "paused"),
         ({"agents": ()}, "no_executor"),
-        ({"environments": ("wasm",)}, "environment_not_given"),
+        ({"environments": ("container",)}, "environment_not_given"),
         ({"own_only": True}, "own_only"),
         ({"allowed_members": ("anna", "f" * 64)}, "member_not_allowed"),
         ({"denied_members": ("otto",)}, "member_denied"),
@@ -148,7 +148,7 @@ def test_unknown_isolation_counts_as_weakest() -> None:
     # While the environment restarts, its isolation is unknown and its replicas keep running.
     assert check_owner_policy(msgspec.structs.replace(wants, environments=()), SPECIFICATION, "otto") is None
     assert is_weaker_isolation("of the future", "bubblewrap") and not is_weaker_isolation(
-        "webassembly", "bubblewrap"
+        "container", "bubblewrap"
     )
     assert set(ISOLATIONS) == set(get_args(Isolation))
 

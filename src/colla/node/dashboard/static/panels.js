@@ -15,11 +15,10 @@
 import { session } from './api.js'
 
 export const runsProgram = service => service.specification.environment !== 'static'
-export const runsCommands = service => !['static', 'wasm'].includes(service.specification.environment)
 const hasRelease = service =>
   service.release_notice || service.has_guarded_release || service.specification.release_command?.length > 0
 export const hasVolume = service => !!service.specification.volume
-const hasShell = service => service.can_modify && runsCommands(service)
+const hasShell = service => service.can_modify && runsProgram(service)
 
 /** Return the tabs or panels that this browser may see, and that apply to `service`. */
 export const listShown = (panels, service) =>
@@ -32,7 +31,7 @@ export const ADVANCED_PANELS = [
   { id: 'variables', label: 'Variables and secrets', hint: 'Configure its program',
     file: './variables.js', when: runsProgram },
   { id: 'jobs', label: 'Jobs', hint: 'Run commands on a schedule',
-    file: './jobs.js', when: runsCommands, readable: true },
+    file: './jobs.js', when: runsProgram, readable: true },
   { id: 'terminal', label: 'Terminal', hint: 'Open a shell next to its program',
     file: './terminal.js', when: hasShell },
   { id: 'release', label: 'Release', hint: 'See how the latest deploy went',

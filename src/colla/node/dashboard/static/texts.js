@@ -213,7 +213,7 @@ export const texts = {
     details: 'Details',
     owner: 'Owner',
     type: 'Type',
-    types: { static: 'Static site', process: 'Process', wasm: 'WebAssembly', container: 'Container' },
+    types: { static: 'Static site', process: 'Process', container: 'Container' },
     size: 'Size',
     version: 'Version',
     command: 'Command',
@@ -381,7 +381,7 @@ export const texts = {
     share: (part, total) => `${part} of ${total}`,
     workloads: 'Allowed workloads',
     environments: {
-      static: 'Static sites', process: 'Processes', wasm: 'WebAssembly', container: 'Containers',
+      static: 'Static sites', process: 'Processes', container: 'Containers',
     },
     unavailable: 'not working on this node',
     noSandbox: 'without bubblewrap, programs can see which files you have',
