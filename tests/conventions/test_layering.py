@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import graphlib
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,10 +15,43 @@ import purity
 import pytest
 
 
-def test_imports_respect_layers(root: Path) -> None:
+def lint_imports(directory: Path) -> subprocess.CompletedProcess[str]:
     command = [str(Path(sys.executable).with_name("lint-imports")), "--no-cache", "--no-logo"]
-    linted = subprocess.run(command, cwd=root, capture_output=True, text=True)
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True)
+
+
+def test_imports_respect_layers(root: Path) -> None:
+    linted = lint_imports(root)
     assert linted.returncode == 0, linted.stdout + linted.stderr
+
+
+@pytest.mark.extended
+def test_unlisted_packages_and_hidden_imports_break_the_contracts(root: Path, tmp_path: Path) -> None:
+    shutil.copy(root / "pyproject.toml", tmp_path)
+    for source in (root / "src/colla", root / "sim", root / "lab", root / "demo"):
+        shutil.copytree(source, tmp_path / source.name, ignore=shutil.ignore_patterns("__pycache__"))
+    added = {
+        "colla.unlisted": "",
+        "colla.core.unlisted": "",
+        "colla.node.unlisted": "",
+        "colla.core.volumes.typed": "if TYPE_CHECKING:\n    import colla.core.services.replicas",
+        "colla.core.volumes.local": "def load():\n    import colla.core.services.replicas",
+        "colla.core.volumes.impure": "import colla.tasks",
+    }
+    for package, code in added.items():
+        directory = tmp_path.joinpath(*package.split("."))
+        directory.mkdir()
+        (directory / "__init__.py").write_text(code)
+    linted = lint_imports(tmp_path)
+    assert linted.returncode != 0
+    assert [package for package in added if package not in linted.stdout] == []
+
+
+def test_the_import_contracts_see_every_module(root: Path) -> None:
+    """The linter skips a directory without an `__init__.py`, although Python imports from it."""
+    package = root / "src/colla"
+    files = [file for file in package.rglob("*.py") if not file.is_relative_to(package / "recipes")]
+    assert [file for file in files if not file.with_name("__init__.py").exists()] == []
 
 
 def find_imports(tree: ast.Module, modules: dict[str, ast.Module]) -> list[str]:

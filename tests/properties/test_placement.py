@@ -7,13 +7,8 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from colla.core.services.messages import ExecutorCapacity
-from colla.core.services.placement import (
-    PlacementCandidate,
-    PlacementVerdict,
-    choose_executor,
-    rank_candidates,
-)
+from colla.core.contract.constraints import ExecutorCapacity, PlacementCandidate
+from colla.core.services.placement import PlacementVerdict, choose_executor, rank_candidates
 from colla.model.contribution import Contribution
 from colla.model.ids import MemberId, NodeId, ObjectId
 from colla.model.service import ResourceLimits, SignedSpecification

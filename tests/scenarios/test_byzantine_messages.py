@@ -18,6 +18,7 @@ import pytest
 from byzantine_node import PermissiveContext
 
 from colla.core.contract.codec import MessageCodec
+from colla.core.contract.constraints import ExecutorCapacity
 from colla.core.contract.context import LocalNodeState
 from colla.core.contract.effects import Effect, SendToPeer
 from colla.core.contract.events import CoreEvent, MessageReceived
@@ -33,7 +34,6 @@ from colla.core.services.catalog_records import KIND_SPEC, SpecificationBody, ne
 from colla.core.services.messages import (
     NO_REPLICA,
     ClaimResponse,
-    ExecutorCapacity,
     HandoverRequest,
     InventoryEntry,
     KeyDeliveryOrder,

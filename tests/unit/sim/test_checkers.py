@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from colla.core.contract.constraints import ExecutorCapacity
 from colla.core.contract.effects import LaunchReplica, SendToPeer
 from colla.core.contract.events import MessageReceived
 from colla.core.presence.failure_detector import PeerLinks
@@ -17,7 +18,7 @@ from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import StoredLog
 from colla.core.services import node_selection, replicas
 from colla.core.services.catalog_records import KIND_REPLICAS
-from colla.core.services.messages import ExecutorCapacity, Offer, OfferResponse
+from colla.core.services.messages import Offer, OfferResponse
 from colla.model.ids import ReplicaId
 from colla.model.location import Ballot
 from colla.model.record import TOPIC_CATALOG, SignedRecord

@@ -222,6 +222,10 @@ class Context:
         role_allows = role is not None and role.allows_agent(AgentKind.DISPATCHER)
         return role_allows and self.is_allowed_node(service, node)
 
+    def count_missing_links(self, service: ServiceId, node: NodeId) -> int:
+        """Return to how many of the online nodes that may run the service `node` has no link."""
+        return sum(self.may_master(service, other) for other in self.presence.unlinked_from(node))
+
     def dispatchers_for(self, service: ServiceId) -> tuple[NodeId, ...]:
         """Return the online nodes that could schedule the service's replicas, sorted by id.
 

@@ -75,6 +75,21 @@ class RecordAuthor(msgspec.Struct, frozen=True):
     role: Role
 
 
+class ProgramPhase(enum.Enum):
+    """The state of a service's program on this node, in the detail that the service's volume needs.
+
+    It decides whether this node should try to become, or should remain, the volume's primary (its only
+    writer).
+    """
+
+    NONE = "no replica exists"
+    UNKNOWN = "a replica from an earlier start may be running"
+    PREPARING = "waiting for its files or secrets"
+    WAITING = "waiting for the primary lease"
+    RUNNING = "the replica was launched"
+    STOPPING = "the replica is stopping"
+
+
 class MembershipView(Protocol):
     """A read-only view of the group's members and nodes. All lists are sorted by id."""
 

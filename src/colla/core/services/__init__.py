@@ -14,7 +14,7 @@
 - `supervision`: the master maintains the desired number of replicas, as `placement` plans it.
 - `node_selection`, `known_executors`: the master chooses the nodes, from what they last told it.
 - `replica_tracking`: the master learns from the executors' reports which replicas run.
-- `connectivity`, `deadlines`: how the master works around missing links and replicas that make no progress.
+- `connectivity`, `failed_starts`: how the master works around missing links and replicas that do not start.
 - `state`, `state_causes`: the service's one state, with a phase and a cause, which all other code only shows.
 - `outages`, `outage_state`: the master records when the service is up or down.
 - `executor`: a node accepts offers and orders from the service's master.

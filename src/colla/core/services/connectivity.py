@@ -13,12 +13,7 @@ from __future__ import annotations
 
 from colla.core.contract.context import Context
 from colla.core.services.mastership import Mastership
-from colla.model.ids import NodeId, ServiceId
-
-
-def count_missing_links(context: Context, service: ServiceId, node: NodeId) -> int:
-    """Return to how many of the online nodes that may run the service `node` has no link."""
-    return sum(context.may_master(service, other) for other in context.presence.unlinked_from(node))
+from colla.model.ids import NodeId
 
 
 def choose_next_master(context: Context, mastership: Mastership, preferred: NodeId | None) -> NodeId | None:
@@ -34,10 +29,10 @@ def choose_next_master(context: Context, mastership: Mastership, preferred: Node
     me = context.me
     if not presence.missing_links():
         return preferred
-    own_count = count_missing_links(context, service, me)
+    own_count = context.count_missing_links(service, me)
     others = [node for node in context.dispatchers_for(service) if node != me and context.can_reach(node)]
     counts = {
-        node: count_missing_links(context, service, node)
+        node: context.count_missing_links(service, node)
         for node in others
         if all(presence.has_link(node, holder) for holder in mastership.occupied_nodes())
     }

@@ -19,6 +19,7 @@ from typing import assert_never
 import msgspec
 
 from colla.core.contract.codec import Timer
+from colla.core.contract.constraints import ExecutorCapacity
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.events import (
@@ -39,12 +40,11 @@ from colla.core.contract.events import (
     VolumeTransferProgressed,
 )
 from colla.core.contract.time import Instant, IterationSchedule
-from colla.core.contract.views import PresenceChange
+from colla.core.contract.views import PresenceChange, ProgramPhase
 from colla.core.services.ballots import BallotFloors, is_void, report_excessive_ballot
 from colla.core.services.messages import (
     NO_REPLICA,
     SERVICES_REPORTED_MAX,
-    ExecutorCapacity,
     InventoryEntry,
     InventoryQuery,
     KeysQuery,
@@ -75,7 +75,6 @@ from colla.core.services.replicas import (
     LocalVolumes,
     ObjectAvailability,
     OwnerPolicy,
-    ProgramPhase,
     ProgressDue,
     ReplicaChanges,
     ReplicaLifecycle,

@@ -17,9 +17,9 @@ from typing import Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
+from colla.core.contract.constraints import PlacementCandidate, unfit_reason
 from colla.core.contract.context import Context
 from colla.core.contract.views import NodeAnnouncement
-from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.readiness import PUBLIC_RELAY, ReadinessReport, ServiceReadiness
 from colla.core.services.secrets import list_needed_secrets
 from colla.core.volumes import quorum

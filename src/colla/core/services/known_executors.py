@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
+from colla.core.contract.constraints import ExecutorCapacity
 from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresencePhase
 from colla.core.services.mastership import (
     Mastership,
 )
-from colla.core.services.messages import (
-    ExecutorCapacity,
-    InventoryQuery,
-)
+from colla.core.services.messages import InventoryQuery
 from colla.model.ids import NodeId, ServiceId
 
 

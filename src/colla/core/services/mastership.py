@@ -43,7 +43,7 @@ from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresencePhase
 from colla.core.services.ballots import report_excessive_ballot
-from colla.core.services.deadlines import FailedStarts
+from colla.core.services.failed_starts import FailedStarts
 from colla.core.services.messages import InventoryEntry, MasterResponse, MasterState, MoveResponse
 from colla.core.services.outage_state import AvailabilityState
 from colla.model.ids import NodeId, ServiceId

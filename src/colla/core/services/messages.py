@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.core.contract.codec import PeerMessage
+from colla.core.contract.constraints import ExecutorCapacity
 from colla.model.contribution import AgentKind
 from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
 from colla.model.location import Ballot, Replica, ReplicaLocation
@@ -215,22 +216,6 @@ class ExcessiveBallot(PeerMessage, frozen=True, tag="term"):
 
 
 # Messages between masters and executors.
-
-
-class ExecutorCapacity(msgspec.Struct, frozen=True, array_like=True):
-    """The resources that an executor contributes, and how much of them its replicas have reserved.
-
-    `disk_free_bytes` is the space left for objects. `cpus_reserved` is the replicas' expected use; it affects
-    placement scores but never excludes a replica.
-    """
-
-    cpus: float
-    cpus_reserved: float
-    memory_bytes: int
-    memory_reserved_bytes: int
-    disk_free_bytes: int
-    replicas: int
-    replicas_max: int
 
 
 class InventoryQuery(PeerMessage, frozen=True, tag="inv?"):

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
 from colla.core.services.catalog import may_change
-from colla.core.services.connectivity import count_missing_links
 from colla.core.services.mastership import SERVING, UNREADY, Mastership, PlannedMove
 from colla.core.services.messages import MOVE_REASON_CHARS_MAX, MoveQuery, MoveResponse, SwitchoverOrder
 from colla.core.services.node_selection import NodeSelector
@@ -137,7 +136,7 @@ class MoveCoordinator:
         )
         if verdict is None or not (verdict.fit or verdict.code in CAPACITY_CODES):
             return verdict.reason if verdict else "the node does not run services"
-        if move.source and verdict.missing_links > count_missing_links(context, service.id, move.source):
+        if move.source and verdict.missing_links > context.count_missing_links(service.id, move.source):
             return "some nodes could not reach it there"
         is_settled = mastership.ready_count() >= mastership.wanted and not mastership.offers
         is_settled &= all(

@@ -14,9 +14,9 @@ from typing import Protocol
 
 import msgspec
 
+from colla.core.contract.constraints import PlacementCandidate, unfit_reason
 from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
-from colla.core.services.connectivity import count_missing_links
 from colla.core.services.known_executors import KnownExecutors
 from colla.core.services.mastership import (
     SERVING,
@@ -29,14 +29,7 @@ from colla.core.services.messages import (
     NODE_NOT_ALLOWED,
 )
 from colla.core.services.outages import describe_shortage, find_blocking_failure
-from colla.core.services.placement import (
-    PlacementCandidate,
-    PlacementVerdict,
-    best_spread,
-    choose_executor,
-    rank_candidates,
-    unfit_reason,
-)
+from colla.core.services.placement import PlacementVerdict, best_spread, choose_executor, rank_candidates
 from colla.core.services.state import VolumeStatusView
 from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.ids import NodeId
@@ -128,7 +121,7 @@ class NodeSelector:
             capacity=self._executors.capacities.get(node),
             has_object=mastership.holders.get(node, False) or node in repositories_with_copy,
             present_s=now.boot_s - entry.since_s,
-            missing_links=count_missing_links(self._context, service.id, node),
+            missing_links=self._context.count_missing_links(service.id, node),
             platform=entry.announcement.platform,
         )
 
@@ -275,15 +268,13 @@ class NodeSelector:
         context = self._context
         replicas = mastership.replicas
         serving = [node for node, reported in replicas.items() if reported.replica.phase in SERVING]
-        if not serving or not all(count_missing_links(context, service.id, node) for node in serving):
+        if not serving or not all(context.count_missing_links(service.id, node) for node in serving):
             mastership.off_hub_since_s = inf
             return None
         mastership.off_hub_since_s = min(mastership.off_hub_since_s, now.boot_s)
         if now.boot_s - mastership.off_hub_since_s < self._config.missing_link_wait_s:
             return None
-        begun = any(
-            not count_missing_links(context, service.id, node) for node in mastership.occupied_nodes()
-        )
+        begun = any(not context.count_missing_links(service.id, node) for node in mastership.occupied_nodes())
         possible = any(
             verdict.fit
             and not verdict.missing_links

@@ -10,7 +10,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from colla.core.services.messages import SERVICES_REPORTED_MAX, ExecutorCapacity
+from colla.core.contract.constraints import ExecutorCapacity
+from colla.core.services.messages import SERVICES_REPORTED_MAX
 from colla.model.ids import NodeId, ServiceId
 
 INDIRECT_LINKS_MAX = 256

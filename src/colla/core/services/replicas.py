@@ -58,7 +58,9 @@ import msgspec
 
 from colla.core.contract.codec import Timer
 from colla.core.contract.config import SupervisionConfig
+from colla.core.contract.constraints import ExecutorCapacity
 from colla.core.contract.context import Context
+from colla.core.contract.deadlines import start_deadline_s
 from colla.core.contract.effects import (
     DiskWrite,
     DropLocalEntry,
@@ -80,8 +82,8 @@ from colla.core.contract.events import (
 )
 from colla.core.contract.outbox import DeadlineTimer, OutcomeCallback
 from colla.core.contract.time import TIMER_SLACK_S, Instant
-from colla.core.services.deadlines import start_deadline_s
-from colla.core.services.messages import NODE_NOT_ALLOWED, ExecutorCapacity, PrefetchHint
+from colla.core.contract.views import ProgramPhase
+from colla.core.services.messages import NODE_NOT_ALLOWED, PrefetchHint
 from colla.core.services.secrets import LocalSecrets
 from colla.model.contribution import (
     HOST_ROOT_ISOLATION,
@@ -198,21 +200,6 @@ UNLAUNCHED = (
 )
 IN_SLOT = (ReplicaStage.FETCHING, ReplicaStage.LAUNCHING, ReplicaStage.STARTING)
 RUNNING_STAGES = (ReplicaStage.STARTING, ReplicaStage.READY, ReplicaStage.UNHEALTHY)
-
-
-class ProgramPhase(enum.Enum):
-    """The state of a service's program on this node, in the detail that the service's volume needs.
-
-    It decides whether this node should try to become, or should remain, the volume's primary (its only
-    writer).
-    """
-
-    NONE = "no replica exists"
-    UNKNOWN = "a replica from an earlier start may be running"
-    PREPARING = "waiting for its files or secrets"
-    WAITING = "waiting for the primary lease"
-    RUNNING = "the replica was launched"
-    STOPPING = "the replica is stopping"
 
 
 class LocalVolumes(Protocol):

@@ -26,10 +26,9 @@ import msgspec
 
 from colla.core.contract.codec import Timer
 from colla.core.contract.context import Context
+from colla.core.contract.deadlines import start_deadline_s, stop_deadline_s
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import Instant
-from colla.core.services.connectivity import count_missing_links
-from colla.core.services.deadlines import start_deadline_s, stop_deadline_s
 from colla.core.services.known_executors import KnownExecutors
 from colla.core.services.mastership import (
     SERVING,
@@ -227,7 +226,7 @@ class ReplicaSupervisor:
             # Placement ranks and free executors matter only when replicas may be stopped.
             verdicts = self.selector.verdicts(mastership, service, now)
             # A node that its own replica fills is unfit and ranks last, but it may be the only hub.
-            by_links = sorted(verdicts, key=lambda v: count_missing_links(self._context, service.id, v.node))
+            by_links = sorted(verdicts, key=lambda v: self._context.count_missing_links(service.id, v.node))
             ranks = {verdict.node: place for place, verdict in enumerate(by_links)}
             replicas = tuple(msgspec.structs.replace(item, rank=ranks.get(item.node, 0)) for item in replicas)
             free = any(v.fit and not self.selector.offer_blocker(mastership, v.node, now) for v in verdicts)

@@ -30,6 +30,7 @@ from msgspec.structs import replace
 
 from colla.core.contract.codec import Timer
 from colla.core.contract.context import Context
+from colla.core.contract.deadlines import stop_deadline_s
 from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import (
     DropLocalEntry,
@@ -58,10 +59,7 @@ from colla.core.contract.events import (
 )
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
-from colla.core.contract.views import PresenceChange
-from colla.core.services.connectivity import count_missing_links
-from colla.core.services.deadlines import stop_deadline_s
-from colla.core.services.replicas import ProgramPhase
+from colla.core.contract.views import PresenceChange, ProgramPhase
 from colla.core.volumes import placement, quorum
 from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot
 from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
@@ -845,7 +843,7 @@ class VolumeController:
         if is_suspended(self.role, now):
             return False
         idle = self._program in (ProgramPhase.NONE, ProgramPhase.STOPPING)
-        missing_links = partial(count_missing_links, self._context, self.service)
+        missing_links = partial(self._context.count_missing_links, self.service)
         to_hub = missing_links(self._context.me) > 0 and missing_links(successor) == 0
         is_ordered = self._programs.is_moving_to(self.service, successor, now)
         return idle or to_hub or is_ordered or self._context.own.contribution.draining

@@ -21,8 +21,8 @@ from math import ceil
 import msgspec
 from msgspec.structs import replace
 
+from colla.core.contract.constraints import PlacementCandidate, unfit_reason
 from colla.core.contract.context import Context
-from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.volumes.messages import FULL_REPLICAS_MAX, NON_VOTERS_MAX, VolumeConfiguration, VoterSet
 from colla.model.contribution import AgentKind, check_policy
 from colla.model.ids import MemberId, NodeId, digest

@@ -24,9 +24,9 @@ from colla.api.local_node import (
     ShutdownRequest,
 )
 from colla.api.protocol import EmptyResponse, OperationCancelResponse
+from colla.core.contract.views import ProgramPhase
 from colla.core.node import Core
 from colla.core.presence.messages import Reconnect
-from colla.core.services.replicas import ProgramPhase
 from colla.core.volumes.controller import LAUNCHED
 from colla.environments.protocol import THREATS
 from colla.model.errors import CollaError

@@ -39,11 +39,11 @@ from colla.api.services import (
     WhyQuery,
     WhyResponse,
 )
+from colla.core.contract.constraints import PlacementCandidate, unfit_reason
 from colla.core.services.catalog import may_change
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
-from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.requests import (
     CreateService,
     ModifyService,

@@ -23,11 +23,11 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from colla.api.services import ReplicaStatsInfo, ServiceExecOutput, ServiceLogLine
+from colla.core.contract.constraints import ExecutorCapacity
 from colla.core.members.join_tokens import RELAY_PREFIX
 from colla.core.messaging.group_events import AuditExec
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
-from colla.core.services.messages import ExecutorCapacity
 from colla.core.services.readiness import INDIRECT_LINKS_MAX, PUBLIC_RELAY, NetworkObstacle, ReadinessReport
 from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine, TerminalInput

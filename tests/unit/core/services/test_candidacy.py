@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from colla.core.contract.config import CoreConfig
+from colla.core.contract.constraints import ExecutorCapacity
 from colla.core.contract.effects import DurableState, Persist, SendToPeer
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
@@ -22,7 +23,6 @@ from colla.core.services.mastership import (
     VacancyKind,
 )
 from colla.core.services.messages import (
-    ExecutorCapacity,
     InventoryEntry,
     MasterDelta,
     MasterResponse,

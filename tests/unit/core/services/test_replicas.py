@@ -8,11 +8,10 @@ import msgspec
 import pytest
 
 from colla.core.contract.config import SupervisionConfig
+from colla.core.contract.constraints import ExecutorCapacity, PlacementCandidate, unfit_reason
 from colla.core.contract.context import LocalNodeState
 from colla.core.contract.effects import DurableState
 from colla.core.contract.time import Instant
-from colla.core.services.messages import ExecutorCapacity
-from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.replicas import (
     OwnerPolicy,
     ReplicaStage,

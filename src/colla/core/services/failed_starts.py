@@ -1,8 +1,4 @@
-"""The deadlines of a replica's transitional phases, and a master's memory of the nodes that missed them.
-
-As with `progressDeadlineSeconds` in Kubernetes, a deadline counts from the last progress and not from the
-beginning of the phase. The executor enforces it first. The master enforces it `deadline_margin_s` later, in
-case the executor is itself stuck.
+"""A master's memory of the nodes on which a replica crashed while starting, or missed its deadline.
 
 Invariant: a failed start only changes the order in which nodes are tried, and delays optional moves. It never
 keeps a service that has no replica away from its only possible node.
@@ -17,22 +13,9 @@ import msgspec
 from colla.core.contract.config import SupervisionConfig
 from colla.model.ids import NodeId
 from colla.model.location import Replica
-from colla.model.service import SignedSpecification
 
 CRASH_LOOP_STARTS = 2
 """After this many failed starts in a row, requests no longer wait for the next one."""
-
-
-def start_deadline_s(config: SupervisionConfig, specification: SignedSpecification) -> float:
-    """Return for how many seconds a replica may be starting without any progress."""
-    needed_s = specification.start_timeout_s(specification.object_bytes) + config.deadline_margin_s
-    return max(config.launch_timeout_s, min(needed_s, config.preparing_timeout_s))
-
-
-def stop_deadline_s(config: SupervisionConfig, specification: SignedSpecification) -> float:
-    """Return for how many seconds a replica may be stopping before another node takes over from it."""
-    periods_s = (specification.drain_timeout_s, specification.stop_grace_s)
-    return sum(min(period_s, config.stop_grace_max_s) for period_s in periods_s) + config.stop_overdue_s
 
 
 class FailedStart(msgspec.Struct, frozen=True):
