@@ -144,7 +144,7 @@ class VolumeClients(HostObserver):
             lines.append(
                 f"    {host.name} at {ballot.epoch}.{ballot.term}:{state.position.number}, ends with "
                 f"{state.notes[-4:]}, "
-                f"{len(state.branches)} branches; {gate.closed_reason(host.clock.boot_s()) or 'open'}"
+                f"{len(state.branches)} branches; {gate.find_blocker(host.clock.boot_s()) or 'open'}"
             )
         return "\n".join(lines)
 

@@ -338,7 +338,7 @@ class SimVolumeReplica:
     @property
     def is_gate_open(self) -> bool:
         """Whether the output gate admits requests and releases responses now."""
-        return not self.gate.closed_reason(self._host.clock.boot_s())
+        return not self.gate.find_blocker(self._host.clock.boot_s())
 
     def is_running(self, program: SimProgram) -> bool:
         return program.replica in self._host.environment.replicas

@@ -45,7 +45,7 @@ from colla.node.volumes.restore_points.key_values import record_key_values
 from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots import placement
 from colla.node.volumes.store import RestorePoint, RestorePointList, ServiceDefinition, VolumeStore
-from colla.node.volumes.volume_replica import STORE_FILE
+from colla.node.volumes.volume_replica import STORE_FILE, StorageRole
 
 ANNA = MemberId(b"a" * 32)
 SPECIFICATION = SignedSpecification(
@@ -100,7 +100,10 @@ class Siege:
         forger.advance(await forger.run(partial(forger.store.commit, position)))
         await attacker.feed(victim)
         await eventually(
-            lambda: attacker.acked.get(victim.node) == position or victim.volume_replica.role == "fenced"
+            lambda: (
+                attacker.acked.get(victim.node) == position
+                or victim.volume_replica.role is StorageRole.FENCED
+            )
         )
         for host in (attacker, victim):
             await host.do(FenceVolume, b"")

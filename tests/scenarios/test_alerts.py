@@ -49,6 +49,7 @@ from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from colla.model.text import ELSEWHERE
+from colla.model.volume import VolumeBlocker
 from colla.node.api.alerts import describe_subscription
 from sim.environment import ReplicaBehavior
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
@@ -803,7 +804,9 @@ def test_first_start_may_wait_for_its_volume_but_not_for_long(monkeypatch: pytes
     monkeypatch.setattr(
         Executor,
         "update_primary_wait",
-        lambda self, replica, why, now: update(self, replica, "no lease", now),
+        lambda self, replica, why, now: update(
+            self, replica, VolumeBlocker("lease_expired", "no lease"), now
+        ),
     )
     group = start_group(3)
     new = start_slowly(group, "volume")

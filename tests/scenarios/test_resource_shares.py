@@ -86,12 +86,12 @@ def test_restore_points_of_a_removed_volume_count_against_its_creators_share() -
     service_id = group.deploy("wiki", 1, twin, 1000, active=False, volume=VolumeSpec(("/data",)))
     group.run(2.0)
     service = anna.core.catalog.service(service_id)
-    assert anna.core.volumes.storage_refusal(service, 5 * MB) == ""
+    assert anna.core.volumes.storage_refusal(service, 5 * MB) is None
     before_bytes = contributed_bytes(anna)
     usage = RestorePointUsage(ServiceId(b"p" * 16), otto.core.context.require_member(), 4 * MB, 2 * MB)
     anna.post(RestorePointsMeasured((usage,)))
     group.run(0.1)
-    refusal = anna.core.volumes.storage_refusal(service, 5 * MB)
+    refusal = anna.core.volumes.storage_refusal(service, 5 * MB).describe()
     assert "share" in refusal and "restore points" in refusal
     assert contributed_bytes(anna) == before_bytes + 4 * MB
 
@@ -102,10 +102,10 @@ def test_old_programs_of_a_live_volume_count_against_its_creators_share() -> Non
     group.run(2.0)
     service = anna.core.catalog.service(service_id)
     anna.core.volumes._ensure_controller(service_id, anna.clock.now())
-    assert anna.core.volumes.storage_refusal(service, 5 * MB) == ""
+    assert anna.core.volumes.storage_refusal(service, 5 * MB) is None
     usage = RestorePointUsage(service_id, otto.core.context.require_member(), 0, 6 * MB)
     anna.core.volumes.on_restore_points_measured((usage,), anna.clock.now())
-    refusal = anna.core.volumes.storage_refusal(service, 5 * MB)
+    refusal = anna.core.volumes.storage_refusal(service, 5 * MB).describe()
     assert "share" in refusal and "restore points" in refusal
 
 

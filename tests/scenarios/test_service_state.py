@@ -14,7 +14,7 @@ from colla.core.services.discovery import LocateService
 from colla.core.services.requests import ModifyService
 from colla.core.services.switchover import MoveService
 from colla.core.volumes.requests import SuspendProgram
-from colla.core.volumes.status import no_quorum_message
+from colla.core.volumes.status import explain_no_quorum
 from colla.model.service import VolumeSpec
 from colla.model.service_state import ServiceState
 from sim import scenario_actions as acts
@@ -186,11 +186,11 @@ def test_nodes_that_are_only_silent_need_not_be_switched_on() -> None:
     context = primary.core.context
     service = primary.core.catalog.service(wiki.service)
     nodes = [host.node for host in standbys]
-    text = no_quorum_message(context, service, nodes)
+    text = explain_no_quorum(context, service, nodes).describe()
     assert standbys[0].name in text and "Switch" not in text and "--force" not in text
     wiki.group.crash(*standbys)
     wiki.group.run(30.0)
-    assert "Switch the missing nodes on" in no_quorum_message(context, service, nodes)
+    assert "Switch the missing nodes on" in explain_no_quorum(context, service, nodes).describe()
 
 
 def lose_primary_while_a_standby_lags() -> tuple[SimulatedWiki, SimHost]:

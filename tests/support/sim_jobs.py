@@ -18,6 +18,7 @@ from colla.core.contract.time import Instant
 from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.volume import VolumeBlocker
 from colla.node.replicas.jobs.job_runner import JobRunner
 from sim.group import SimGroup
 from sim.host import SimHost
@@ -94,8 +95,8 @@ class SimJobNode:
     def list_for_service(self, service: ServiceId) -> list[tuple[ReplicaId, SimJobNode]]:
         return [(replica.id, self) for replica in self.core.executor.replicas() if replica.service == service]
 
-    def gate_closed_reason(self, service: ServiceId, replica: ReplicaId) -> str:
-        return "" if self._jobs.is_gate_open(self.host) else "no lease"
+    def find_gate_blocker(self, service: ServiceId, replica: ReplicaId) -> VolumeBlocker | None:
+        return None if self._jobs.is_gate_open(self.host) else VolumeBlocker("lease_expired")
 
     async def wait_replicated(self, service: ServiceId, replica: ReplicaId) -> None:
         return

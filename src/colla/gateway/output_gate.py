@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable
 from colla.gateway.interface import ByteStream
 from colla.gateway.tunnels import CHUNK_BYTES
 from colla.model.errors import CollaError
+from colla.model.volume import VolumeBlocker
 from colla.tasks import describe_failure, spawn, spawn_awaited
 
 PENDING_CHUNKS_MAX = 16
@@ -43,7 +44,7 @@ class OutputGateStream:
         program: The underlying stream to the replica.
         wait_replicated: Returns when all writes to the replica's volume so far are replicated, or raises
             `CollaError`.
-        get_closed_reason: Returns why the replica must not receive input, which makes `write` fail, or "" if
+        find_blocker: Returns why the replica must not receive input, which makes `write` fail, or None if
             it may.
     """
 
@@ -51,11 +52,11 @@ class OutputGateStream:
         self,
         program: ByteStream,
         wait_replicated: ReplicationWaiter,
-        get_closed_reason: Callable[[], str],
+        find_blocker: Callable[[], VolumeBlocker | None],
     ) -> None:
         self._program = program
         self._wait_replicated = wait_replicated
-        self._get_closed_reason = get_closed_reason
+        self._find_blocker = find_blocker
         self._capacity = asyncio.Semaphore(PENDING_CHUNKS_MAX)
         self._waiting: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue()
         """One task per chunk, in order, which finishes when the chunk may leave. None marks the end."""
@@ -120,8 +121,8 @@ class OutputGateStream:
         return chunk
 
     async def write(self, data: bytes) -> None:
-        if reason := self._get_closed_reason():
-            raise ConnectionResetError(reason)
+        if blocker := self._find_blocker():
+            raise ConnectionResetError(blocker.describe())
         await self._program.write(data)
 
     async def finish(self) -> None:

@@ -142,16 +142,83 @@ class VolumeContents(msgspec.Struct, frozen=True):
     branches: Annotated[tuple[VolumeBranch, ...], Meta(max_length=BRANCHES_REPORTED_MAX)] = ()
 
 
+BlockerCode = Literal[
+    # The program may not serve.
+    "not_primary",
+    "lease_expired",
+    "no_quorum",
+    "too_few_disks",
+    "standby_behind",
+    "being_placed",
+    "unreplicated",
+    "just_resumed",
+    "overwritten",
+    "suspended",
+    # An election has not ended.
+    "electing",
+    "other_primary",
+    "newer_data_offline",
+    "fetching",
+    "takeover_failed",
+    # A node does not store the volume.
+    "leaving",
+    "paused",
+    "not_contributed",
+    "draining",
+    "over_quota",
+    "disk_stalled",
+    "storage_failed",
+]
+_BLOCKER_TEXTS: dict[BlockerCode, str] = {
+    "not_primary": "this node is not the primary",
+    "lease_expired": "the other volume replicas are not responding",
+    "no_quorum": "no quorum of its volume replicas is online",
+    "too_few_disks": "too few other nodes store its volume",
+    "standby_behind": "its volume is waiting for a standby",
+    "being_placed": "its volume replicas are being placed",
+    "unreplicated": "its volume is being replicated to a quorum",
+    "just_resumed": "this node was suspended and is checking whether it is still primary",
+    "overwritten": "another node has written to the volume in the meantime",
+    "suspended": "its volume is being replaced",
+    "electing": "requesting votes to become primary",
+    "other_primary": "another node is the primary",
+    "newer_data_offline": "an offline node may have newer data",
+    "fetching": "fetching its volume",
+    "takeover_failed": "the volume's voters did not elect this node as primary",
+    "leaving": "this node is shutting down",
+    "paused": "its owner has paused it",
+    "not_contributed": "its owner currently contributes no capacity for this service",
+    "draining": "it is draining, and waits to be replaced",
+    "over_quota": "not enough contributed disk space is free",
+    "disk_stalled": "its disk has stalled",
+    "storage_failed": "the operation failed",
+}
+
+
+class VolumeBlocker(msgspec.Struct, frozen=True, array_like=True):
+    """What keeps a node from serving or storing a volume. Where nothing does, None takes its place.
+
+    `detail` replaces the usual words for `code`, for example to name nodes. No decision may depend on it.
+    """
+
+    code: BlockerCode
+    detail: ReasonText = ""
+
+    def describe(self) -> str:
+        """Return a clause for users, which is never empty."""
+        return self.detail or _BLOCKER_TEXTS[self.code]
+
+
 class GateState(msgspec.Struct, frozen=True):
     """The state of the output gate, which holds a program's responses until earlier writes are replicated.
 
     Writes are replicated in numbered batches (log segments). A response that depends on segment n of `ballot`
-    may be sent when `closed_reason` returns "" and n <= `confirmed`.
+    may be sent when `find_blocker` returns None and n <= `confirmed`.
 
     Attributes:
         ballot: Identifies the election that made this node the volume's primary.
         confirmed: The highest segment number that is safely replicated, or -1 for none.
-        closed: Why no response may be sent, as text for users, or "" if the gate is open until `until_s`.
+        blocker: Why no response may be sent, or None if the gate is open until `until_s`.
         lost: Whether the held responses must be discarded. If false, they may keep waiting, even for a later
             election.
     """
@@ -160,19 +227,14 @@ class GateState(msgspec.Struct, frozen=True):
     confirmed: int = -1
     until_s: float = 0.0
     """When the primary lease expires, in seconds of the boot clock."""
-    closed: str = "this node is not the primary"
+    blocker: VolumeBlocker | None = VolumeBlocker("not_primary")
     lost: bool = False
 
-    def closed_reason(self, boot_s: float) -> str:
-        """Return why the program's responses must be held back at the boot clock time `boot_s`, or "" if they
-        need not be.
-
-        The reason is text for users. It is the field `closed` if that is set. Otherwise, once the primary's
-        lease has expired, it says that the other volume replicas are not responding.
-        """
-        if not self.closed and boot_s >= self.until_s:
-            return "the other volume replicas are not responding"
-        return self.closed
+    def find_blocker(self, boot_s: float) -> VolumeBlocker | None:
+        """Return what closes the gate at the boot clock time `boot_s`, or None if it is open."""
+        if self.blocker is None and boot_s >= self.until_s:
+            return VolumeBlocker("lease_expired")
+        return self.blocker
 
 
 class VolumeReplicaStatus(msgspec.Struct, frozen=True):
@@ -184,7 +246,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
         contents: What the node stores, or None if it did not respond.
         behind_segments: Its replication lag, in batches of writes.
         behind_s: The same lag in seconds.
-        trouble: A problem on the node, as text for users, or "".
+        blocker: Why the node cannot or will not store the volume, or None.
         is_trusted: Whether its vote counts, which it does not after its disk has lost data.
         is_storing: Whether it stores new writes. A paused voter, for example, does not.
     """
@@ -194,9 +256,14 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     contents: VolumeContents | None
     behind_segments: int = 0
     behind_s: float = 0.0
-    trouble: str = ""
+    blocker: VolumeBlocker | None = None
     is_trusted: bool = True
     is_storing: bool = True
+
+    @property
+    def trouble(self) -> str:
+        """The words for `blocker`, for display only."""
+        return self.blocker.describe() if self.blocker else ""
 
 
 class CatchUp(msgspec.Struct, frozen=True, array_like=True):
@@ -221,7 +288,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         primary: The node that may write. Empty if no online node is the primary.
         confirmed: The latest state that the primary knows to be safely replicated.
         replicas: The nodes that store the volume or vote on it. The first one decides an evenly split vote.
-        trouble: Why the volume is not writable, or "".
+        blocker: Why the volume is not writable, or None.
         findings: Other warnings for users. The code `guarantee_pending` says why acknowledged writes need not
             be on two disks yet, unless the owner chose that.
         deleted_ms: When the data of a removed service will be deleted (Unix time in milliseconds), or 0.
@@ -230,7 +297,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         single_disk_warning: Says that new writes are acknowledged from one disk, or is "" if they are not.
         silent_nodes: The nodes that may have the volume or vote on it, but are offline or did not respond.
         excluded_branches: If they were requested, the branches on nodes that may not store the volume.
-        catch_up: The standby that will end `trouble` by catching up, as long as it advances.
+        catch_up: The standby that will end `blocker` by catching up, as long as it advances.
     """
 
     service: ServiceId
@@ -238,7 +305,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     primary: NodeId
     confirmed: VolumePosition
     replicas: tuple[VolumeReplicaStatus, ...]
-    trouble: str = ""
+    blocker: VolumeBlocker | None = None
     findings: tuple[Finding, ...] = ()
     deleted_ms: int = 0
     voter_sets: tuple[tuple[tuple[NodeId, ...], NodeId | None], ...] = ()
@@ -247,6 +314,11 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     silent_nodes: tuple[NodeId, ...] = ()
     excluded_branches: tuple[tuple[NodeId, VolumeBranch], ...] = ()
     catch_up: CatchUp | None = None
+
+    @property
+    def trouble(self) -> str:
+        """The words for `blocker`, for display only."""
+        return self.blocker.describe() if self.blocker else ""
 
     @property
     def size_bytes(self) -> int:

@@ -9,6 +9,7 @@ from waiting import eventually
 
 from colla.gateway.output_gate import PENDING_CHUNKS_MAX, OutputGateStream
 from colla.model.errors import CollaError
+from colla.model.volume import VolumeBlocker
 
 
 class GatedProgram:
@@ -16,7 +17,7 @@ class GatedProgram:
 
     def __init__(self, *pieces: bytes | OSError) -> None:
         self.pieces = list(pieces)
-        self.closed = ""
+        self.closed = None
         self.asked: list[asyncio.Future[None]] = []
         self.held = OutputGateStream(self, self.confirmed, lambda: self.closed)
 
@@ -82,6 +83,6 @@ async def test_read_ahead_is_bounded_and_abort_cancels_waits():
 
 async def test_closed_gate_rejects_requests():
     program = GatedProgram()
-    program.closed = "no primary"
+    program.closed = VolumeBlocker("not_primary", "no primary")
     with pytest.raises(ConnectionError, match="no primary"):
         await program.held.write(b"POST")

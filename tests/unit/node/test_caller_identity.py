@@ -223,7 +223,7 @@ async def test_a_refused_service_caller_gets_no_connection_to_the_program(
     """Any node can claim to call for a service. It would receive whatever the program sends first."""
     monkeypatch.setattr(service_access, "connect_replica", connect := AsyncMock())
     core = make_core()
-    volumes = Mock(gate_closed_reason=Mock(return_value=""))
+    volumes = Mock(find_gate_blocker=Mock(return_value=None))
     tunnels = NodeTunnels(lambda: core, Mock(), Mock(), volumes, str, AsyncMock())
     stream = await tunnels._accept_tunnel(b"gil", TunnelHeader(b"shop", b"r", ServiceCaller(b"made up")))
     connect.assert_not_awaited()

@@ -81,8 +81,8 @@ class FakeJobHost:
     async def start_job_on(self, node: NodeId, service: Any, job: str, scheduled_s: int) -> int:
         return await self.jobs.start_run(service, job, scheduled_s)
 
-    def gate_closed_reason(self, *_: object) -> str:
-        return ""
+    def find_gate_blocker(self, *_: object) -> None:
+        return None
 
     async def wait_replicated(self, *_: object) -> None:
         if not self.replicates:

@@ -96,6 +96,7 @@ from colla.model.service import (
     held_back_message,
     unset_secrets_message,
 )
+from colla.model.volume import VolumeBlocker
 
 OBEYED_PREFIX = "obeyed-ballot/"
 WAITING_MAX = 256
@@ -961,25 +962,25 @@ class Executor:
             self._lifecycle.stop(local, drain_s, why, now)
             self._flush(now)
 
-    def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None:
+    def update_primary_wait(self, service: ServiceId, blocker: VolumeBlocker | None, now: Instant) -> None:
         """Launch a replica that waits for this node to be its volume's primary, or say why it still waits.
 
-        An empty `why` launches it, unless the node's owner no longer allows it. Any other text is reported as
+        It is launched if `blocker` is None, unless the node's owner no longer allows it. A blocker becomes
         the replica's status. Nothing happens if no replica is waiting.
         """
         local = self._lifecycle.table.get(service)
         if (
             local is not None
             and local.stage is ReplicaStage.AWAITING_PRIMARY
-            and (not why or why != local.detail)
+            and (blocker is None or blocker.describe() != local.detail)
         ):
-            if not why:
+            if blocker is None:
                 # The lease may arrive in the same step in which the owner withdraws permission, before the
                 # executor has seen that.
                 self._lifecycle.enforce(now)
             if local.stage is ReplicaStage.AWAITING_PRIMARY and self._lifecycle.table.get(service) is local:
                 local.intent = "restore" if self._volumes().is_suspended(service, now) else ""
-                self._lifecycle.update_primary_wait(local, why)
+                self._lifecycle.update_primary_wait(local, blocker)
             self._flush(now)
 
     # Event handlers.

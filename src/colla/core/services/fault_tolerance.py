@@ -341,7 +341,7 @@ def list_missed_nodes(
         if volume
         else []
     )
-    lacks_voters = blocker in ("data", "quorum", "disks") or (not blocker and volume and volume.trouble)
+    lacks_voters = blocker in ("data", "quorum", "disks") or (not blocker and volume and volume.blocker)
     if lacks_voters and (missing := tuple(node for node in offline if node in voters)):
         return missing
     if blocker == "data" and service.volume_replicas == 1:
@@ -531,7 +531,7 @@ class _SurvivingGroup:
                 self._strict
                 and (
                     not volume_replica.is_trusted
-                    or (volume_replica.trouble and not volume_replica.is_storing)
+                    or (volume_replica.blocker and not volume_replica.is_storing)
                 )
             )
         ]
@@ -702,7 +702,7 @@ class _SurvivingGroup:
         """Return where the service would run after the failure, or what would prevent that."""
         current = self._observed.locations[service.id]
         volume = self._volumes.get(service.id)
-        if service.volume_replicas and self._strict and (volume is None or volume.trouble):
+        if service.volume_replicas and self._strict and (volume is None or volume.blocker):
             return _Recovery((), outage="unverified")
         if service.volume_replicas and self._strict and volume and (volume.primary,) != current:
             return _Recovery((), outage="unverified")  # A failover is under way.

@@ -101,6 +101,7 @@ from colla.model.pod_health import HEALTH_TEXT_CHARS_MAX, PodHealth
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.runtimes import InstalledRuntimes, describe_missing_runtimes
 from colla.model.service import Service, SignedSpecification
+from colla.model.volume import VolumeBlocker
 
 ENTRY_PREFIX = "replica/"
 PREFETCHES_MAX = 2
@@ -206,14 +207,14 @@ class LocalVolumes(Protocol):
     """The interface to the volume subsystem for the code that runs replicas.
 
     `placement_refusal` returns why a service should not run here, and `storage_refusal` why its volume should
-    not be stored here, or "". `stored_volumes` lists the services whose data this node stores.
+    not be stored here, or None. `stored_volumes` lists the services whose data this node stores.
     `on_program_changed` reports that a local replica has changed state.
     `may_resume` returns whether this node may run the service again although it is draining.
     `is_suspended` returns whether the program must stay stopped while its volume's contents are replaced.
     """
 
-    def placement_refusal(self, service: ServiceId, now: Instant) -> str: ...
-    def storage_refusal(self, service: Service, size_bytes: int) -> str: ...
+    def placement_refusal(self, service: ServiceId, now: Instant) -> VolumeBlocker | None: ...
+    def storage_refusal(self, service: Service, size_bytes: int) -> VolumeBlocker | None: ...
     def may_resume(self, service: ServiceId, now: Instant) -> bool: ...
     def is_suspended(self, service: ServiceId, now: Instant) -> bool: ...
     def stored_volumes(self) -> list[ServiceId]: ...
@@ -507,8 +508,8 @@ class ReplicaLifecycle:
             why = self.backoff.get_reason(service, specification.version)
             text = f"it failed here recently ({why}); retrying in {pause_s:.0f} s"
             return AdmissionRefusal("backing_off", text, pause_s)
-        if specification.volume is not None and (why := self._volumes().placement_refusal(service, now)):
-            return AdmissionRefusal("no_volume_replica", why, SHORT_RETRY_S)
+        if specification.volume is not None and (blocker := self._volumes().placement_refusal(service, now)):
+            return AdmissionRefusal("no_volume_replica", blocker.describe(), SHORT_RETRY_S)
         name = self._member_name(specification)
         holds = self.holds(specification.object)
         owner = self._owner()
@@ -697,14 +698,14 @@ class ReplicaLifecycle:
             )
         return ProgramPhase.STOPPING if local.is_stopping else ProgramPhase.RUNNING
 
-    def update_primary_wait(self, local: LocalReplica, why: str) -> None:
+    def update_primary_wait(self, local: LocalReplica, blocker: VolumeBlocker | None) -> None:
         """Launch a replica that waits for this node to be its volume's primary, or say why it still waits.
 
-        An empty `why` launches it. Any other text is reported as the replica's status.
+        It is launched if `blocker` is None. A blocker is reported as the replica's status.
         """
-        local.detail = why
+        local.detail = blocker.describe() if blocker else ""
         self._mark_changed(local.service)
-        if not why:
+        if blocker is None:
             self._launch(local)
 
     def upgrade_stateful(self, now: Instant) -> None:

@@ -65,7 +65,7 @@ def _find_release_limit_s(service: Service) -> float:
 
 
 def _find_volume_cause(context: Context, volume: VolumeStatus | None) -> StateCause | None:
-    if volume is None or not volume.trouble:
+    if volume is None or volume.blocker is None:
         return None
     if volume.catch_up is not None:
         return causes.CatchingUp(context.node_name(volume.catch_up.node), volume.catch_up)

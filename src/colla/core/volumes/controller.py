@@ -62,7 +62,7 @@ from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange, ProgramPhase
 from colla.core.volumes import placement, quorum
 from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot
-from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
+from colla.core.volumes.election import ELECTING, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
     LeaseRenew,
@@ -108,14 +108,15 @@ from colla.model.volume import (
     NO_POSITION,
     REASON_CHARS_MAX,
     GateState,
+    VolumeBlocker,
     VolumeContents,
     VolumePosition,
     unsent_writes_warning,
 )
 
-LEAVING_REASON = "this node is shutting down"
-SUPERSEDED_REASON = "another node became primary"
-SUSPENDED_REASON = "its volume is being replaced"
+LEAVING = VolumeBlocker("leaving")
+SUPERSEDED = VolumeBlocker("other_primary", "another node became primary")
+SUSPENDED = VolumeBlocker("suspended")
 NOT_PRIMARY = RequestRefusal(
     "no_primary", "This node is not the primary of that service.", "Try again in a few seconds."
 )
@@ -148,7 +149,9 @@ class LocalPrograms(Protocol):
     def is_moving_to(self, service: ServiceId, node: NodeId, now: Instant) -> bool: ...
     def lacks_keys(self, service: ServiceId) -> bool: ...
     def prefetch(self, service: Service, primary: NodeId, now: Instant) -> None: ...
-    def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None: ...
+    def update_primary_wait(
+        self, service: ServiceId, blocker: VolumeBlocker | None, now: Instant
+    ) -> None: ...
 
 
 class VolumeController:
@@ -183,7 +186,7 @@ class VolumeController:
         self._pending_prepare: tuple[NodeId, Prepare] | None = None
         self._successor: NodeId | None = None
         """The node that was waiting to take over when this node last stepped down."""
-        self.backoff = ("", NEVER)
+        self.backoff: tuple[VolumeBlocker | None, float] = (None, NEVER)
         """Why this node should not host the program, and until when others should try."""
         self._stopping_since_s = inf
         """Since when the program has been stopping, or infinity if it is not."""
@@ -193,8 +196,8 @@ class VolumeController:
         """When the program last ran here while this node was draining."""
         self._suspend_requests: list[int] = []
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
-        self.disk_stall = ""
-        """The message for users while the disk of the volume replica has stalled, and otherwise ""."""
+        self.disk_stall: VolumeBlocker | None = None
+        """Set while the disk of the volume replica has stalled."""
         self._has_reported_unsent = False
         self._last_primary = stored.configuration.ballot.node if stored.configuration else None
 
@@ -230,8 +233,8 @@ class VolumeController:
         check_transition(self.role, trigger, role)
         self.role = role
 
-    def _step_down(self, state: PrimaryState, trigger: RoleTrigger, why: str, now: Instant) -> None:
-        """End this node's term as primary. `why` is the reason for users.
+    def _step_down(self, state: PrimaryState, trigger: RoleTrigger, why: VolumeBlocker, now: Instant) -> None:
+        """End this node's term as primary.
 
         The program is stopped, and the responses that the gate holds are discarded. Only for a reelection do
         both wait behind the closed gate.
@@ -245,17 +248,17 @@ class VolumeController:
         elif trigger is RoleTrigger.VOLUME_WITHDRAWN and self._is_disallowed:
             # The other nodes accept no more writes from this one, so the last ones can only be kept here.
             role = Deposed(now.boot_s + self._config.stall_timeout_s)
-        self._set_gate(replace(self.gate, closed=why, lost=is_lost))
+        self._set_gate(replace(self.gate, blocker=why, lost=is_lost))
         state.step_down(now)
         self._successor = state.successor
         self._change_role(trigger, role)
         if isinstance(role, Standby):
             self.voter.fence()
         if stops_program:
-            self._programs.stop_program(self.service, why, now)
+            self._programs.stop_program(self.service, why.describe(), now)
 
-    def _give_up(self, trigger: RoleTrigger, why: str, now: Instant) -> None:
-        """End any election or term as primary, and stop a launched program. `why` is the reason for users."""
+    def _give_up(self, trigger: RoleTrigger, why: VolumeBlocker, now: Instant) -> None:
+        """End any election or term as primary, and stop a launched program."""
         if isinstance(self.role, PrimaryRole):
             self._step_down(self.role.state, trigger, why, now)
             return
@@ -263,11 +266,11 @@ class VolumeController:
             self._change_role(trigger, Standby())
         self._stop_leftover_program(why, now)
 
-    def _stop_leftover_program(self, why: str, now: Instant) -> None:
+    def _stop_leftover_program(self, why: VolumeBlocker, now: Instant) -> None:
         """Stop a program that an earlier term as primary has launched, and discard its held responses."""
         if self._program in LAUNCHED:
-            self._set_gate(replace(self.gate, closed=why, lost=True))
-            self._programs.stop_program(self.service, why, now)
+            self._set_gate(replace(self.gate, blocker=why, lost=True))
+            self._programs.stop_program(self.service, why.describe(), now)
 
     def _set_gate(self, gate: GateState) -> None:
         if gate != self.gate:
@@ -339,9 +342,9 @@ class VolumeController:
                 role.state.add_peer(renewal.ballot_range.ballot.node, now)
             return
         if isinstance(role, PrimaryRole):
-            self._step_down(role.state, RoleTrigger.SUPERSEDED, SUPERSEDED_REASON, now)
+            self._step_down(role.state, RoleTrigger.SUPERSEDED, SUPERSEDED, now)
         elif self._program is ProgramPhase.RUNNING:
-            self._stop_leftover_program(SUPERSEDED_REASON, now)
+            self._stop_leftover_program(SUPERSEDED, now)
         if not is_writing(self.role, now):
             self.voter.on_lease_renew(renewal, now)
             self._report_primary(renewal.ballot_range.ballot.node)
@@ -358,11 +361,11 @@ class VolumeController:
 
     def _on_nack(self, state: PrimaryState, nack: Nack, now: Instant) -> None:
         if nack.superseded:
-            self._step_down(state, RoleTrigger.SUPERSEDED, SUPERSEDED_REASON, now)
+            self._step_down(state, RoleTrigger.SUPERSEDED, SUPERSEDED, now)
         else:
             # The higher ballot never won. The program waits behind its closed gate while this node runs for a
             # still higher one.
-            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING_REASON, now)
+            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING, now)
 
     # Local events and requests.
 
@@ -383,7 +386,7 @@ class VolumeController:
         )
         state.outranked_since_s = min(state.outranked_since_s, now.boot_s) if is_outranked else inf
         if now.boot_s - state.outranked_since_s >= self._config.abandon_after_s:
-            self._step_down(state, RoleTrigger.SUPERSEDED, SUPERSEDED_REASON, now)
+            self._step_down(state, RoleTrigger.SUPERSEDED, SUPERSEDED, now)
 
     def on_transfer_progressed(self, node: NodeId, now: Instant) -> None:
         """Postpone the deadlines that wait for a transfer of the volume's data to `node`."""
@@ -395,7 +398,7 @@ class VolumeController:
             if node == self._context.me:
                 self._captured_s = now.boot_s
 
-    def on_storage_failed(self, why: str, corrupted: bool, now: Instant) -> None:
+    def on_storage_failed(self, why: VolumeBlocker, corrupted: bool, now: Instant) -> None:
         """Stop using the local volume replica, as `VolumeSubsystem.on_volume_replica_failed` describes."""
         voter = self.voter
         if corrupted:
@@ -438,7 +441,7 @@ class VolumeController:
             self._change_role(RoleTrigger.SUSPENSION_REQUESTED, Suspended(role.state, until_s))
         if seconds > 0 and self._program in LAUNCHED:
             self._suspend_requests.append(request_id)
-            self._programs.stop_program(self.service, SUSPENDED_REASON, now)
+            self._programs.stop_program(self.service, SUSPENDED.describe(), now)
         else:
             self._context.outbox.put(Respond(request_id, None))
         self.advance(now)
@@ -551,9 +554,10 @@ class VolumeController:
         if isinstance(self.role, PrimaryRole) and self.role.state.ballot.epoch != service.origin.epoch:
             self._obey_forced_failover(service, self.role.state, now)
         if self.disk_stall:
-            self._avoid_stalled_disk(service, now)
+            self._avoid_stalled_disk(service, self.disk_stall, now)
         if self._context.own.leaving or voter.recent_failure(now):
-            self._programs.stop_program(self.service, voter.recent_failure(now) or LEAVING_REASON, now)
+            why = voter.recent_failure(now) or LEAVING
+            self._programs.stop_program(self.service, why.describe(), now)
         self._track_stopping_program(service, now)
         self._update_role(now)
         if isinstance(self.role, Elected | TakingOver):
@@ -589,19 +593,21 @@ class VolumeController:
     def _obey_forced_failover(self, service: Service, state: PrimaryState, now: Instant) -> None:
         target = service.origin.bootstrap_node
         if target == self._context.me:
-            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING_REASON, now)
+            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING, now)
         else:
-            why = f"a failover to {self._context.node_name(target)} was forced"
+            why = VolumeBlocker(
+                "other_primary", f"a failover to {self._context.node_name(target)} was forced"
+            )
             self._step_down(state, RoleTrigger.SUPERSEDED, why, now)
 
-    def _avoid_stalled_disk(self, service: Service, now: Instant) -> None:
+    def _avoid_stalled_disk(self, service: Service, stall: VolumeBlocker, now: Instant) -> None:
         """Treat a stalled disk as failed, unless the service would have nowhere else to go."""
         if not isinstance(self.role, PrimaryRole):
             if self._program is not ProgramPhase.RUNNING:
-                self.voter.record_failure(self.disk_stall, now)
+                self.voter.record_failure(stall, now)
         elif self.role.state.has_ready_standby(service, now):
-            self.voter.record_failure(self.disk_stall, now)
-            self._step_down(self.role.state, RoleTrigger.DISK_STALLED, self.disk_stall, now)
+            self.voter.record_failure(stall, now)
+            self._step_down(self.role.state, RoleTrigger.DISK_STALLED, stall, now)
             # If the node's own state is on that disk too, the master would never hear of the stop.
             self._context.outbox.persist(then=self._on_silence_ended, silences=True)
 
@@ -619,9 +625,8 @@ class VolumeController:
         stopping = program is ProgramPhase.STOPPING
         self._stopping_since_s = min(self._stopping_since_s, now.boot_s) if stopping else inf
         if isinstance(self.role, PrimaryRole) and self._is_stop_overdue(service, now):
-            self._step_down(
-                self.role.state, RoleTrigger.STOP_OVERDUE, "its program did not stop in time", now
-            )
+            why = VolumeBlocker("not_primary", "its program did not stop in time")
+            self._step_down(self.role.state, RoleTrigger.STOP_OVERDUE, why, now)
 
     def _is_stop_overdue(self, service: Service, now: Instant) -> bool:
         limit_s = stop_deadline_s(self._context.config.supervision, service.specification)
@@ -640,11 +645,12 @@ class VolumeController:
         role.progress_s = inf if lacks_standby else min(role.progress_s, now.boot_s)
         if now.boot_s - role.progress_s < config.stall_timeout_s:
             return
-        why = f"taking over its volume made no progress for {config.stall_timeout_s:.0f} s"
+        text = f"taking over its volume made no progress for {config.stall_timeout_s:.0f} s"
+        why = VolumeBlocker("takeover_failed", text)
         self._quiet_since_s = now.boot_s
         self.backoff = (why, now.boot_s + config.disk_failure_backoff_s)
         self._give_up(RoleTrigger.TAKEOVER_STALLED, why, now)
-        self._programs.stop_program(self.service, why, now)
+        self._programs.stop_program(self.service, why.describe(), now)
         self.voter.fence()  # This interrupts the storage operation that hangs.
 
     # Standby, candidate and elected.
@@ -719,19 +725,15 @@ class VolumeController:
         self.timer.set(election.next_s, now)
         timeout_s = config.abandon_after_s + 2 * self.voter.round_delay_s
         if election.failures >= FETCHES_MAX or now.boot_s - election.last_blocked_s > timeout_s:
-            why = (
-                election.wait_reason
-                if election.failures
-                else "the volume's voters did not elect this node as primary"
-            )
+            why = election.wait_reason if election.failures else VolumeBlocker("takeover_failed")
             self._give_up(RoleTrigger.ELECTION_FAILED, why, now)
-            self._programs.stop_program(self.service, why, now)
+            self._programs.stop_program(self.service, why.describe(), now)
             self._quiet_since_s = now.boot_s
             self.backoff = (why, now.boot_s + config.lease_s)
         elif runs and now.boot_s - election.began_s > 2 * config.abandon_after_s:
             self._stop_leftover_program(election.wait_reason, now)
         elif runs:
-            self._set_gate(replace(self.gate, closed=election.wait_reason))
+            self._set_gate(replace(self.gate, blocker=election.wait_reason))
         self._programs.update_primary_wait(self.service, election.wait_reason, now)
 
     def _advance_elected(self, service: Service, role: Elected, now: Instant) -> None:
@@ -753,7 +755,7 @@ class VolumeController:
                 self._set_gate(replace(self.gate, lost=True))
             election.apply_result(result, now)
         else:
-            self._stop_leftover_program(SUPERSEDED_REASON, now)
+            self._stop_leftover_program(SUPERSEDED, now)
         self._programs.update_primary_wait(self.service, election.wait_reason, now)
 
     def _become_primary(self, service: Service, elected: Elected, now: Instant) -> None:
@@ -781,8 +783,8 @@ class VolumeController:
             return False
         if why := self._subsystem.storage_refusal(service, size_bytes):
             self.backoff = (why, now.boot_s + self._config.disk_failure_backoff_s)
-            self._programs.stop_program(self.service, why, now)
-        return bool(why)
+            self._programs.stop_program(self.service, why.describe(), now)
+        return why is not None
 
     # The primary's roles.
 
@@ -795,28 +797,28 @@ class VolumeController:
         next_renewal_s = state.advance(service, unwilling, self._context.own.leaving, has_program, now)
         self.timer.set(next_renewal_s, now)
         gate = state.compute_gate(service, now)
-        self._set_gate(replace(gate, closed=self.disk_stall) if self.disk_stall else gate)
+        self._set_gate(replace(gate, blocker=self.disk_stall) if self.disk_stall else gate)
         self._track_last_writes(state, now)
-        closed = self.gate.closed_reason(now.boot_s)
+        closed = self.gate.find_blocker(now.boot_s)
         if has_program:
             state.needed_until_s = max(state.needed_until_s, now.boot_s)
         # Only the first lease waits for the voters' disks. The gate is closed until then.
         delay_s = self.voter.round_delay_s if state.leased_s == state.began_s else 0.0
         if now.boot_s - state.leased_s > self._config.abandon_after_s + delay_s:
-            self._step_down(state, RoleTrigger.LEASE_LOST, closed, now)
+            self._step_down(state, RoleTrigger.LEASE_LOST, closed or VolumeBlocker("lease_expired"), now)
         elif state.has_become_consistent and self._may_interrupt_term(now):
-            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING_REASON, now)
+            self._step_down(state, RoleTrigger.REELECTION_NEEDED, ELECTING, now)
         elif self._may_block_successor(service, state, now):
-            why = "it is waiting for a node that can run it"
+            why = VolumeBlocker("not_primary", "it is waiting for a node that can run it")
             self._step_down(state, RoleTrigger.SUCCESSOR_UNREACHABLE, why, now)
             self._quiet_since_s = now.boot_s
         else:
             if has_program:
                 self._evict_if_over_quota(service, state.configuration, self.voter.contents.size_bytes, now)
             if program is ProgramPhase.WAITING:
-                # An empty reason launches the program.
-                why = SUSPENDED_REASON if is_suspended(role, now) else closed
-                self._programs.update_primary_wait(self.service, why, now)
+                # Without a blocker, this launches the program.
+                blocker = SUSPENDED if is_suspended(role, now) else closed
+                self._programs.update_primary_wait(self.service, blocker, now)
             self._plan_handover(role, now)
             if isinstance(self.role, HandingOver):
                 self._advance_handover(self.role, now)
@@ -899,7 +901,8 @@ class VolumeController:
         if (handed and is_sent) or overdue:
             role.done_since_s = min(role.done_since_s, now.boot_s)
         if now.boot_s + TIMER_SLACK_S >= role.done_since_s + config.linger_s:
-            self._step_down(state, RoleTrigger.HANDOVER_FINISHED, "it has moved to another node", now)
+            why = VolumeBlocker("not_primary", "it has moved to another node")
+            self._step_down(state, RoleTrigger.HANDOVER_FINISHED, why, now)
         else:
             self.timer.set(role.done_since_s + config.linger_s, now)
 
@@ -912,18 +915,19 @@ class VolumeController:
         """
         context = self._context
         voter = self.voter
-        why = (
+        text = (
             "this node's disk is full"
             if context.own.disk_full
             else "this node no longer has a volume replica"
         )
+        why = VolumeBlocker("not_primary", text)
         if self._is_disallowed and isinstance(self.role, PrimaryRole):
             # No later write of this node reaches another one.
             voter.store(replace(voter.state, sent_segment=self.role.state.sent_segment), now)
         self._give_up(RoleTrigger.VOLUME_WITHDRAWN, why, now)
         if isinstance(self.role, Standby):
             self._change_role(RoleTrigger.VOLUME_WITHDRAWN, Retired())
-        self._programs.stop_program(self.service, why, now)
+        self._programs.stop_program(self.service, why.describe(), now)
         if voter.replicating:
             voter.fence()
         known = context.catalog.is_removed(self.service) or context.catalog.service(self.service) is not None
@@ -1006,7 +1010,7 @@ class VolumeController:
         if not trashed and voter.holds_required_copy:
             return
 
-        def dropped(why: str, now: Instant) -> None:
+        def dropped(why: VolumeBlocker | None, now: Instant) -> None:
             voter.record_failure(why, now)
             if not why and trashed and self.hosted_service() is None:
                 self._subsystem.forget(self.service)
@@ -1112,8 +1116,10 @@ class VolumeSubsystem:
     def on_restore_points_measured(self, volumes: tuple[RestorePointUsage, ...], now: Instant) -> None:
         self.restore_point_usages = volumes
 
-    def storage_refusal(self, service: Service, size_bytes: int, as_voter: bool = False) -> str:
-        """Return why this node will not store the service's volume of `size_bytes`, or "" if it will.
+    def storage_refusal(
+        self, service: Service, size_bytes: int, as_voter: bool = False
+    ) -> VolumeBlocker | None:
+        """Return why this node will not store the service's volume of `size_bytes`, or None if it will.
 
         It refuses if it is shutting down, if its owner's settings exclude the service, or if the contributed
         disk space or the member's share of it would be exceeded. `as_voter` asks for a voter that awaits its
@@ -1122,14 +1128,14 @@ class VolumeSubsystem:
         context = self._context
         contribution = self._context.own.contribution
         if self._context.own.leaving and not as_voter:
-            return LEAVING_REASON
+            return LEAVING
         me = placement.describe_candidate(context, service, context.me)
         if me is None or not me.stores_as_voter:
             if contribution.paused:
-                return "its owner has paused it"
-            return "its owner currently contributes no capacity for this service"
+                return VolumeBlocker("paused")
+            return VolumeBlocker("not_contributed")
         if not (me.willing or as_voter):
-            return "it is draining, and waits to be replaced"
+            return VolumeBlocker("draining")
         taken = {
             service_id: controller.voter.contents.disk_bytes
             for service_id, controller in self.controllers.items()
@@ -1139,7 +1145,7 @@ class VolumeSubsystem:
         removed_bytes = sum(usage.disk_bytes for usage in removed)
         cause = ", counting restore points" if self.restore_point_usages else ""
         if self._objects_bytes() + sum(taken.values()) + removed_bytes > contribution.disk_bytes:
-            return f"not enough contributed disk space is free{cause}"
+            return VolumeBlocker("over_quota", f"not enough contributed disk space is free{cause}")
         share = contribution.share
         quota_member = context.quota_member(service.specification.owner)
         if share is not None and quota_member is not None:
@@ -1152,20 +1158,22 @@ class VolumeSubsystem:
             )
             if charged_bytes > share.disk_bytes:
                 percent = contribution.share_percent
-                return f"it exceeds one member's share ({percent}%) of this node's disk{cause}"
-        return ""
+                return VolumeBlocker(
+                    "over_quota", f"it exceeds one member's share ({percent}%) of this node's disk{cause}"
+                )
+        return None
 
-    def placement_refusal(self, service: ServiceId, now: Instant) -> str:
-        """Return why a service with a volume should not be started on this node now, or "" if it may be.
+    def placement_refusal(self, service: ServiceId, now: Instant) -> VolumeBlocker | None:
+        """Return why a service with a volume should not be started on this node now, or None if it may be.
 
         The reasons are that the node is shutting down, that its storage failed recently, or that it recently
         failed to become the volume's primary or had no room for the data.
         """
         controller = self.controllers.get(service)
         if self._context.own.leaving or controller is None:
-            return LEAVING_REASON if self._context.own.leaving else ""
+            return LEAVING if self._context.own.leaving else None
         why, until_s = controller.backoff
-        return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else "")
+        return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else None)
 
     def is_suspended(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node keeps the service's program stopped to replace the volume's contents."""
@@ -1278,8 +1286,8 @@ class VolumeSubsystem:
             answer = replace(answer, former_replicas=controller.voter.state.former_replicas)
         if controller is not None and (primary_state := controller.primary_state) is not None:
             confirmed = VolumePosition(primary_state.ballot, max(0, primary_state.confirmed))
-            closed = controller.gate.closed_reason(now.boot_s)
-            answer = replace(answer, confirmed=confirmed, closed=closed, lags=primary_state.lags(now))
+            closed = controller.gate.find_blocker(now.boot_s)
+            answer = replace(answer, confirmed=confirmed, gate_blocker=closed, lags=primary_state.lags(now))
             answer = replace(answer, is_storing=True, is_single_disk=primary_state.is_single_disk(now))
             answer = replace(answer, switch_blocker=primary_state.switch.blocker[:REASON_CHARS_MAX])
             answer = replace(answer, switch_fix=primary_state.switch.fix)
@@ -1335,7 +1343,7 @@ class VolumeSubsystem:
         Otherwise the copy is not used for a backoff period.
         """
         if (controller := self.controllers.get(service)) is not None:
-            controller.on_storage_failed(why, corrupted, now)
+            controller.on_storage_failed(VolumeBlocker("storage_failed", why), corrupted, now)
 
     @handles(VolumeDiskStallChanged)
     def on_disk_stall_changed(self, service: ServiceId, is_stalled: bool, now: Instant) -> None:
@@ -1344,7 +1352,7 @@ class VolumeSubsystem:
             return
         name = self._context.node_name(self._context.me)
         text = f"the disk of {name} has completed nothing for a minute. Check that disk, or restart {name}"
-        controller.disk_stall = text if is_stalled else ""
+        controller.disk_stall = VolumeBlocker("disk_stalled", text) if is_stalled else None
         controller.advance(now)
 
     @handles(WriteAcknowledged)

@@ -31,18 +31,18 @@ from colla.core.volumes.messages import (
     VoterStatus,
 )
 from colla.core.volumes.status import (
-    election_blocker,
     eligible_online_nodes,
+    find_election_blocker,
     is_draining,
     list_announced_primaries,
 )
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
-from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition
+from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumeBlocker, VolumePosition
 
 NONCE_BITS = 32
-ELECTING_REASON = "requesting votes to become primary"
+ELECTING = VolumeBlocker("electing")
 
 
 class ElectionResult(msgspec.Struct, frozen=True):
@@ -76,8 +76,8 @@ class PrimaryElection:
         self._awake_s = awake_s
         self.began_s = now.boot_s
         self._began_bytes = voter.contents.disk_bytes
-        self.wait_reason = ELECTING_REASON
-        """What the election is waiting for, as text for users."""
+        self.wait_reason = ELECTING
+        """What the election is waiting for."""
         self.last_blocked_s = now.boot_s
         """When (boot clock) the election was last blocked by something that would block any candidate."""
         self.failures = 0
@@ -219,7 +219,7 @@ class PrimaryElection:
                 granted.append(me)
             supporters = {node: status for node, status in statuses.items() if node in granted}
         blocker = self._find_blocker(service, configuration, statuses, runs, now)
-        self.wait_reason = blocker or ELECTING_REASON
+        self.wait_reason = blocker or ELECTING
         if blocker:
             self.last_blocked_s = now.boot_s
         if (
@@ -282,8 +282,8 @@ class PrimaryElection:
         statuses: dict[NodeId, VoterStatus],
         runs: bool,
         now: Instant,
-    ) -> str:
-        """Return why no node on this side of a partition could become primary now, or "" if one could."""
+    ) -> VolumeBlocker | None:
+        """Return why no node on this side of a partition could become primary now, or None if one could."""
         context = self._context
         for node, status in statuses.items() if self.ballot is None else ():
             # A higher ballot would depose a primary that is healthy.
@@ -292,20 +292,22 @@ class PrimaryElection:
                 progress = (
                     f" while it sends its writes ({received_mib} MiB so far)" if received_mib > 0 else ""
                 )
-                return f"waiting for the primary lease, which {context.node_name(node)} holds{progress}"
+                text = f"waiting for the primary lease, which {context.node_name(node)} holds{progress}"
+                return VolumeBlocker("other_primary", text)
         # Without a quorum rule, a missing link alone would create a second primary.
         if self.ballot is None and configuration is not None and not configuration.consistent:
             for ballot in list_announced_primaries(context, service, now):
                 if ballot.node not in statuses:
-                    return f"waiting for a link to {context.node_name(ballot.node)}, which is the primary"
+                    text = f"waiting for a link to {context.node_name(ballot.node)}, which is the primary"
+                    return VolumeBlocker("other_primary", text)
         # An empty new volume would replace the data if this node had only lost its disk.
         if configuration is None and quorum.may_bootstrap(service.origin, context.me):
             unconfirmed = self.ballot is None and quorum.unconfirmed_before_bootstrap(
                 context, service, statuses
             )
-            return election_blocker(context, service, statuses) if unconfirmed else ""
+            return find_election_blocker(context, service, statuses) if unconfirmed else None
         patient = not runs or now.boot_s - self._awake_s < self._config.start_bound_s
-        return election_blocker(context, service, statuses, wait_for_newer=patient)
+        return find_election_blocker(context, service, statuses, wait_for_newer=patient)
 
     def _has_enough_votes(
         self,
@@ -387,18 +389,18 @@ class PrimaryElection:
         if voter.busy or not voter.fenced:
             return
 
-        def on_fetched(why: str, now: Instant) -> None:
-            if why:
-                self.wait_reason = (
-                    f"its volume could not be fetched from {self._context.node_name(result.source)}: {why}"
-                )
+        def on_fetched(failure: VolumeBlocker | None, now: Instant) -> None:
+            if failure is not None:
+                source = self._context.node_name(result.source)
+                text = f"its volume could not be fetched from {source}: {failure.describe()}"
+                self.wait_reason = VolumeBlocker("takeover_failed", text)
                 self.failures += 1
                 self._restart(now)
 
-        def on_became_primary(why: str, now: Instant) -> None:
-            self.is_primary = not why and self.result is result
-            voter.fenced = bool(why)
-            voter.record_failure(why, now)
+        def on_became_primary(failure: VolumeBlocker | None, now: Instant) -> None:
+            self.is_primary = failure is None and self.result is result
+            voter.fenced = failure is not None
+            voter.record_failure(failure, now)
 
         if voter.contents.position == wanted:
             configuration = result.configuration
@@ -425,7 +427,8 @@ class PrimaryElection:
                 partial(BecomePrimary, ballot=configuration.ballot, ancestors=ancestors), on_became_primary
             )
         elif voter.prepare_overwrite(result.status.lineage, now):
-            self.wait_reason = f"fetching its volume from {self._context.node_name(result.source)}"
+            text = f"fetching its volume from {self._context.node_name(result.source)}"
+            self.wait_reason = VolumeBlocker("fetching", text)
             voter.expect_lineage(result.status.lineage)
             voter.store(voter.state, now)
             voter.run_operation(partial(FetchVolumeState, source=result.source, position=wanted), on_fetched)

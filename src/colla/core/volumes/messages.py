@@ -22,6 +22,7 @@ from colla.model.volume import (
     Count,
     ReasonText,
     VolumeBallot,
+    VolumeBlocker,
     VolumeContents,
     VolumePosition,
 )
@@ -267,7 +268,7 @@ class LeaseAck(PeerMessage, frozen=True, tag="vol="):
         sent_ms: The send time of that heartbeat.
         revision: The version of the list of replicas that the sender has on disk, or -1 for none.
         replicating: Whether the sender is accepting the primary's writes.
-        trouble: The reason why the sender asks to be replaced, or "".
+        trouble: The reason why the sender asks to be replaced, or None.
         leaving: Whether the sender is shutting down, and does not want to remain even as a voter without
             data.
     """
@@ -277,7 +278,7 @@ class LeaseAck(PeerMessage, frozen=True, tag="vol="):
     sent_ms: Count
     revision: _CountOrNone
     replicating: bool
-    trouble: ReasonText = ""
+    trouble: VolumeBlocker | None = None
     leaving: bool = False
     lacks_keys: bool = False
     """Whether the sender lacks keys of the service's secrets, which it would need to succeed the primary."""
@@ -356,11 +357,11 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="vst!"):
 
     Attributes:
         status: The node's data and voting state.
-        trouble: A storage problem or another reason why the node asks to be replaced, or "".
+        trouble: A storage problem or another reason why the node asks to be replaced, or None.
         deleted_ms: When its copy will be deleted (Unix time in milliseconds), or 0.
         confirmed: The position of the last safely replicated write. Only the primary sets this and the next
             two.
-        closed: Why the program's responses to clients are being held back, or "".
+        gate_blocker: Why the program's responses to clients are being held back, or None.
         lags: How far each standby is behind.
         switch_blocker: Why the primary has not completed a switch to `consistent` mode, or "".
     """
@@ -368,10 +369,10 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="vst!"):
     service: ServiceId
     nonce: Count
     status: VoterStatus = VoterStatus()
-    trouble: ReasonText = ""
+    trouble: VolumeBlocker | None = None
     deleted_ms: Count = 0
     confirmed: VolumePosition | None = None
-    closed: ReasonText = ""
+    gate_blocker: VolumeBlocker | None = None
     lags: Annotated[tuple[ReplicationLag, ...], Meta(max_length=LISTED_MAX)] = ()
     switch_blocker: ReasonText = ""
     resumable: bool = False

@@ -94,7 +94,8 @@ class ModeSwitch:
         self._acks[node] = ack
         self._holders |= dict.fromkeys(filter(self._context.membership.node, ack.former_replicas))
 
-    def _find_node_blocker(self, service: Service, *, begun: bool) -> str:
+    def _check_acknowledgments(self, service: Service, *, begun: bool) -> bool:
+        """Return whether every node that has stored the volume has acknowledged, and set `blocker`."""
         context = self._context
         holders = [
             node
@@ -105,12 +106,15 @@ class ModeSwitch:
         offline = [node for node in (missing if begun else holders) if not context.presence.is_present(node)]
         self.fix = "remove_node" if offline else None
         if offline:
-            return (
+            self.blocker = (
                 f"every node that has stored it must acknowledge the change (offline: "
                 f"{format_node_names(context, offline)}). Start each of them, or remove a lost one"
             )
+            return False
         self.awaited = missing
-        return f"it waits for an acknowledgment from {format_node_names(context, missing)}" if missing else ""
+        names = format_node_names(context, missing)
+        self.blocker = f"it waits for an acknowledgment from {names}" if missing else UNDER_WAY
+        return not missing
 
     def may_begin(
         self, service: Service, configuration: VolumeConfiguration, candidates: Sequence[VolumeCandidate]
@@ -137,9 +141,9 @@ class ModeSwitch:
             behind = [candidate.node for candidate in stable if candidate.node not in current]
             why = f"its data are not yet up to date on {format_node_names(context, behind)}"
         else:
-            why = self._find_node_blocker(service, begun=False)
-        self.blocker = why or UNDER_WAY
-        return not why
+            return self._check_acknowledgments(service, begun=False)
+        self.blocker = why
+        return False
 
     def _describe_completion(self, service: Service) -> str:
         context = self._context
@@ -170,6 +174,4 @@ class ModeSwitch:
             self._context.outbox.notify("volume_consistent", text, service=service.id, node=self._context.me)
             self.blocker = ""
             return "done" if service.consistency == "available" else ""
-        why = self._find_node_blocker(service, begun=True)
-        self.blocker = why or UNDER_WAY
-        return configuration.switch if why else "acknowledged"
+        return "acknowledged" if self._check_acknowledgments(service, begun=True) else configuration.switch

@@ -33,11 +33,11 @@ from colla.core.volumes.messages import (
     VolumeConfiguration,
     VoterSet,
 )
-from colla.core.volumes.status import no_quorum_message, too_few_disks_message
+from colla.core.volumes.status import explain_no_quorum, too_few_disks_message
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
-from colla.model.volume import COUNT_MAX, CatchUp, Consistency, GateState, VolumePosition
+from colla.model.volume import COUNT_MAX, CatchUp, Consistency, GateState, VolumeBlocker, VolumePosition
 
 
 class StandbyProgress(msgspec.Struct):
@@ -48,7 +48,7 @@ class StandbyProgress(msgspec.Struct):
         acked_s: The send time of the latest heartbeat that it acknowledged.
         revision: The version of the list of replicas on its disk, or -1 for none.
         replicating: Whether it accepts the primary's writes.
-        trouble: The reason why it asks to be replaced, or "".
+        trouble: The reason why it asks to be replaced, or None.
         leaving: Whether it is shutting down.
         stored_segment: The last segment (batch of writes) on its disk, or -1 for none.
         missing_segment: A segment that it has lacked since `behind_since_s`, for measuring its lag.
@@ -61,7 +61,7 @@ class StandbyProgress(msgspec.Struct):
     acked_s: float = NEVER
     revision: int = -1
     replicating: bool = False
-    trouble: str = ""
+    trouble: VolumeBlocker | None = None
     leaving: bool = False
     stored_segment: int = -1
     missing_segment: int = 0
@@ -256,12 +256,17 @@ class PrimaryState:
     # Periodic work.
 
     def advance(
-        self, service: Service, storage_refusal: Callable[[], str], leaving: bool, busy: bool, now: Instant
+        self,
+        service: Service,
+        storage_refusal: Callable[[], VolumeBlocker | None],
+        leaving: bool,
+        busy: bool,
+        now: Instant,
     ) -> float:
         """Do the primary's periodic work: reconfigure the volume, send heartbeats, and update standbys.
 
         Args:
-            storage_refusal: Returns why this node does not want to store the volume, or "".
+            storage_refusal: Returns why this node does not want to store the volume, or None.
             leaving: Whether this node is shutting down.
             busy: Whether the service's program is placed on this node. An idle primary sends fewer
                 heartbeats.
@@ -477,7 +482,12 @@ class PrimaryState:
             )
 
     def _plan_reconfiguration(
-        self, service: Service, storage_refusal: Callable[[], str], leaving: bool, busy: bool, now: Instant
+        self,
+        service: Service,
+        storage_refusal: Callable[[], VolumeBlocker | None],
+        leaving: bool,
+        busy: bool,
+        now: Instant,
     ) -> None:
         configuration = self.configuration
         config = self._config
@@ -677,7 +687,11 @@ class PrimaryState:
         return True
 
     def _candidates(
-        self, service: Service, storage_refusal: Callable[[], str], leaving: bool, now: Instant
+        self,
+        service: Service,
+        storage_refusal: Callable[[], VolumeBlocker | None],
+        leaving: bool,
+        now: Instant,
     ) -> list[placement.VolumeCandidate]:
         found = []
         size_bytes = self._voter.contents.size_bytes
@@ -776,7 +790,7 @@ class PrimaryState:
         is_new = now.boot_s < self.began_s + self._config.lease_s
         self._is_being_placed &= is_new and not self.settled
         until_s = max(0.0, self._lease_start_s() + self._config.lease_s)
-        closed = ""
+        blocker = None
         self._awaited_standby = None
         if now.boot_s < until_s:
             self.leased_s = now.boot_s
@@ -787,18 +801,18 @@ class PrimaryState:
                 for node in self.configuration.voting
                 if node in self._peers and self._peers[node].acked_s <= since_s
             ]
-            closed = no_quorum_message(self._context, service, silent)
+            blocker = explain_no_quorum(self._context, service, silent)
         elif not is_new and (shortage := self._explain_missing_disks(service, now)):
             self._awaited_standby = self._find_awaited_standby(now)
-            closed = shortage if self._awaited_standby is None else "its volume is waiting for a standby"
+            blocker = shortage if self._awaited_standby is None else VolumeBlocker("standby_behind")
         elif self._is_being_placed:
-            closed = "its volume replicas are being placed"
+            blocker = VolumeBlocker("being_placed")
         elif self.confirmed < 0:
-            closed = "its volume is being replicated to a quorum"
+            blocker = VolumeBlocker("unreplicated")
             self._awaited_standby = self._find_awaited_standby(now)
         elif self._is_unverified_after_sleep(now):
-            closed = "this node was suspended and is checking whether it is still primary"
-        return GateState(self.ballot, self.confirmed, until_s, closed)
+            blocker = VolumeBlocker("just_resumed")
+        return GateState(self.ballot, self.confirmed, until_s, blocker)
 
     def _find_awaited_standby(self, now: Instant) -> NodeId | None:
         """Return a standby that is catching up, if writes can be acknowledged once all of those have."""
@@ -814,21 +828,22 @@ class PrimaryState:
             return None
         return next((node for node in active if self._peers[node].stored_segment < 0), None)
 
-    def _explain_missing_disks(self, service: Service, now: Instant) -> str:
-        """Return why too few nodes store new writes for `min_replicas` 2, or "" if enough do."""
+    def _explain_missing_disks(self, service: Service, now: Instant) -> VolumeBlocker | None:
+        """Return why too few nodes store new writes for `min_replicas` 2, or None if enough do."""
         active = [node for node in self._standbys if not self._is_stalled(node, now)]
         storing = {node: 0 for node in active if self._peers[node].stored_segment >= 0} | {
             self._context.me: 0
         }
         if self.configuration.required_disks == 1 or quorum.durable_segment(self.configuration, storing) == 0:
-            return ""
+            return None
         reasons = {}
         for node in (node for node in self.configuration.data_nodes if node in self._peers):
             if node in self._standbys and node not in storing:
                 reasons[node] = "it is still catching up" if node in active else "its copy makes no progress"
             elif node not in storing:
-                reasons[node] = self._peers[node].trouble if self._is_online(node) else ""
-        return too_few_disks_message(self._context, service, reasons)
+                trouble = self._peers[node].trouble
+                reasons[node] = trouble.describe() if trouble and self._is_online(node) else ""
+        return VolumeBlocker("too_few_disks", too_few_disks_message(self._context, service, reasons))
 
     def _is_awaited(self, node: NodeId, now: Instant) -> bool:
         """Return whether responses wait for another node even if no quorum needs it.

@@ -40,6 +40,7 @@ from colla.model.volume import (
     REASON_CHARS_MAX,
     Consistency,
     VolumeBallot,
+    VolumeBlocker,
     VolumeBranch,
     VolumeReplicaStatus,
     VolumeStatus,
@@ -127,7 +128,12 @@ def _manual_failover_hint(service: Service) -> str:
     return f"run `colla failover {service.name} --force`"
 
 
-def no_quorum_message(context: Context, service: Service, missing: Iterable[NodeId]) -> str:
+def explain_no_quorum(context: Context, service: Service, missing: Iterable[NodeId]) -> VolumeBlocker:
+    """Return the blocker for a quorum that lacks the `missing` nodes."""
+    return VolumeBlocker("no_quorum", _describe_no_quorum(context, service, missing))
+
+
+def _describe_no_quorum(context: Context, service: Service, missing: Iterable[NodeId]) -> str:
     """Return the message for a lost quorum, naming the `missing` nodes.
 
     A crashed node cannot be distinguished from a network partition, so the message covers both cases.
@@ -187,10 +193,10 @@ def _list_nodes_that_may_have_switched(
     ]
 
 
-def election_blocker(
+def find_election_blocker(
     context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus], *, wait_for_newer: bool = True
-) -> str:
-    """Return, as text for users, why the online nodes cannot elect a primary for a volume, or "" if they can.
+) -> VolumeBlocker | None:
+    """Return why the online nodes cannot elect a primary for a volume, or None if they can.
 
     Typical reasons are a missing quorum, a full disk, or a disk that has lost data.
 
@@ -206,7 +212,7 @@ def election_blocker(
             quorum.unconfirmed_before_bootstrap(context, service, statuses) if first in online else [first]
         )
         absent = [node for node in needed if node not in online]
-        return no_quorum_message(context, service, absent) if absent else ""
+        return explain_no_quorum(context, service, absent) if absent else None
     trusted = quorum.trusted_voters(statuses)
     missing = [
         node
@@ -216,16 +222,17 @@ def election_blocker(
     if not configuration.consistent:
         volume_replicas = [status for status in statuses.values() if status.contents.position != NO_POSITION]
         if missing and not volume_replicas:
-            return no_quorum_message(context, service, missing)
+            return explain_no_quorum(context, service, missing)
         if unheard := _list_nodes_that_may_have_switched(context, service, configuration, statuses):
-            return no_quorum_message(context, service, unheard)
+            return explain_no_quorum(context, service, unheard)
         if missing and wait_for_newer and not any(status.is_current for status in volume_replicas):
             wait_s = context.config.volumes.newer_data_wait_s
             names = format_node_names(context, missing)
-            return f"waiting up to {wait_s:.0f} s for {names}, which may have newer data"
-        return ""
+            text = f"waiting up to {wait_s:.0f} s for {names}, which may have newer data"
+            return VolumeBlocker("newer_data_offline", text)
+        return None
     if quorum.can_recover_corrupt_primary(configuration, statuses):
-        return ""
+        return None
     obstacles = {
         "the disk is full on {}. Free some space": [node for node in online if context.disk_full(node)],
         "the disk of {} has lost data. Wait until all other volume replicas are online": [
@@ -238,7 +245,7 @@ def election_blocker(
     if quorum.has_joint_quorum(
         configuration, [node for node in online if not any(node in some for some in obstacles.values())]
     ):
-        return ""
+        return None
     offline = [
         node
         for node in missing
@@ -248,8 +255,9 @@ def election_blocker(
     for text, nodes in obstacles.items():
         if voting := [node for node in nodes if node in configuration.voting]:
             cause = text.format(format_node_names(context, voting))
-            return f"{cause}{switch_on}. To continue without them, {_manual_failover_hint(service)}"
-    return no_quorum_message(context, service, missing)
+            detail = f"{cause}{switch_on}. To continue without them, {_manual_failover_hint(service)}"
+            return VolumeBlocker("no_quorum", detail)
+    return explain_no_quorum(context, service, missing)
 
 
 class StatusQueryTimeout(Timer, frozen=True):
@@ -351,10 +359,10 @@ class VolumeStatusCollector:
         The result is False if no recent status is cached. An old status is refreshed in the background.
         """
         answers = self._answers(service.id, now)
-        if not answers or any(not answers[node].closed for node in _claimed_primaries(answers)):
+        if not answers or any(not answers[node].gate_blocker for node in _claimed_primaries(answers)):
             return False
         statuses = {node: answer.status for node, answer in answers.items()}
-        if election_blocker(self._context, service, statuses):
+        if find_election_blocker(self._context, service, statuses):
             return True
         configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
         if configuration is None:
@@ -509,7 +517,11 @@ class VolumeStatusCollector:
         if service is None or service.specification.volume is None:
             deleted_ms = max((answer.deleted_ms for answer in answers.values()), default=0)
             return msgspec.structs.replace(status, deleted_ms=deleted_ms)
-        problem = primary_response.closed if primary else election_blocker(self._context, service, statuses)
+        problem = (
+            primary_response.gate_blocker
+            if primary
+            else find_election_blocker(self._context, service, statuses)
+        )
         required = quorum.required_voter_sets(configuration) if configuration else []
         in_force = configuration is not None and mode_switch.is_in_force(service, configuration)
         min_replicas = _find_min_replicas(configuration, statuses) if configuration and in_force else 1
@@ -527,7 +539,7 @@ class VolumeStatusCollector:
         return msgspec.structs.replace(
             status,
             consistency="available" if configuration and not in_force else writes,
-            trouble=problem,
+            blocker=problem,
             findings=tuple(findings),
             voter_sets=tuple((voter_set.voters, voter_set.witness) for voter_set in required),
             min_replicas=min_replicas,
@@ -647,7 +659,7 @@ def _describe_replicas(
                 answer.status.contents if answer else None,
                 lag.segments,
                 lag.ms / 1000,
-                answer.trouble if answer else "",
+                answer.trouble if answer else None,
                 node in trusted,
                 answer is not None and answer.is_storing,
             )

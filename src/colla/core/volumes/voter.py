@@ -44,6 +44,7 @@ from colla.model.volume import (
     NO_VOLUME_BALLOT,
     REASON_CHARS_MAX,
     VolumeBallot,
+    VolumeBlocker,
     VolumeContents,
     VolumePosition,
 )
@@ -114,7 +115,7 @@ class VolumeVoter:
         """Whether the volume replica is fenced, so that `contents` is exact and will not change."""
         self.replicating = False
         self._pending_operation: int | None = None
-        self._failure = ""
+        self._failure: VolumeBlocker | None = None
         self._failure_s = NEVER
         # Leases acknowledged before this start are forgotten, but they can only have gone to the promised
         # node.
@@ -137,12 +138,14 @@ class VolumeVoter:
         return self._pending_operation is not None
 
     def run_operation(
-        self, effect: Callable[[ServiceId, int], VolumeEffect], then: Callable[[str, Instant], None]
+        self,
+        effect: Callable[[ServiceId, int], VolumeEffect],
+        then: Callable[[VolumeBlocker | None, Instant], None],
     ) -> None:
         """Start an asynchronous storage operation on this node's copy of the volume.
 
         `effect` builds the operation from the service id and an operation id. When it ends, the known
-        contents are updated, and `then` is called with the failure reason, or with "" on success. If another
+        contents are updated, and `then` is called with the failure, or with None on success. If another
         operation has been started in the meantime, the outcome is ignored and `then` is not called.
         """
 
@@ -153,10 +156,10 @@ class VolumeVoter:
             if isinstance(outcome, VolumeOperationSucceeded):
                 self.contents = outcome.contents
                 self.surveyed = True
-            then(
-                (outcome.why or "the operation failed") if isinstance(outcome, VolumeOperationFailed) else "",
-                now,
-            )
+            if isinstance(outcome, VolumeOperationFailed):
+                then(VolumeBlocker("storage_failed", outcome.why), now)
+            else:
+                then(None, now)
             self._on_changed(now)
 
         self._pending_operation = self._context.outbox.new_id(ended)
@@ -169,26 +172,26 @@ class VolumeVoter:
         may read the copy. `fenced` becomes true when the operation has succeeded.
         """
 
-        def done(why: str, now: Instant) -> None:
-            self.fenced = not why
-            self.record_failure(why, now)
+        def done(failure: VolumeBlocker | None, now: Instant) -> None:
+            self.fenced = failure is None
+            self.record_failure(failure, now)
 
         self.fenced = self.replicating = False
         self.run_operation(partial(FenceVolume, reader=self.state.promised.node), done)
 
-    def record_failure(self, why: str, now: Instant) -> None:
-        """Record `why` a storage operation failed. An empty `why` means success and is ignored.
+    def record_failure(self, failure: VolumeBlocker | None, now: Instant) -> None:
+        """Record that a storage operation failed. None means success and is ignored.
 
         For the next `disk_failure_backoff_s` seconds, this node does not run for primary or start replicating
         this volume.
         """
-        if why:
-            self._failure = why[:REASON_CHARS_MAX]
+        if failure is not None:
+            self._failure = replace(failure, detail=failure.detail[:REASON_CHARS_MAX])
             self._failure_s = now.boot_s
 
-    def recent_failure(self, now: Instant) -> str:
-        """Return why a storage operation failed in the last `disk_failure_backoff_s` seconds, or else ""."""
-        return self._failure if now.boot_s - self._failure_s < self._config.disk_failure_backoff_s else ""
+    def recent_failure(self, now: Instant) -> VolumeBlocker | None:
+        """Return why a storage operation failed in the last `disk_failure_backoff_s` seconds, or None."""
+        return self._failure if now.boot_s - self._failure_s < self._config.disk_failure_backoff_s else None
 
     def store(self, state: StoredVoterState, now: Instant) -> None:
         """Set this node's voting state for the volume, and write it to disk if it has changed.
@@ -406,12 +409,12 @@ class VolumeVoter:
         return not quorum.has_min_replicas(configuration, others)
 
     @property
-    def replacement_reason(self) -> str:
-        """Why this node has asked the primary to store the volume elsewhere, such as a full disk, or ""."""
+    def replacement_reason(self) -> VolumeBlocker | None:
+        """Why this node has asked the primary to store the volume elsewhere, such as a full disk, or None."""
         listed = (
             self.state.configuration is not None and self._context.me in self.state.configuration.data_nodes
         )
-        return self._last_ack.trouble if listed and self._renewal and self._last_ack else ""
+        return self._last_ack.trouble if listed and self._renewal and self._last_ack else None
 
     def reject_if_fenced(self, ballot: VolumeBallot) -> bool:
         """Reject an outdated primary, and return whether it was rejected.
@@ -446,7 +449,11 @@ class VolumeVoter:
             self._lease = (ballot.node, now.boot_s + self._config.bound_s)
 
     def follow_primary(
-        self, storage_refusal: Callable[[int, bool], str], leaving: bool, lacks_keys: bool, now: Instant
+        self,
+        storage_refusal: Callable[[int, bool], VolumeBlocker | None],
+        leaving: bool,
+        lacks_keys: bool,
+        now: Instant,
     ) -> None:
         """Act as a standby on the primary's latest heartbeat, and acknowledge it if that has not been done.
 
@@ -456,7 +463,7 @@ class VolumeVoter:
 
         Args:
             storage_refusal: Given a size in bytes and whether to answer as a voter that awaits its
-                replacement, returns why this node does not want to store the volume, or "".
+                replacement, returns why this node does not want to store the volume, or None.
             leaving: Whether to tell the primary that this node is shutting down.
             lacks_keys: Whether to tell the primary that this node cannot decrypt the service's secrets.
         """
@@ -555,10 +562,10 @@ class VolumeVoter:
         return True
 
     def _start_or_dismiss(self, ballot: VolumeBallot, wanted: bool, listed: bool, now: Instant) -> None:
-        def done(why: str, now: Instant) -> None:
-            self.replicating = not why
-            self.fenced = bool(why)
-            self.record_failure(why, now)
+        def done(failure: VolumeBlocker | None, now: Instant) -> None:
+            self.replicating = failure is None
+            self.fenced = failure is not None
+            self.record_failure(failure, now)
 
         contribution = self._context.own.contribution
         stays = listed and (contribution.paused or contribution.draining)
@@ -606,9 +613,9 @@ class VolumeVoter:
                 self.store(replace(self.state, sent_segment=None, unsent_branch=unsent_branch), now)
             return True
 
-        def done(why: str, now: Instant) -> None:
-            self.record_failure(why, now)
-            if why:
+        def done(failure: VolumeBlocker | None, now: Instant) -> None:
+            self.record_failure(failure, now)
+            if failure is not None:
                 return
             self._branched_position = at
             service = self._context.catalog.service(self.service)

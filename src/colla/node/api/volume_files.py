@@ -58,7 +58,7 @@ async def _import_directory(
     run = DirectoryImport(parse_absolute_path(body.path), target, overwrite=body.overwrite)
     try:
         status: VolumeStatus = await call.submit(DescribeVolume(service.id))
-        if not status.primary or status.trouble:
+        if not status.primary or status.blocker:
             text = f"The volume of {name} is not writable: {status.trouble or 'it has no primary'}."
             raise CollaError("not_running", text, f"Run `colla why {name}` for details.")
         async with call.node.import_service.open(status.primary, service.id) as perform:

@@ -390,7 +390,7 @@ async def _create_snapshot(call: ApiCall[None]) -> SnapshotCreatedResponse:
 async def wait_for_primary(call: ApiContext, service: Service) -> NodeId:
     """Return the primary once the volume is writable. Raises `CollaError` (`no_primary`) after a minute."""
     deadline_s = time.monotonic() + PRIMARY_WAIT_S
-    while not (status := await _fetch_volume_status(call, service)).primary or status.trouble:
+    while not (status := await _fetch_volume_status(call, service)).primary or status.blocker:
         call.operation.check()
         if time.monotonic() > deadline_s:
             text = (
@@ -747,7 +747,7 @@ async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChange
     core.catalog.require_changeable(service.id, core.context.require_member())
     status = await _fetch_volume_status(call, service)
     name = core.display_name(service)
-    if status.primary and not status.trouble:
+    if status.primary and not status.blocker:
         text = f"{name} needs no failover: its primary on {core.node_name(status.primary)} is healthy."
         raise CollaError(
             "failover_not_needed",

@@ -33,6 +33,7 @@ from colla.node.volumes.snapshots.rpc import (
 )
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
 from colla.node.volumes.store import diff_inventories
+from colla.node.volumes.volume_replica import StorageRole
 
 PRIMARY_WAIT_S = 60.0
 PRIMARY_POLL_S = 0.2
@@ -95,11 +96,11 @@ class CommittedStateReader:
         if service not in self._volumes.services():
             return False
         local = self._volumes.get_volume_replica(service)
-        if local.role == "writes":
+        if local.role is StorageRole.PRIMARY:
             # A write that no response followed, as by `colla exec`, is not acknowledged but expected too.
             await self._volumes.capture_pending_writes(service)
             position = max(position, local.head.position)
-        return local.role != "fenced" and await local.wait_until(
+        return local.role is not StorageRole.FENCED and await local.wait_until(
             lambda: local.committed.position >= position, CATCH_UP_S
         )
 

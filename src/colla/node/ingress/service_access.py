@@ -442,8 +442,8 @@ class NodeTunnels:
         wait: ReplicationWaiter | None = None,
     ) -> ByteStream:
         """Connect to a local replica. Every local and remote connection to a workload passes through here."""
-        if reason := self._volumes.gate_closed_reason(header.service, header.replica):
-            raise TunnelError("endpoint_refused", reason)
+        if blocker := self._volumes.find_gate_blocker(header.service, header.replica):
+            raise TunnelError("endpoint_refused", blocker.describe())
         return wrap_in_output_gate(
             self._volumes,
             header.service,
@@ -479,7 +479,7 @@ def wrap_in_output_gate(
     return OutputGateStream(
         stream,
         wait or (lambda *_: volumes.wait_replicated(service, replica)),
-        lambda: volumes.gate_closed_reason(service, replica),
+        lambda: volumes.find_gate_blocker(service, replica),
     )
 
 

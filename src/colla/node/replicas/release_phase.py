@@ -265,7 +265,7 @@ class ReleasePhaseRunner:
                 await ingest.commit_trial(marker)
             except CollaError as error:
                 check()
-                if not ingest.gate_closed_reason():
+                if not ingest.find_gate_blocker():
                     raise ReleaseFailedError(
                         "The changes of the new version could not be stored: "
                         + ("they exceed the volume's size." if ingest.is_over_limit else f"{error.message}.")

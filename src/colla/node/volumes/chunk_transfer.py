@@ -28,7 +28,7 @@ from colla.model.ids import NodeId, short_id
 from colla.node.volumes import wire
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.store import ZERO_PAGE_HASH, VolumeStore
-from colla.node.volumes.volume_replica import VolumeReplica, run_all, run_until_first_completes
+from colla.node.volumes.volume_replica import StorageRole, VolumeReplica, run_all, run_until_first_completes
 
 log = logging.getLogger(__name__)
 
@@ -418,7 +418,7 @@ class ChunkTransfer:
 
     def is_downstream(self, node: NodeId) -> bool:
         """Return whether the current primary has allowed `node` to fetch chunks from this standby."""
-        return self.volume_replica.role == "follows" and node in self._cascade.standbys
+        return self.volume_replica.role is StorageRole.STANDBY and node in self._cascade.standbys
 
     async def serve(
         self, node: NodeId, request: wire.VolumeChunkRequest, channel: wire.ReplicationChannel

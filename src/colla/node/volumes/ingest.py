@@ -41,7 +41,7 @@ from colla.core.contract.events import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId, short_id
-from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
+from colla.model.volume import VolumeBallot, VolumeBlocker, VolumePosition, add_reserve
 from colla.node.volumes import wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.import_channel import ImportChannel
@@ -51,7 +51,12 @@ from colla.node.volumes.size_limit import send_size_limits
 from colla.node.volumes.spools import Spool
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
-from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
+from colla.node.volumes.volume_replica import (
+    SESSION_ERRORS,
+    StorageRole,
+    VolumeReplica,
+    run_until_first_completes,
+)
 from colla.node.watchdog import ROUND_S
 
 log = logging.getLogger(__name__)
@@ -90,7 +95,7 @@ capture.
 """
 BACKGROUND_BACKLOG_S = 0.2
 """The pre-copy of background files queues less than that of an upload, and so gives way to it."""
-SUPERSEDED = "another node has written to the volume in the meantime"
+SUPERSEDED = VolumeBlocker("overwritten")
 
 T = TypeVar("T")
 
@@ -229,7 +234,9 @@ class ChangeIngest:
 
         This does nothing unless this node is the volume's primary, or if the task is already running.
         """
-        if self.volume_replica.role == "writes" and (self._session is None or self._session.done()):
+        if self.volume_replica.role is StorageRole.PRIMARY and (
+            self._session is None or self._session.done()
+        ):
             self._acknowledged_segment = (
                 self._acknowledged_segment or self.volume_replica.head.position.number
             )
@@ -260,7 +267,7 @@ class ChangeIngest:
         if self._session is not None and self._session.cancel():
             await asyncio.wait([self._session])
         try:
-            if volume_replica.role == "writes" and not self.finished:
+            if volume_replica.role is StorageRole.PRIMARY and not self.finished:
                 await volume_replica.refresh_and_sync()
         except CollaError as error:
             volume_replica.on_session_failed(error)
@@ -325,14 +332,14 @@ class ChangeIngest:
             if self.trial:
                 raise CollaError("volume_unavailable", "the new version did not pass its release")
 
-    def gate_closed_reason(self) -> str:
-        """Return why the running program must not get requests or send responses now, or "" if it may.
+    def find_gate_blocker(self) -> VolumeBlocker | None:
+        """Return why the running program must not get requests or send responses now, or None if it may.
 
         Traffic is blocked while this node has no valid lease as the volume's primary, or after the volume was
         changed from elsewhere, because the program could then answer from outdated data.
         """
-        return self.volume_replica.gate.closed_reason(self.volume_replica.context.boot_s()) or (
-            SUPERSEDED if self.superseded else ""
+        return self.volume_replica.gate.find_blocker(self.volume_replica.context.boot_s()) or (
+            SUPERSEDED if self.superseded else None
         )
 
     @property
@@ -395,14 +402,14 @@ class ChangeIngest:
 
         def may_skip() -> bool:
             is_exempt = self.lag_since_s < exempt_before_s
-            return is_exempt and not volume_replica.gate.lost and not self.gate_closed_reason()
+            return is_exempt and not volume_replica.gate.lost and not self.find_gate_blocker()
 
         if may_skip() or not await self.wait_captured(may_skip):
             return
         number = self._barrier_segment
 
         def is_committed() -> bool:
-            return volume_replica.gate.confirmed >= number and not self.gate_closed_reason()
+            return volume_replica.gate.confirmed >= number and not self.find_gate_blocker()
 
         while not is_committed() or volume_replica.gate.lost:
             if may_skip():
@@ -760,19 +767,19 @@ async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate
         CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or this node has
             been forbidden to send responses for 15 seconds, for example for lack of a quorum.
     """
-    reason = ""
+    reason: VolumeBlocker | None = None
     closed_s = 0.0
 
     def decided() -> bool:
         nonlocal reason
         if volume_replica.generation != generation or volume_replica.gate.lost:
-            reason = volume_replica.gate.closed or SUPERSEDED
+            reason = volume_replica.gate.blocker or SUPERSEDED
         return bool(reason) or predicate()
 
     while not reason and not await volume_replica.wait_until(decided, GATE_POLL_S):
-        closed_reason = volume_replica.gate.closed_reason(volume_replica.context.boot_s())
-        closed_s = closed_s + GATE_POLL_S if closed_reason else 0
+        blocker = volume_replica.gate.find_blocker(volume_replica.context.boot_s())
+        closed_s = closed_s + GATE_POLL_S if blocker else 0
         if closed_s >= GATE_CLOSED_S_MAX:
-            reason = closed_reason
+            reason = blocker
     if reason:
-        raise CollaError("volume_unavailable", reason)
+        raise CollaError("volume_unavailable", reason.describe())

@@ -47,7 +47,7 @@ from colla.core.volumes.requests import SuspendProgram
 from colla.environments.runtime import ABANDONED_PREFIX, remove_tree
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
-from colla.model.volume import NO_POSITION, GateState, VolumePosition, add_reserve
+from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosition, add_reserve
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import replication, wire
@@ -63,6 +63,7 @@ from colla.node.volumes.volume_replica import (
     CORRUPT_STORE_FILE,
     SESSION_ERRORS,
     STORE_FILE,
+    StorageRole,
     VolumeContext,
     VolumeReplica,
 )
@@ -314,7 +315,11 @@ class VolumeManager:
         async with self._locks[volume_replica.service]:
             has_states = volume_replica.branches or volume_replica.snapshots
             is_empty = volume_replica.head.position == NO_POSITION and not has_states
-            if is_empty and volume_replica.role == "fenced" and not volume_replica.list_restore_points():
+            if (
+                is_empty
+                and volume_replica.role is StorageRole.FENCED
+                and not volume_replica.list_restore_points()
+            ):
                 await self._drop(volume_replica, including_branches=True)
                 self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
 
@@ -427,7 +432,7 @@ class VolumeManager:
                 await volume_replica.sync()
             case ReplicateFromPrimary(ballot=ballot):
                 if not is_superseded():
-                    volume_replica.role = "follows"
+                    volume_replica.role = StorageRole.STANDBY
                     volume_replica.ballot = ballot
                     volume_replica.authorized_peers = (ballot.node,)
             case BecomePrimary(ballot=ballot, ancestors=ancestors):
@@ -452,7 +457,7 @@ class VolumeManager:
                 )
                 await volume_replica.refresh_and_sync()
                 if not is_superseded():
-                    volume_replica.role = "writes"
+                    volume_replica.role = StorageRole.PRIMARY
                     volume_replica.ballot = ballot
                     self._update_senders(volume_replica)
                     if ingest := self._latest_ingest.get(volume_replica.service):
@@ -492,7 +497,11 @@ class VolumeManager:
     def _update_senders(self, volume_replica: VolumeReplica) -> None:
         wanted = self._replication_targets.get(volume_replica.service)
         senders = self._senders[volume_replica.service]
-        if wanted is None or volume_replica.role != "writes" or volume_replica.ballot != wanted.ballot:
+        if (
+            wanted is None
+            or volume_replica.role is not StorageRole.PRIMARY
+            or volume_replica.ballot != wanted.ballot
+        ):
             return
         volume_replica.authorized_peers = wanted.standbys
         volume_replica.low_priority = wanted.low_priority
@@ -706,14 +715,14 @@ class VolumeManager:
         """
         return service in self._latest_ingest
 
-    def gate_closed_reason(self, service: ServiceId, replica: ReplicaId) -> str:
-        """Return why a running service instance must not get requests or send responses now, or "" if it may.
+    def find_gate_blocker(self, service: ServiceId, replica: ReplicaId) -> VolumeBlocker | None:
+        """Return why a running service instance must not get requests or send responses now, or else None.
 
         An instance is blocked if it could answer from outdated data, for example because this node's lease as
         the volume's primary has expired. An instance without a volume is never blocked.
         """
         ingest = self.get_ingest(service, replica)
-        return ingest.gate_closed_reason() if ingest else ""
+        return ingest.find_gate_blocker() if ingest else None
 
     def get_ingest(self, service: ServiceId, replica: ReplicaId) -> ChangeIngest | None:
         """Return the object that stores a replica's file changes, or None if the replica has no volume."""
@@ -744,7 +753,7 @@ class VolumeManager:
         delay. If the writes cannot be captured in ten seconds, this logs a warning and returns.
         """
         ingest = self._latest_ingest.get(service)
-        if ingest is None or ingest.capture_status is None or ingest.finished or ingest.gate_closed_reason():
+        if ingest is None or ingest.capture_status is None or ingest.finished or ingest.find_gate_blocker():
             return
         try:
             async with asyncio.timeout(CAPTURE_WAIT_S):
@@ -818,11 +827,14 @@ class VolumeManager:
             _find_branch(volume_replica, branch) if branch else volume_replica.head
         ) as version:
             is_committed = branch or await volume_replica.wait_until(
-                lambda: volume_replica.role == "fenced" or volume_replica.committed.number >= version.number,
+                lambda: (
+                    volume_replica.role is StorageRole.FENCED
+                    or volume_replica.committed.number >= version.number
+                ),
                 COMMIT_WAIT_S,
             )
             knows_committed = (
-                volume_replica.role == "writes"
+                volume_replica.role is StorageRole.PRIMARY
                 and volume_replica.committed.position
                 == VolumePosition(volume_replica.ballot, volume_replica.gate.confirmed)
             )
@@ -894,17 +906,17 @@ async def _serve(
     volume_replica = transfer.volume_replica
     match request:
         case wire.StartReplication(ballot=ballot):
-            if volume_replica.role == "follows" and volume_replica.ballot == ballot:
+            if volume_replica.role is StorageRole.STANDBY and volume_replica.ballot == ballot:
                 # The previous stream may not have noticed yet that it is dead.
                 volume_replica.fenceable_tasks.cancel()
                 await run_fenceable(volume_replica, replication.receive_from_primary(transfer, channel))
         case wire.StartPrecopy(ballot=ballot):
-            if volume_replica.role == "follows" and volume_replica.ballot == ballot:
+            if volume_replica.role is StorageRole.STANDBY and volume_replica.ballot == ballot:
                 await run_fenceable(volume_replica, transfer.receive_announcements(channel), writes=False)
         case wire.VolumeChunkRequest():
             await transfer.serve(peer, request, channel)
         case wire.FetchStateRequest(position=position):
-            if volume_replica.role == "fenced" and volume_replica.head.position == position:
+            if volume_replica.role is StorageRole.FENCED and volume_replica.head.position == position:
                 await run_fenceable(volume_replica, replication.serve_fetch(volume_replica, channel))
         case wire.PageRequest(page=page):
             await channel.send(
@@ -978,7 +990,7 @@ async def _stage(
 async def _replace(
     volume_replica: VolumeReplica, staged: VolumeStore, version: VolumeVersion, reason: str
 ) -> str:
-    if volume_replica.role != "writes":
+    if volume_replica.role is not StorageRole.PRIMARY:
         raise _fenced_error()
     volume_replica.generation += 1
     await volume_replica.run(partial(revoke_stat_cache, volume_replica.directory))

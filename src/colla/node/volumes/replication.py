@@ -30,7 +30,12 @@ from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.progress_meter import ByteCounter, ProgressMeter
 from colla.node.volumes.store import PageSpan, VolumeVersion, diff_inventories
-from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
+from colla.node.volumes.volume_replica import (
+    SESSION_ERRORS,
+    StorageRole,
+    VolumeReplica,
+    run_until_first_completes,
+)
 from colla.node.volumes.wire import ReplicationChannel, SegmentChange
 
 log = logging.getLogger(__name__)
@@ -437,7 +442,7 @@ async def _apply_part(
             if (
                 head.position.ballot == ballot
                 and end.number < head.position.number
-                and volume_replica.role == "follows"
+                and volume_replica.role is StorageRole.STANDBY
             ):
                 raise MalformedMessageError("the segment is older than the current state")
             return store.commit(VolumePosition(ballot, end.number))

@@ -493,9 +493,9 @@ class StreamedUpload:
                 # The body advances even if one barrier follows another.
                 self._next_pause_bytes = self._delivered_bytes + 4 * STEP_BYTES
                 self._barrier_s = time.monotonic()
-        if reason := self._ingest.gate_closed_reason():
+        if blocker := self._ingest.find_gate_blocker():
             await self._disconnect()
-            raise ConnectionResetError(reason)
+            raise ConnectionResetError(blocker.describe())
         if is_last:
             self._ingest.write_request_s = time.monotonic()
         await self._program.write(data)

@@ -31,7 +31,7 @@ from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.restore_points.local import LocalRestorePoints
 from colla.node.volumes.store import ChunkWrite, PageSpan, PlannedChange, VolumeVersion
-from colla.node.volumes.volume_replica import run_until_first_completes
+from colla.node.volumes.volume_replica import StorageRole, run_until_first_completes
 
 log = logging.getLogger(__name__)
 
@@ -270,7 +270,7 @@ class RetainedSnapshots:
             MalformedMessageError: The sender's data is invalid or does not have the offered digest.
         """
         volume_replica = self.volume_replica
-        is_from_primary = volume_replica.role == "follows" and sender == volume_replica.ballot.node
+        is_from_primary = volume_replica.role is StorageRole.STANDBY and sender == volume_replica.ballot.node
         if not (is_from_primary or (sender in self.allowed_nodes and offer.digest in self.named)):
             return
         if not await volume_replica.wait_until(

@@ -41,7 +41,7 @@ from colla.model.volume import VolumePosition
 from colla.node.volumes.import_channel import import_error
 from colla.node.volumes.ingest import wait_at_gate
 from colla.node.volumes.manager import run_fenceable
-from colla.node.volumes.volume_replica import VolumeReplica
+from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.warm_cache import revoke_stat_cache
 
 UNCONFIRMED_MAX: Final = 32
@@ -167,7 +167,10 @@ class StoreImporter:
             await volume_replica.run(store.discard)
             await volume_replica.refresh_and_sync()
             # After an election or a restore, the verdicts so far may be wrong.
-            if volume_replica.role != "writes" or volume_replica.head.position != self._position:
+            if (
+                volume_replica.role is not StorageRole.PRIMARY
+                or volume_replica.head.position != self._position
+            ):
                 raise import_error("the volume's primary or its contents have changed")
             await volume_replica.write(partial(store.write, changes))
             self._position = VolumePosition(volume_replica.ballot, self._position.number + 1)

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from colla.capture.protocol import LOCAL_PREFIX, SYMLINK, FileEntry
 from colla.model.volume import VolumeBallot
-from colla.node.volumes.volume_replica import VolumeReplica
+from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
 
 MARKER_PATH: Final = LOCAL_PREFIX + b"release"
 MARKER_FORMAT_VERSION: Final = 2
@@ -64,4 +64,4 @@ class VolumeTrial:
         """Whether this node has stopped being primary or the volume was replaced since the trial began."""
         volume_replica = self._volume_replica
         now = (volume_replica.ballot, volume_replica.generation)
-        return volume_replica.role != "writes" or now != self._began
+        return volume_replica.role is not StorageRole.PRIMARY or now != self._began

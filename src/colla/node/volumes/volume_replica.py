@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import logging
 import time
 from collections import Counter, deque
@@ -21,7 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import TypeVar
 
 from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
 from colla.core.contract.effects import LocalEvent
@@ -125,11 +126,21 @@ class VolumeContext:
     """Returns the definition for a service's restore points, or None if it is unknown or has no volume."""
 
 
+class StorageRole(enum.Enum):
+    """Whose writes a volume replica accepts. It follows from the role in `core/volumes/roles.py`."""
+
+    FENCED = enum.auto()
+    """Nobody's, so that an election can compare its data."""
+    STANDBY = enum.auto()
+    """Those of the primary whose ballot it has promised."""
+    PRIMARY = enum.auto()
+    """Those of the program on this node."""
+
+
 class VolumeReplica:
     """This node's stored copy of one service's volume.
 
-    `role` is `fenced` (inactive), `follows` (standby) or `writes` (primary). Methods that access the disk
-    raise `CollaError`.
+    Methods that access the disk raise `CollaError`.
     """
 
     def __init__(
@@ -149,7 +160,7 @@ class VolumeReplica:
         self.service = service
         self.directory = directory
         self.context = context
-        self.role: Literal["fenced", "follows", "writes"] = "fenced"
+        self.role = StorageRole.FENCED
         self.ballot = NO_VOLUME_BALLOT
         self.low_priority: NodeId | None = None
         self.authorized_peers: tuple[NodeId, ...] = ()
@@ -194,7 +205,7 @@ class VolumeReplica:
 
     async def give_way_to_writes(self, node: NodeId) -> None:
         """If the transfer to `node` has low priority, wait briefly until all writes are replicated."""
-        if node == self.low_priority and self.role == "writes":
+        if node == self.low_priority and self.role is StorageRole.PRIMARY:
             await self.wait_until(lambda: self.gate.confirmed >= self.head.position.number, GIVE_WAY_S)
 
     async def wait_until(self, predicate: Callable[[], object], timeout_s: float | None = None) -> bool:
@@ -321,7 +332,7 @@ class VolumeReplica:
     async def _probe_disk_loop(self) -> None:
         while True:
             await asyncio.sleep(DISK_PROBE_INTERVAL_S)
-            if self.role == "writes":
+            if self.role is StorageRole.PRIMARY:
                 await self.wait_for_disk()
 
     async def open(self, *, create: bool) -> None:
@@ -391,7 +402,7 @@ class VolumeReplica:
         The tasks that accept writes or replicate are canceled, and no peer is authorized anymore. The stored
         data is kept. The copy stays inactive until the node's state machine gives it a new role.
         """
-        self.role = "fenced"
+        self.role = StorageRole.FENCED
         self.ballot = NO_VOLUME_BALLOT
         self.authorized_peers = ()
         self.fenceable_tasks.cancel()
@@ -414,7 +425,7 @@ class VolumeReplica:
         uncommitted changes. Other errors are ignored.
         """
         if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
-            if self.role != "fenced":
+            if self.role is not StorageRole.FENCED:
                 self.context.post(VolumeReplicaFailed(self.service, str(error)))
             self.fence()
             if self.exists:
@@ -457,7 +468,7 @@ class VolumeReplica:
         if head != self.synced:
             await self._run_on(self._sync_thread, self.store.sync)
             self.synced = head if self.exists else EMPTY_VERSION
-            if self.role == "writes" and head.position.ballot == self.ballot:
+            if self.role is StorageRole.PRIMARY and head.position.ballot == self.ballot:
                 self.context.post(SegmentStored(self.service, self.context.node, head.position))
             self.notify_waiters()
 
@@ -698,7 +709,7 @@ class VolumeReplica:
                 raise CollaError(error.code, text, hint) from None
 
     def _warn_if_nearly_full(self) -> None:
-        if self.role == "writes" and (bytes_max := self.context.bytes_max(self.service)):
+        if self.role is StorageRole.PRIMARY and (bytes_max := self.context.bytes_max(self.service)):
             share = self.head.totals.size_bytes / bytes_max
             if share >= NEARLY_FULL and not self._warned:
                 self.context.notify(LocalEvent("volume_nearly_full", describe_fullness(share), self.service))

@@ -24,7 +24,7 @@ from colla.model.ids import short_id
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.scrub_schedule import LIVE_SCRUB_MARKER, compute_scrub_delay_s
 from colla.node.volumes.store import PlannedChange, VolumeStore, VolumeVersion, diff_inventories
-from colla.node.volumes.volume_replica import VolumeReplica
+from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.warm_tree import WarmTree
 from colla.platforms import get_user_id
 
@@ -116,10 +116,10 @@ class WarmCache:
             or min(self._free_bytes(), shutil.disk_usage(volume_replica.directory).free) < needed
         ):
             self._discard()
-        elif volume_replica.role == "follows":
+        elif volume_replica.role is StorageRole.STANDBY:
             self.size_bytes = size_bytes
             await self._catch_up()
-            if self._is_idle() and volume_replica.role == "follows":
+            if self._is_idle() and volume_replica.role is StorageRole.STANDBY:
                 self._delete_in_background(volume_replica.directory / LIVE_DIRECTORY)
 
     def _discard(self) -> None:

@@ -58,7 +58,7 @@ class FileServer:
         async def connect(wait: ReplicationWaiter) -> OutputGateStream:
             ours, theirs = stream_pair()
             connections.append(asyncio.ensure_future(serve(theirs)))
-            return OutputGateStream(ours, wait, self.ingest.gate_closed_reason)
+            return OutputGateStream(ours, wait, self.ingest.find_gate_blocker)
 
         async def serve(theirs: MemoryStream) -> None:
             received = b""

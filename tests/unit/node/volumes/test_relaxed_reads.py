@@ -48,7 +48,7 @@ class LaggingService:
 
         async def connect(wait: ReplicationWaiter) -> OutputGateStream:
             ours, exchange.program = stream_pair()
-            return OutputGateStream(ours, wait, self.ingest.gate_closed_reason)
+            return OutputGateStream(ours, wait, self.ingest.find_gate_blocker)
 
         transfer = self.primary.data.get_chunk_transfer(SERVICE)
         policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: True)

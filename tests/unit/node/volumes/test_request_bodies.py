@@ -96,7 +96,7 @@ class ProxiedProgram:
         async def connect(wait: ReplicationWaiter) -> OutputGateStream:
             ours, theirs = stream_pair()
             self.connections.append(theirs)
-            return OutputGateStream(ours, wait, self.ingest.gate_closed_reason)
+            return OutputGateStream(ours, wait, self.ingest.find_gate_blocker)
 
         transfer = self.host.data.get_chunk_transfer(SERVICE)
         policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.reads == "relaxed")
@@ -334,7 +334,7 @@ async def test_only_relaxed_reads_skip_the_gate_and_only_with_lag_and_a_lease(
     client = await program.send(head)
     if not has_lease:
         gate = a.volume_replica.gate
-        a.data.perform(SetOutputGate(SERVICE, GateState(gate.ballot, gate.confirmed, -math.inf, "")))
+        a.data.perform(SetOutputGate(SERVICE, GateState(gate.ballot, gate.confirmed, -math.inf, None)))
     await program.connections[-1].write(OK)
     response = asyncio.ensure_future(client.read(999))
     if skips:
@@ -395,7 +395,7 @@ async def test_program_cannot_acknowledge_a_body_that_the_node_cut_short(
     if fault == "the capture fails":
         await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number, "failed"))
     else:
-        a.data.perform(SetOutputGate(SERVICE, GateState(gate.ballot, gate.confirmed, -math.inf, "")))
+        a.data.perform(SetOutputGate(SERVICE, GateState(gate.ballot, gate.confirmed, -math.inf, None)))
         await received.read(1 << 20)
     await eventually(lambda: received.broken or received.ended)
     a.data.perform(SetOutputGate(SERVICE, gate))

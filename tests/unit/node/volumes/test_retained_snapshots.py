@@ -20,6 +20,7 @@ from colla.node.volumes import retained_snapshots, volume_replica
 from colla.node.volumes.chunks import ChunkTable
 from colla.node.volumes.snapshots import placement
 from colla.node.volumes.store import VolumeStore
+from colla.node.volumes.volume_replica import StorageRole
 
 PHOTOS = [Random(number).randbytes(1_000_000) for number in range(5)]
 
@@ -234,7 +235,7 @@ async def test_interrupted_backfill_is_not_listed_and_resumes(group: SnapshotGro
     with monkeypatch.context() as patch:
         patch.setattr(snapshots_of(c), "_apply_part", apply_and_disconnect)
         await group.reconcile()
-    assert not snapshots_of(c).digests and c.volume_replica.role == "follows"
+    assert not snapshots_of(c).digests and c.volume_replica.role is StorageRole.STANDBY
     await group.commit(*file(b"small", b"fourth"))
     await group.reconcile()
     await group.check(c)
@@ -315,7 +316,7 @@ async def test_backfill_without_space_does_not_disturb_replication(group: Snapsh
     c = await group.miss_snapshots()
     c.contributed_bytes = c.volume_replica.disk_bytes + 100_000
     await group.reconcile()
-    assert not snapshots_of(c).digests and c.volume_replica.role == "follows"
+    assert not snapshots_of(c).digests and c.volume_replica.role is StorageRole.STANDBY
     await group.commit(*file(b"small", b"fourth"))
 
 

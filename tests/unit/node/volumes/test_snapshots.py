@@ -58,6 +58,7 @@ from colla.node.volumes.snapshots.rpc import (
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.volumes.snapshots.tar import SECRETS_FILE, VolumeArchive, write_archive
 from colla.node.volumes.snapshots.tree_stream import validated_changes
+from colla.node.volumes.volume_replica import StorageRole
 
 NOISE = Random(1).randbytes(3 << 20)
 ODD = b"data/\xff\n\\" + b"x" * 200
@@ -289,7 +290,7 @@ async def test_after_a_clock_jump_maintenance_takes_a_snapshot_and_deletes_none(
         Mock(current=Mock(binding=binding), conflicts=()) for binding in bindings
     ]
     core.clocks.find_skewed.return_value = {}
-    data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
+    data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role=StorageRole.PRIMARY))
     objects = AsyncMock()
     requests = AsyncMock()
     snapshots = SnapshotService(tmp_path, lambda: core, data, None, objects, Mock(), requests, print, print)
@@ -322,7 +323,7 @@ async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
 
 async def test_prune_failure_does_not_block_new_snapshot(tmp_path):
     core = Mock(catalog=Mock(services=lambda: [Mock(id=b"wiki", trashed_ms=0)]))
-    data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
+    data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role=StorageRole.PRIMARY))
     snapshot_service = SnapshotService(tmp_path, lambda: core, data, None, None, Mock(), Mock(), print, print)
     snapshot_service._prune = AsyncMock(side_effect=CollaError("busy", "No."))
     snapshot_service._snapshot_if_due = AsyncMock()

@@ -198,7 +198,7 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
         await held
     await a.become_primary(b)
     await a.wait_replicated_to(b)
-    assert "has written to the volume in the meantime" in a.data.gate_closed_reason(SERVICE, program.replica)
+    assert a.data.find_gate_blocker(SERVICE, program.replica).code == "overwritten"
     assert await a.tree() == successor.tree
     await a.do(DropVolumeReplica, False)
     await a.volume_replica.collect_garbage()

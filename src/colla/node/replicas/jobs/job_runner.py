@@ -395,7 +395,7 @@ class JobRunner:
             replica.id for replica in node.core.executor.replicas() if replica.phase == ReplicaPhase.READY
         ]
         for replica, client in node.replicas.list_for_service(service):
-            if replica in ready and not node.volumes.gate_closed_reason(service, replica):
+            if replica in ready and not node.volumes.find_gate_blocker(service, replica):
                 return replica, client
         return None
 

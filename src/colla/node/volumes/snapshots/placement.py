@@ -21,6 +21,7 @@ from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeStatus
 from colla.node.volumes.retained_snapshots import RetainedSnapshots
 from colla.node.volumes.store import VolumeVersion
+from colla.node.volumes.volume_replica import StorageRole
 from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
@@ -114,7 +115,7 @@ async def retain_on_replicas(local: RetainedSnapshots, version: VolumeVersion, s
     volume_replica = local.volume_replica
     tasks = BackgroundTasks()
     await local.retain(version)
-    if volume_replica.role != "writes":
+    if volume_replica.role is not StorageRole.PRIMARY:
         return
     holders = await find_holders(local, status)
     standbys = [node for node in holders.digests if node in volume_replica.authorized_peers]
@@ -163,7 +164,7 @@ async def reconcile(
             is_due = version and digest in named and digest not in holders.digests[node]
             if version and is_due and not await _offer(local, node, version):
                 break
-    if current and volume_replica.context.node not in current and volume_replica.role == "fenced":
+    if current and volume_replica.context.node not in current and volume_replica.role is StorageRole.FENCED:
         await local.release(
             [digest for digest in local.digests if set(current) <= set(holders.get_nodes(digest))]
         )

@@ -64,6 +64,7 @@ from colla.node.volumes.snapshots.rpc import (
     encode_tree,
 )
 from colla.node.volumes.snapshots.tree_stream import TreeStream, validated_changes
+from colla.node.volumes.volume_replica import StorageRole
 from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
@@ -168,7 +169,7 @@ class SnapshotService:
             try:
                 is_primary = (
                     service.id in self._volumes.services()
-                    and self._volumes.get_volume_replica(service.id).role == "writes"
+                    and self._volumes.get_volume_replica(service.id).role is StorageRole.PRIMARY
                 )
                 if is_primary and not self._pending[service.id]:
                     try:
