@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
+import mmap
 import os
 import subprocess
 import time
@@ -40,6 +42,15 @@ os.fsync, os.fdatasync = delay(os.fsync), delay(os.fdatasync)
 WRONG_CLOCK = """
 import time
 time.time = lambda right=time.time: right() + {seconds}
+"""
+MOVABLE_CLOCKS = """
+import ctypes, mmap, time
+with open({path!r}, "r+b") as file:
+    offset = ctypes.c_int64.from_buffer(mmap.mmap(file.fileno(), 0))
+def read_clock(clock, right=time.clock_gettime):
+    return right(clock) + (offset.value if clock == time.CLOCK_BOOTTIME else 0)
+time.clock_gettime = read_clock
+time.time = lambda right=time.time: right() + offset.value
 """
 
 
@@ -100,6 +111,25 @@ def slow_flushes(node: RealNode, seconds: float) -> Path:
 def skew_clock(node: RealNode, seconds: float) -> None:
     """From the node's next start, set its wall clock ahead by `seconds`."""
     _run_at_startup(node, WRONG_CLOCK.format(seconds=seconds))
+
+
+class MovableClocks:
+    """Moves the wall clocks and the boot clocks of several nodes forward, as if all of them had slept."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        path.write_bytes(bytes(ctypes.c_int64()))
+        with path.open("r+b") as file:
+            self._offset_s = ctypes.c_int64.from_buffer(mmap.mmap(file.fileno(), 0))
+
+    def attach(self, node: RealNode) -> None:
+        """Give the node these clocks from its next start."""
+        _run_at_startup(node, MOVABLE_CLOCKS.format(path=str(self._path)))
+
+    def advance(self, seconds: int) -> float:
+        """Move the clocks, and return a Unix time of the nodes that lies within the skipped period."""
+        self._offset_s.value += seconds
+        return time.time() + self._offset_s.value - seconds / 2
 
 
 async def record_low_uptime(node: RealNode) -> RealNode:
