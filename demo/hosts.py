@@ -11,7 +11,6 @@ from pathlib import Path
 
 import msgspec
 
-from colla.api.deploy_keys import KEY_VARIABLE
 from colla.api.paths import LOG_NAME, PID_NAME
 from colla.client.client import Client
 from colla.model.errors import CollaError
@@ -25,9 +24,8 @@ COMMAND_TIMEOUT_S = 90.0
 
 def build_environment() -> dict[str, str]:
     """Return the variables of a host's processes, which must not contact or install anything outside it."""
-    # A deploy key would send `colla deploy` to the user's real group, and named relays are used in any case.
-    dropped = (KEY_VARIABLE, "COLLA_DEFAULT_RELAYS")
-    inherited = {name: value for name, value in os.environ.items() if name not in dropped}
+    # Named relays would be used in any case.
+    inherited = {name: value for name, value in os.environ.items() if name != "COLLA_DEFAULT_RELAYS"}
     return inherited | {"COLLA_PORT_MAPPING": "off", "COLLA_AUTOSTART": "off"}
 
 

@@ -431,7 +431,7 @@ READ_ONLY = (
     "secret ls", "inspect", "logs", "ls", "open",
     "port-forward", "why", "snapshot ls", "status", "token ls",
     "volume export", "volume inspect",
-    "deploy-key ls", "env ls", "group audit",
+    "env ls", "group audit",
 )  # fmt: skip
 """The commands that change nothing in the group, so they cannot claim to fix a problem."""
 WITHOUT_CASE = {
@@ -489,7 +489,7 @@ WITHOUT_CASE = {
         "node contribute --exec",
     ),
     "`test_deploy_sources.py` runs these commands.": (
-        "deploy-key create", "env set", "deploy --gateway",
+        "env set",
     ),
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",

@@ -1,12 +1,10 @@
-"""`colla env`, deploys of an image and of a Git URL, and deploy keys, on real nodes."""
+"""`colla env`, and deploys of an image and of a Git URL, on real nodes."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,15 +12,9 @@ import aiohttp
 import msgspec
 import oci
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from free_ports import pick_port
-from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
-from real_nodes import RealNode, deploy, everything, fetch_front_page, sees_nodes
+from real_nodes import RealNode, everything, fetch_front_page
 from registry import registry
 from waiting import eventually
-
-from colla.api.deploy_keys import DEPLOY_PATH, build_authorization, parse_credential
-from colla.api.invites import InviteRequest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -43,6 +35,11 @@ def write_app(directory: Path, code: str, release: str = "", settings: str = "")
     (directory / "Procfile").write_text("web: python3 app.py\n" + (release and f"release: {release}\n"))
     (directory / "colla.toml").write_text(f'{settings}\n[env]\nMODE = "file"\nDEBUG = "1"\n')
     return directory
+
+
+async def commit_files(repository: Path) -> None:
+    script = "git init -qb main; git add .; git -c user.name=a -c user.email=a@example.org commit -qm change"
+    await asyncio.to_thread(subprocess.run, ["sh", "-ec", script], cwd=repository, check=True)
 
 
 async def expect_page(node: RealNode, name: str, text: str) -> None:
@@ -75,8 +72,7 @@ async def test_repository_image_and_pod_are_deployed_and_their_variables_changed
     await attic.up()
     repository.mkdir()
     write_app(repository / "shop", "one", settings="public = true")
-    script = "git init -qb main; git add .; git -c user.name=a -c user.email=a@example.org commit -qm one"
-    await asyncio.to_thread(subprocess.run, ["sh", "-ec", script], cwd=repository, check=True)
+    await commit_files(repository)
     url = f"{repository.as_uri()}#main:shop"
     assert "--grant public" in (await attic.run_colla("deploy", url, code=1)).output
     await attic.run_colla("deploy", url, "--grant", "public")
@@ -103,28 +99,11 @@ async def test_repository_image_and_pod_are_deployed_and_their_variables_changed
         await expect_page(attic, "pod", "mode b")
         assert (await attic.run_colla("env", "ls", "pod")).output == "MODE\tb\tcommand\tweb\n"
         assert "pod is unchanged" in (await attic.run_colla("deploy", compose, env=variables)).output
-        port = await open_gateway(attic)
-        variables["COLLA_DEPLOY_KEY"] = await create_key(attic, "pod", port)
-        compose.write_text(compose.read_text().replace("mode ", "keyed "))
-        await RealNode(tmp_path, "ci").run_colla("deploy", compose, env=variables)
-        await expect_page(attic, "pod", "keyed b")
     for name in ("busybox", "pod"):
         await attic.run_colla("rm", name, "--yes")
     await eventually(
         lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the containers are removed"
     )
-
-
-async def open_gateway(node: RealNode) -> int:
-    """Let the node contribute a gateway on a free loopback port, and return the port."""
-    port = pick_port()
-    await node.run_colla("node", "contribute", "--gateway", f"127.0.0.1:{port}")
-    return port
-
-
-async def create_key(node: RealNode, service: str, port: int) -> str:
-    created = await node.run_colla("deploy-key", "create", service, "--gateway", f"http://127.0.0.1:{port}")
-    return created.stdout.splitlines()[-1]
 
 
 async def upload_in_dashboard(node: RealNode, directory: Path) -> None:
@@ -151,7 +130,7 @@ async def run_app_command(node: RealNode, recipe: Path, *words: str) -> int:
 
 
 @pytest.mark.parametrize("volume", ['volume.paths = ["/data"]', ""], ids=["stateful", "stateless"])
-@pytest.mark.parametrize("path", ["cli", "no-wait", "dashboard", "key", "app"])
+@pytest.mark.parametrize("path", ["cli", "no-wait", "dashboard", "app"])
 async def test_crashing_update_is_restored_on_every_deploy_path(
     tmp_path: Path, nodes: list[RealNode], path: str, volume: str
 ) -> None:
@@ -176,12 +155,6 @@ async def test_crashing_update_is_restored_on_every_deploy_path(
         await attic.run_colla("deploy", app, "--no-wait")
     elif path == "dashboard":
         await upload_in_dashboard(attic, app)
-    elif path == "key":
-        key = await create_key(attic, "shop", await open_gateway(attic))
-        output = (
-            await RealNode(tmp_path, "ci").run_colla("deploy", app, code=1, env={"COLLA_DEPLOY_KEY": key})
-        ).output
-        assert "No module named 'gone'" in output or "exited with code 1" in output
     else:
         assert await run_app_command(attic, app, "upgrade", "--yes") == 1
 
@@ -193,7 +166,7 @@ async def test_crashing_update_is_restored_on_every_deploy_path(
     assert "already in effect" in (await attic.run_colla("rollback", "shop", code=1)).output
 
 
-async def test_the_dashboard_moves_data_in_and_a_key_leaves_it_alone(
+async def test_the_dashboard_moves_data_in_and_a_later_deploy_leaves_it_alone(
     tmp_path: Path, nodes: list[RealNode]
 ) -> None:
     attic = nodes[0]
@@ -207,155 +180,36 @@ async def test_the_dashboard_moves_data_in_and_a_key_leaves_it_alone(
     await upload_in_dashboard(attic, app)
     await expect_page(attic, "shop", "moved file 1")
 
-    key = await create_key(attic, "shop", await open_gateway(attic))
     (app / "notes/a").write_text("stale")
-    await RealNode(tmp_path, "ci").run_colla(
-        "deploy", write_app(app, f"{code} two", "", settings), env={"COLLA_DEPLOY_KEY": key}
-    )
+    await attic.run_colla("deploy", write_app(app, f"{code} two", "", settings))
     await expect_page(attic, "shop", "moved two file 1")
-    (app / "more").mkdir()
-    (app / "more/a").write_text("new")
-    write_app(app, code, settings='volume.paths = ["notes", "more"]')
-    assert (
-        "cannot give"
-        in (
-            await RealNode(tmp_path, "ci").run_colla("deploy", app, code=1, env={"COLLA_DEPLOY_KEY": key})
-        ).output
-    )
 
 
-@needs_internet
-@pytest.mark.partition
-@pytest.mark.nat
-async def test_ci_job_deploys_over_https_while_the_owner_is_offline(tmp_path: Path) -> None:
-    app = write_app(tmp_path / "shop", "one")
-    with SmallInternet(tmp_path) as internet:
-        contribution = msgspec.structs.replace(GATEWAY, environments=("process",))
-        laptop, vps = (await internet.start_group(["laptop", "vps"], contribution=contribution)).values()
-        internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
-        for words in (
-            ("domain", "add", DOMAIN, "--gateway", "vps", "--acme-directory", internet.acme_url),
-            ("deploy", str(app), "--public", "--domain", f"shop.{DOMAIN}", "--replicas", "2"),
-            ("env", "set", "shop", "MODE=live"),
-            ("deploy-key", "create", "shop"),
-        ):
-            done = await laptop.run_colla(*words, code=None)
-            assert done.returncode == 0, done.stdout + done.stderr
-        key = done.stdout.strip()
-
-        async def run_job(code: int = 0) -> str:
-            runner = RealNode(tmp_path, "no-node", internet.prefixes["visitor"])
-            runner.command_timeout_s = vps.command_timeout_s
-            done = await runner.run_colla("deploy", app, code=code, env={"COLLA_DEPLOY_KEY": key})
-            assert key not in done.stderr + done.stdout, vps.log_tail()
-            return done.stderr
-
-        async def shows(text: str) -> bool:
-            return (await internet.fetch(f"https://shop.{DOMAIN}/")).stdout == text
-
-        await eventually(lambda: shows("one live 1"), "the first version has its certificate")
-        await laptop.stop()
-        write_app(app, "two", release="true")
-        (app / "large").write_bytes(os.urandom(5 << 20))
-        await run_job()
-        assert await shows("two live 1")
-        assert "shop is unchanged" in await run_job()
-        write_app(app, "three", release="false")
-        assert "The previous version stays in effect. It is serving." in await run_job(1)
-        write_app(app, "four", settings='uses = ["network:internet"]')
-        assert "access to network:internet" in await run_job(1)
-        assert await shows("two live 1")
-
-        await laptop.up()
-        await eventually(lambda: sees_nodes(laptop, 2), "the owner's node is back")
-        await eventually(lambda: _has_replicas(laptop, 2), "it has caught up")
-        await laptop.run_colla("deploy-key", "revoke", "shop", "ci")
-        write_app(app, "five")
-        assert "it was revoked" in await run_job(1)
-        assert await shows("two live 1")
-
-
-async def _has_replicas(node: RealNode, count: int) -> bool:
-    service = await node.ask(lambda client: client.get_service("shop"))
-    return bool(service.specification.release_command) and len(service.locations) == count
-
-
-@needs_browser
-async def test_key_from_the_dashboard_updates_another_node_and_uploads_are_checked(
-    tmp_path: Path, nodes: list[RealNode]
-) -> None:
-    attic, barn = nodes
-    attic.create_group("club", "hashing", everything())
-    await attic.up()
-    invite = await attic.ask(lambda client: client.create_invite(InviteRequest()))
-    barn.prepare_to_join(invite.join_token, everything(), "anna")
-    await barn.up()
-    await eventually(lambda: sees_nodes(attic, 2), "barn has joined")
-    (site := tmp_path / "site").mkdir()
-    (site / "index.html").write_text("one")
-    await deploy(attic, site, "blog", 2)
-    url = f"http://127.0.0.1:{await open_gateway(attic)}"
-
-    async def send(method: str, path: str, key: str, size_bytes: int = 0) -> str:
-        headers = (
-            {"Authorization": build_authorization(parse_credential(key), int(time.time() * 1000))}
-            if key
-            else {}
-        )
-        async with (
-            aiohttp.ClientSession() as session,
-            session.request(
-                method, url + DEPLOY_PATH + path, data=bytes(size_bytes), headers=headers
-            ) as response,
-        ):
-            return (await response.json())["code"]
-
-    async with open_dashboard(attic, "service/blog/deploy-keys") as browser:
-        await browser.fill({"Name of the new key": "github"})
-        await browser.button("Create key").click()
-        key = await browser.tab.locator(".copyable code").inner_text()
-        (site / "index.html").write_text("two")
-        await RealNode(tmp_path, "ci").run_colla(
-            "deploy", site, "--gateway", url, env={"COLLA_DEPLOY_KEY": key}
-        )
-        await browser.wait_for_text("deployed the current version")
-        await browser.check_accessibility("deploy-keys")
-        refusals = [("PUT", "chunk", "", 9), ("PUT", "chunk", key, 9), ("POST", "deployment", key, 50_000)]
-        assert [await send(*refusal) for refusal in refusals] == [
-            "bad_deploy_key",
-            "unexpected_chunk",
-            "too_large",
-        ]
-        await browser.confirm("Revoke github")
-        await browser.wait_for_text("revoked")
-    assert await send("GET", "state", key) == "bad_deploy_key"
-    await eventually(lambda: _runs_on(attic, "barn"), "barn runs the new version")
-    await attic.stop()
-    await expect_page(barn, "blog", "two")
-
-
-async def _runs_on(node: RealNode, name: str) -> bool:
-    why = await node.ask(lambda client: client.explain_placement("blog"))
-    return why.serving_versions == (2, 2) and any(placement.node == name for placement in why.nodes)
-
-
-async def test_uploads_stay_within_the_disk_space_that_the_gateway_contributes(
+async def test_a_timer_deploys_new_commits_and_leaves_an_unchanged_service_alone(
     tmp_path: Path, nodes: list[RealNode]
 ) -> None:
     attic = nodes[0]
-    attic.create_group("club", "hashing", msgspec.structs.replace(everything(), disk_bytes=8 << 20))
+    attic.create_group("club", "hashing", everything(("process",)))
     await attic.up()
-    (site := tmp_path / "site").mkdir()
-    (site / "index.html").write_text("one")
-    await deploy(attic, site, "blog", 1)
-    key = await create_key(attic, "blog", await open_gateway(attic))
-    for size_bytes, code in ((5 << 20, 0), (5 << 20, 1), (9 << 20, 1)):
-        (site / "large").write_bytes(os.urandom(size_bytes))
-        output = (
-            await RealNode(tmp_path, "ci").run_colla(
-                "deploy", site, "--no-wait", code=code, env={"COLLA_DEPLOY_KEY": key}
-            )
-        ).output
-        assert ("contributes" in output) == bool(code)
-    stored = [path for path in attic.home.rglob("objects/chunks/*/*") if path.is_file()]
-    assert 5 << 20 < sum(path.stat().st_size for path in stored) < 8 << 20
+    settings = 'public = true\nvolume.paths = ["/data"]'
+    repository = write_app(tmp_path / "shop", "one", "true", settings)
+    await commit_files(repository)
+    url = f"{repository.as_uri()}#main"
+    await attic.run_colla("deploy", url, "--grant", "public")
+
+    async def find_running() -> tuple[int, str]:
+        service = await attic.ask(lambda client: client.get_service("shop"))
+        (location,) = service.locations
+        return service.version, location.replica
+
+    await commit_files(write_app(repository, "two", "true", settings))
+    await attic.run_colla("deploy", url)
+    await expect_page(attic, "shop", "two file 1")
+
+    before = await find_running()
+    assert "shop is unchanged" in (await attic.run_colla("deploy", url)).output
+    assert await find_running() == before
+
+    await commit_files(write_app(repository, "three", "true", f'{settings}\nuses = ["network:internet"]'))
+    assert "--grant" in (await attic.run_colla("deploy", url, code=1)).output
+    assert await find_running() == before

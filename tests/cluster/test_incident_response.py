@@ -187,7 +187,6 @@ async def remove_thief(incident: Incident) -> None:
     friend = await incident.add("friends-pc", laptop, InviteRequest(role="administrator"), "friend")
     await eventually(lambda: fetch_front_page(second, "diary"), "the thief reads the service")
     await second.run_colla("token", "create", "thiefs-phone", "--no-lan-gateway")
-    await second.run_colla("deploy-key", "create", "diary", "backdoor", "--gateway", "https://club.example")
     await second.run_colla("group", "recovery", "export", str(incident.base / "thief.recovery"))
     (incident.base / "site" / "index.html").write_text("defaced")
     await deploy(second, incident.base / "site", "trap", 1)
@@ -203,7 +202,7 @@ async def remove_thief(incident: Incident) -> None:
     assert "friend, whom it invited" in (await attic.run_colla("node", "rm", "laptop", code=FAILURE)).text
     output = await incident.follow("node rm NAME", "laptop", "--with-invited", "--keep", "tablet", "--yes")
     removed, to_review = output.split("These stay.")
-    for text in ("node thiefs-pc", "administrator friend", "recovery file", "thiefs-phone", "key backdoor"):
+    for text in ("node thiefs-pc", "administrator friend", "recovery file", "thiefs-phone"):
         assert text in removed
     assert "the service trap" in to_review and "the remaining nodes of anna: attic" in to_review
     for node in (second, friend):

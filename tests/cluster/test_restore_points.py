@@ -318,7 +318,7 @@ async def write_keys(club: Club, *assignments: bytes) -> None:
         await eventually(lambda assignment=assignment: club.request("attic", data=assignment))
 
 
-async def deploy_key_value_program(club: Club, has_volume: bool) -> None:
+async def start_key_value_program(club: Club, has_volume: bool) -> None:
     directory = club.base / "wiki"
     directory.mkdir()
     (directory / "app.py").write_text(KEY_VALUE_PROGRAM)
@@ -330,7 +330,7 @@ async def deploy_key_value_program(club: Club, has_volume: bool) -> None:
 @pytest.mark.nightly
 @pytest.mark.parametrize("has_volume", [False, True])
 async def test_the_key_value_store_comes_back(club: Club, has_volume: bool) -> None:
-    await deploy_key_value_program(club, has_volume)
+    await start_key_value_program(club, has_volume)
     await write_keys(club, b"a=apple", b"b=birch")
     await club.wait_for_point("attic")
 
@@ -364,7 +364,7 @@ async def test_the_key_value_store_comes_back(club: Club, has_volume: bool) -> N
 @pytest.mark.nightly
 @pytest.mark.parametrize("has_volume", [False, True])
 async def test_a_restore_without_keys_says_so_and_leads_to_them(club: Club, has_volume: bool) -> None:
-    await deploy_key_value_program(club, has_volume)
+    await start_key_value_program(club, has_volume)
     await club.wait_for_page("attic", "- - -")
     keys = "abcdefghijklmnopqrst"
     await write_keys(club, *(f"{key}={key}".encode() for key in keys))

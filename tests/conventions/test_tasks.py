@@ -22,7 +22,6 @@ ALLOWED = {
     # This runs in the sandbox too. Its thread catches every exception, and the volume's status reports it.
     "src/colla/capture/stat_cache.py": {"Thread"},
     # The thread waits for each result, and the coroutine that awaits the thread gets its exception.
-    "src/colla/project/key_deploy.py": {"run_coroutine_threadsafe"},
     # The timers force the process to exit, and nothing is left to report to.
     "src/colla/node/shutdown.py": {"Timer"},
 }

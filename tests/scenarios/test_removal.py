@@ -32,12 +32,9 @@ from colla.core.members.requests import (
     RemoveNode,
     SetMemberRole,
 )
-from colla.core.services.key_deployments import CreateDeployKey
 from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_MEMBERSHIP, Record, RecordPayload, Stamp, encode_body, sign_record
-from colla.model.service import SettingOrigins
-from colla.node.api.removal import _list_settings
 from sim.group import SimGroup
 from sim.host import SimHost
 
@@ -210,41 +207,18 @@ def test_a_retired_node_keeps_what_it_made(retire: bool) -> None:
     new = group.join_own_host(old)
     nas = group.join_own_host(old)
     token = derive_token_key(group.group, "phone")
-    key = SecretKey(b"k" * 32).public
-    create = replace(group.make_create_request("wiki", old, 1), origins=SettingOrigins("files"))
-    service = group.call(old, create).service
     group.call(old, CreateAccessToken(token, "phone", (), 3600))
-    group.call(old, CreateDeployKey(service, key, "ci"))
     group.run(2.0)
 
     def list_working() -> list[bool]:
-        catalog = anna.core.catalog
-        (state,) = catalog.deploy_keys.list_keys(catalog.keyed_specification(service).target)
         has_token = anna.core.access_tokens.find_valid(token.public, EARLY) is not None
-        return [nas.name in list_nodes(anna), has_token, not state.is_revoked]
+        return [nas.name in list_nodes(anna), has_token]
 
-    assert list_working() == [True] * 3
+    assert list_working() == [True] * 2
     change(group, new, RemoveNode(old.node, retire=retire))
-    assert old.name not in list_nodes(anna) and list_working() == [retire] * 3
+    assert old.name not in list_nodes(anna) and list_working() == [retire] * 2
     change(group, anna, RemoveMember(group.get_owner(old).id))
     assert anna.core.access_tokens.find_valid(token.public, EARLY) is None
-
-
-def test_a_service_is_listed_for_review_if_the_removed_node_made_a_deploy_key_for_it() -> None:
-    """The key's last deployment keeps running, and an honest node has signed its specification."""
-    group = start_sim_group(1, settle_s=3.0)
-    (anna,) = group.hosts
-    create = replace(group.make_create_request("wiki", anna, 1), origins=SettingOrigins("files"))
-    service = group.call(anna, create).service
-    laptop = group.join_own_host(anna)
-    group.run(30.0)
-    scope, _ = anna.core.administration.prepare_removal(RemoveNode(laptop.node), EARLY)
-    assert not list(_list_settings(anna.core, scope))
-    group.call(laptop, CreateDeployKey(service, SecretKey(b"k" * 32).public, "ci"))
-    group.run(2.0)
-    assert [(setting.kind, setting.name) for setting in _list_settings(anna.core, scope)] == [
-        ("service", "wiki")
-    ]
 
 
 def test_a_node_cannot_hide_its_origin_by_admitting_itself_again() -> None:

@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from colla.api.deploy_keys import DeployCredential
 from colla.api.protocol import ApiError
 from colla.api.recovery import RecoveryFile
 from colla.core.alerts import notification_log, problems, subscriptions
@@ -32,7 +31,6 @@ from colla.core.node import Core
 from colla.core.objects import names
 from colla.core.records.record_set import OwnLogState
 from colla.core.services import catalog_records, name_claims
-from colla.core.services.deploy_keys import DeployKeyBody
 from colla.core.services.ownership_watch import ServiceLoss
 from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.replicas import StoredReplica
@@ -40,7 +38,6 @@ from colla.core.volumes.voter import StoredVoterState
 from colla.gateway.tunnels import TunnelHeader
 from colla.host.installation import ProgramState
 from colla.model.contribution import NO_CONTRIBUTION
-from colla.model.deploy_keys import Deployment, SignedDeployment
 from colla.model.domains import DomainSettings
 from colla.model.ids import GroupId
 from colla.model.job_history import JobHistory
@@ -106,10 +103,6 @@ _TYPES: dict[str, Any] = {
     "record/allowed-nodes": catalog_records.AllowedNodesBody,
     "record/origin": VolumeOrigin,
     "record/secret": catalog_records.SecretBody,
-    "record/deploy-key": DeployKeyBody,
-    "record/deployment": SignedDeployment,
-    "deployment": Deployment,
-    "deploy-key": DeployCredential,
     "record/name-bindings": name_claims.NameBindingsBody,
     "record/service-key": names.ServiceKeyGrant,
     "record/closed-log": names.FrontierClosureBody,

@@ -135,7 +135,7 @@ class RemovalItem(msgspec.Struct, frozen=True):
     """One thing that a removal affects.
 
     Attributes:
-        kind: `member`, `node`, `invite`, `token`, `deploy_key`, `release`, `role`, `remaining_nodes`,
+        kind: `member`, `node`, `invite`, `token`, `release`, `role`, `remaining_nodes`,
             `service`, `backup`, `domain` or `alert`.
         text: A phrase that describes it for people.
     """

@@ -17,7 +17,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_type_hints
+from typing import Annotated, Any, TypeVar, get_type_hints
 
 import msgspec
 import typer
@@ -47,9 +47,6 @@ from colla.model.pod_health import WARNINGS_MAX
 from colla.model.service import BUSY_START_S_MAX
 from colla.model.service_state import list_container_warnings
 from colla.platforms.process_identity import ProcessIdentity
-
-if TYPE_CHECKING:
-    from colla.project.deploy_plan import StagedDirectory
 
 WAIT_S = 60.0
 COMMANDS_WITH_ARGUMENTS = ("run", "exec")
@@ -312,14 +309,6 @@ RESTART_BACKOFF_MAX_S = 65.0
 """A failure of up to this age may be the reason why a node is still backing off."""
 STALE_REFUSALS = ("no_memory", "no_disk", "replicas_max", "no_volume_replica", "environment_missing")
 """The refusal codes that get the longer grace period."""
-
-
-def print_remarks(out: CommandOutput, staged: StagedDirectory) -> None:
-    """Print the notes and warnings about a project whose files are ready to upload."""
-    for text in staged.notes:
-        out.note(text)
-    for text in staged.warnings:
-        out.warn(text)
 
 
 class RolloutMonitor:

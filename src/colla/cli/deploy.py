@@ -25,7 +25,6 @@ from colla.cli.command import (
     TimeoutOption,
     WaitOption,
     parse_option,
-    print_remarks,
     wait_for_replicas,
 )
 from colla.cli.context import CommandContext, poll_until
@@ -53,7 +52,7 @@ from colla.tasks import spawn
 if TYPE_CHECKING:
     from colla.project.compose.context import ComposeInputs
     from colla.project.compose.project import ComposeProject
-    from colla.project.deploy_plan import DeployOptions, DeployPlan
+    from colla.project.deploy_plan import DeployOptions, DeployPlan, StagedDirectory
 
 UPLOAD_POLL_INTERVAL_S = 1.0
 WATCH_S = 1.0
@@ -231,14 +230,6 @@ DeployPathArgument = Annotated[
     str,
     typer.Argument(help="A directory, an image archive, a Compose file, an image's name or a Git URL."),
 ]
-GatewayOption = Annotated[
-    str,
-    typer.Option(
-        "--gateway",
-        metavar="URL",
-        help="With a deploy key in $COLLA_DEPLOY_KEY, the gateway to use instead of the key's own.",
-    ),
-]
 
 
 async def deploy(
@@ -275,7 +266,6 @@ async def deploy(
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
     watch: WatchOption = WATCH_S,
-    gateway: GatewayOption = "",
 ) -> None:
     """Create or update a service, and activate it.
 
@@ -287,7 +277,7 @@ async def deploy(
     A Procfile's `release` line runs first. If it fails, the earlier version and its volume stay as they were.
 
     PATH can also be an image with its tag, which this computer pulls, or a Git repository as
-    URL#REVISION:DIRECTORY. With a deploy key in the variable COLLA_DEPLOY_KEY, the command needs no node.
+    URL#REVISION:DIRECTORY.
 
     Further settings are read from colla.toml in the directory. Options override that file, and stay in force
     in later deploys until you drop them with --unset.
@@ -332,7 +322,7 @@ async def deploy(
         upgrade=upgrade,
     )
     wait_s = timeout if wait and not inactive else None
-    await _deploy_source(context, path, options, values, gateway, wait_s, watch)
+    await _deploy_source(context, path, options, values, wait_s, watch)
 
 
 async def _deploy_source(
@@ -340,24 +330,14 @@ async def _deploy_source(
     text: str,
     options: DeployOptions,
     values: dict[str, str],
-    gateway: str,
     wait_s: float | None,
     watch_s: float,
 ) -> None:
-    """Fetch what `text` names, and deploy it through the local node or else with a deploy key."""
-    from colla.api.deploy_keys import KEY_VARIABLE
-    from colla.cli.deploy_keys import check_key_options, deploy_with_key
+    """Fetch what `text` names, and deploy it through the local node."""
     from colla.cli.grant_prompt import deploy_with_grants
     from colla.project.deploy_source import open_source
     from colla.project.staging import stage_in
 
-    # Removing the key keeps it out of the environment of git and of the project's build.
-    key = os.environ.pop(KEY_VARIABLE, None)
-    if key is not None:
-        check_key_options(options, has_secrets=bool(values))
-    elif gateway:
-        hint = f"Set {KEY_VARIABLE} to the key that `colla deploy-key create SERVICE` prints."
-        raise CollaError("bad_usage", "--gateway needs a deploy key.", hint)
     fetching = ExitStack()
 
     def show_fetch(step: str) -> None:
@@ -375,9 +355,6 @@ async def _deploy_source(
         path = source.path
         grants = (*options.grants, *source.grants)
         options = msgspec.structs.replace(options, pulled_image=source.image, grants=grants)
-        if key is not None:
-            await deploy_with_key(context, key, gateway, path, options, wait_s, watch_s)
-            return
         await deploy_with_grants(
             context,
             source.project,
@@ -442,7 +419,7 @@ async def _deploy_project(
     watch_s: float = WATCH_S,
 ) -> None:
     from colla.cli.grant_prompt import remember_grants
-    from colla.project.deploy_pipeline import MemberDestination, deploy_project
+    from colla.project.deploy_pipeline import DeployDestination, deploy_project
     from colla.project.deploy_plan import DeployPlan
 
     started_s = time.monotonic()
@@ -460,11 +437,11 @@ async def _deploy_project(
         upload = partial(_upload_files, client, progress, plan.specification.name)
         change, stored, imported = await deploy_project(
             project,
-            MemberDestination(
+            DeployDestination(
                 client, secrets, deployed, on_import, needs_capacity=wait_s is not None, upload=upload
             ),
             lambda text: progress.update(f"{plan.specification.name}: {text}"),
-            lambda staged: print_remarks(out, staged),
+            partial(_print_remarks, context),
         )
         remember_grants(context, plan.options, change.service)
         _print_changes(context, change, plan.options, before)
@@ -487,6 +464,13 @@ async def _deploy_project(
     await note_fault_tolerance(context, client, report.name, wait=wait_s is not None)
     if change.created and not plan.options.app:  # `colla app install` makes the offer after the app's usage.
         await offer_first_host(context, client, report)
+
+
+def _print_remarks(context: CommandContext, staged: StagedDirectory) -> None:
+    for text in staged.notes:
+        context.out.note(text)
+    for text in staged.warnings:
+        context.out.warn(text)
 
 
 async def _upload_files(

@@ -93,9 +93,6 @@ CHANGES: Final = {
     f"POST {_SERVICE}/env": ChangeTexts(
         "change to the variables of {name}", "`colla env ls {name}` lists them."
     ),
-    f"(POST|DELETE) {_SERVICE}/deploy-keys(/.+)?": ChangeTexts(
-        "change to the deploy keys of {name}", "`colla deploy-key ls {name}` lists them."
-    ),
     f"POST {_SERVICE}/scale": ChangeTexts("scaling of {name}", "To undo it, scale {name} again."),
     f"(POST|DELETE) {_SERVICE}/secrets.*": ChangeTexts(
         "change to the secrets of {name}", "`colla secret ls {name}` lists them."

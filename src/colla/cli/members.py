@@ -151,8 +151,8 @@ async def remove_member(
 ) -> None:
     """Remove a member and all of their nodes permanently. Only administrators can do this.
 
-    The nodes that the member added for others are removed too, and the open invites, access tokens, deploy
-    keys and releases of all those nodes end. The command first lists them, and what stays for you to review.
+    The nodes that the member added for others are removed too, and the open invites, access tokens
+    and releases of all those nodes end. The command first lists them, and what stays for you to review.
     It also works for a member who has already left. The member's other changes remain valid, and later ones
     are ignored. Their services stop until `colla service set` gives them a new owner. A person removed by
     mistake can be invited again as a new member.

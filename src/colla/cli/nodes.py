@@ -127,7 +127,7 @@ async def remove_node(
     """Remove a lost, stolen or old node from the group permanently.
 
     You can remove your own nodes, and administrators can remove any node. The nodes that it added are removed
-    too, except for this one, and the open invites, access tokens, deploy keys and releases of all those nodes
+    too, except for this one, and the open invites, access tokens and releases of all those nodes
     end. The command first lists them, and what stays for you to review. It also works for a node that has
     already left. With --retire, only the node itself and its open invites end. A recovery file with which
     the node joined is revoked, unless the node was yours and you pass --retire.

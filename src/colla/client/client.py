@@ -41,7 +41,6 @@ from colla.api.backups import (
     HostedRepositoryInfo,
 )
 from colla.api.dashboard import LoginLinkResponse, QrCodeRequest, QrCodeResponse, RollbackPreview
-from colla.api.deploy_keys import DeployKeyCreateRequest, DeployKeyCreateResponse, DeployKeyInfo
 from colla.api.domains import (
     DomainAddRequest,
     DomainChangeResponse,
@@ -910,29 +909,6 @@ class Client:
         path = f"services/{_quote_segment(service)}/run-input"
         async for _ in self._stream_response("POST", path, typed, None):
             pass
-
-    # -- deploy keys
-
-    async def create_deploy_key(
-        self, service: str, request: DeployKeyCreateRequest
-    ) -> DeployKeyCreateResponse:
-        """Create a key with which a program outside the group can deploy a service.
-
-        Raises:
-            CollaError: `not_owner`, `name_taken` or `bad_gateway`, among others.
-        """
-        path = f"services/{_quote_segment(service)}/deploy-keys"
-        return await self._call("POST", path, DeployKeyCreateResponse, request)
-
-    async def list_deploy_keys(self, service: str) -> tuple[DeployKeyInfo, ...]:
-        """Return the deploy keys of a service, oldest first. Raises `CollaError` (`not_found`)."""
-        path = f"services/{_quote_segment(service)}/deploy-keys"
-        return await self._call("GET", path, tuple[DeployKeyInfo, ...])
-
-    async def revoke_deploy_key(self, service: str, key: str) -> ServiceChangeResponse:
-        """Revoke the deploy key with this ID or name. Raises `CollaError` (`not_found` or `not_owner`)."""
-        path = f"services/{_quote_segment(service)}/deploy-keys/{_quote_segment(key)}"
-        return await self._call("DELETE", path, ServiceChangeResponse)
 
     # -- monitoring and alerts
 

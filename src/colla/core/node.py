@@ -104,7 +104,6 @@ from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
 from colla.core.services.job_runs import JobRunRegistry, register_job_runs
-from colla.core.services.key_deployments import KeyDeployments
 from colla.core.services.messages import REQUIRED_SENDER_AGENT
 from colla.core.services.ownership_watch import OwnershipWatch
 from colla.core.services.release_phase import ReleasePhaseCoordinator
@@ -379,7 +378,6 @@ class Core:
         """Build the subsystems that manage services, and return them in dispatch order."""
         context = self.context
         self.keyring = SecretKeyring(context)
-        self.key_deployments = KeyDeployments(context, self.catalog_editor, self.writes)
         self.volume_status = VolumeStatusCollector(context)
         self.user = UserAgent(context, self.volume_status)
         self.executor = Executor(context, shares, self.keyring, lambda: self.volumes)
@@ -407,7 +405,6 @@ class Core:
         return (
             ServiceRequests(context, self.catalog_editor, self.writes, self.keyring),
             VariableKeyFetcher(context, self.keyring),
-            self.key_deployments,
             ServiceReactivator(context, self.catalog_editor, self.writes),
             self.user,
             self.executor,

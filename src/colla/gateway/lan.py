@@ -25,7 +25,6 @@ from colla.gateway.listener import ListenerConfig
 from colla.gateway.request_counts import RequestCounter
 from colla.gateway.server import Gateway
 from colla.gateway.sign_in import HttpsSignIn, RemoteDashboardHandler
-from colla.gateway.stages.authorize import DashboardHandler
 from colla.gateway.token_auth import AccessTokenLookup
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
@@ -55,7 +54,6 @@ class LanGateway(Gateway):
         *,
         requests: RequestCounter | None = None,
         dashboard: RemoteDashboardHandler | None = None,
-        deploy_handler: DashboardHandler | None = None,
     ) -> None:
         self.config = config
         self.ports = LanPortTable(config.port)
@@ -67,7 +65,6 @@ class LanGateway(Gateway):
             origins=origins,
             requests=requests,
             token_authorizer=sign_in,
-            deploy_handler=deploy_handler,
         )
         self._tokens = tokens
         self._listening: dict[tuple[str, int], asyncio.Server] = {}

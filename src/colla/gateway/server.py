@@ -64,7 +64,6 @@ class Gateway:
         origins: The service that each origin served last. All gateways of a node share it.
         requests: Counts the requests by service. All gateways of a node share it.
         token_authorizer: Accepts access tokens. Without it, other machines reach only public services.
-        deploy_handler: Serves the holders of deploy keys.
     """
 
     def __init__(
@@ -78,7 +77,6 @@ class Gateway:
         *,
         requests: RequestCounter | None = None,
         token_authorizer: TokenAuthorizer | None = None,
-        deploy_handler: DashboardHandler | None = None,
     ) -> None:
         self.counts: Final = GatewayStats()
         self.requests: Final = requests or RequestCounter()
@@ -89,7 +87,7 @@ class Gateway:
         self._origins = origins or OriginHistory()
         self._upstream = UpstreamClient(resolver, tunnels, ReplicaBalancer(rng), timeouts)
         self._pipeline = RequestPipeline(
-            RequestAuthorizer(resolver, self.authenticator, token_authorizer, deploy_handler),
+            RequestAuthorizer(resolver, self.authenticator, token_authorizer),
             RequestRouter(resolver, self._origins, page, self._upstream.timeouts.total_s),
             RequestForwarder(self._upstream, self.counts, self.requests),
             self.counts,

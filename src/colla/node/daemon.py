@@ -51,7 +51,6 @@ from colla.node import shutdown
 from colla.node.alerts.service import AlertService
 from colla.node.api import ROUTES
 from colla.node.api.departure import HANDOVER_S_MAX, GroupDeparture
-from colla.node.api.deploy_keys import create_deploy_handler
 from colla.node.api.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.api.routes import LocalApiServer
 from colla.node.api.terminals import serve_terminals
@@ -398,7 +397,6 @@ class NodeDaemon:
             self.monitoring.requests,
         )
         self.gateway.remote_dashboard = dashboard.handle_remote_request
-        self.gateway.deploy_handler = create_deploy_handler(self)
 
     async def _create_backup_services(self, stack: contextlib.AsyncExitStack) -> None:
         def core() -> Core:

@@ -1,7 +1,7 @@
 """The steps that every deploy takes: check, stage, upload, publish, and move existing data in.
 
-The command line, deploy keys and the dashboard differ only in their `DeployDestination`. Nothing here waits
-for replicas or undoes a failed update, because the group does that (decision 0095).
+The command line and the dashboard differ only in their `DeployApi`. Nothing here waits for replicas or undoes
+a failed update, because the group does that (decision 0095).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -26,36 +26,15 @@ from colla.project.deploy_plan import DeployPlan, StagedDirectory, stage_plan
 from colla.project.local_data import add_program_data, prepare_import, warn_about_omissions
 from colla.project.service_platforms import list_group_platforms
 
-Result_co = TypeVar("Result_co", covariant=True)
-
-
-class DeployDestination(Protocol[Result_co]):
-    """The way by which a deploy reaches the group.
-
-    Attributes:
-        deployed: The specification of the service that the deploy updates, or None if it creates one.
-    """
-
-    deployed: Specification | None
-
-    async def check(self, plan: DeployPlan, staged: StagedDirectory | None) -> None:
-        """Raise `CollaError` if the plan cannot work. This is called before staging, and again after it."""
-
-    async def list_platforms(self, environment: str) -> Sequence[NodePlatform]:
-        """Return the platforms of the nodes that offer an execution environment."""
-
-    async def publish(self, plan: DeployPlan, directory: Path, report: Callable[[str], None]) -> Result_co:
-        """Upload the files in `directory`, and make the plan the service's next version with its data."""
-
 
 async def deploy_project(
     project: DeployPlan | ComposeProject,
-    destination: DeployDestination[Result_co],
+    destination: DeployDestination,
     report: Callable[[str], None] = lambda text: None,
     on_staged: Callable[[StagedDirectory], None] = lambda staged: None,
     *,
     in_node: bool = False,
-) -> Result_co:
+) -> PublishedVersion:
     """Prepare a project's files, and publish it without waiting for its replicas.
 
     Args:
@@ -116,18 +95,19 @@ class DeployApi(Protocol):
 
 
 class PublishedVersion(NamedTuple):
-    """What a member's deploy has changed, how its files are stored, and how its initial import ended."""
+    """What a deploy has changed, how its files are stored, and how its initial import ended."""
 
     change: ServiceChangeResponse
     stored: ObjectPutResponse
     imported: DirectoryImportProgress | None = None
 
 
-class MemberDestination:
-    """Deploys through a member's node.
+class DeployDestination:
+    """The node through which a deploy reaches the group.
 
     Args:
         secrets: The secrets to set with the new version, as name -> value.
+        deployed: The specification of the service that the deploy updates, or None if it creates one.
         needs_capacity: Whether to refuse a deploy that no online node could run.
         on_import: Receives the progress of an initial import.
         upload: Stores a directory in place of `api.put_object`, so that a command can show the progress.
@@ -151,16 +131,19 @@ class MemberDestination:
         self._needs_capacity = needs_capacity
 
     async def check(self, plan: DeployPlan, staged: StagedDirectory | None) -> None:
+        """Raise `CollaError` if no node could run the plan. `staged` is None before staging."""
         if self._needs_capacity:
             size_bytes = await asyncio.to_thread(staged.measure_size_bytes) if staged else 0
             await self._api.check_placement(PlacementCheckRequest(plan.specification, size_bytes))
 
     async def list_platforms(self, environment: str) -> Sequence[NodePlatform]:
+        """Return the platforms of the nodes that offer an execution environment."""
         return list_group_platforms(await self._api.list_nodes(), environment)
 
     async def publish(
         self, plan: DeployPlan, directory: Path, report: Callable[[str], None]
     ) -> PublishedVersion:
+        """Upload the files in `directory`, and make the plan the service's next version with its data."""
         stored = await self._upload(directory)
         report("publishing the new version")
         request = replace(plan.build_request(stored.object, stored.size_bytes), secrets=dict(self._secrets))

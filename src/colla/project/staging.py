@@ -38,7 +38,7 @@ def stage_in(data_directory: Path) -> Iterator[None]:
 def open_staging_directory(prefix: str) -> Iterator[Path]:
     """Yield a private directory that is deleted on exit, and that holds only a lock file.
 
-    It is under `TMPDIR` if there is no data directory, as in a CI job with a deploy key.
+    It is under `TMPDIR` if there is no data directory.
     """
     data_directory = _data_directory.get()
     parent = None

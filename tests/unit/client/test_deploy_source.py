@@ -9,38 +9,18 @@ import threading
 from collections.abc import Iterator
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from random import Random
-from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
-from msgspec.structs import replace
 
-from colla.api.deploy_keys import (
-    DeployCredential,
-    DeploymentProgress,
-    DeployState,
-    format_credential,
-    parse_credential,
-)
-from colla.model.deploy_keys import parse_deployment
-from colla.model.encrypted_variables import as_secret, encrypt_variables, parse_values, reveal_variables
-from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
-from colla.model.keys import SecretKey
-from colla.model.record import encode_body
-from colla.model.secret_encryption import decrypt_value, unwrap_content_key
-from colla.model.service import ContainerPort, ContainerSpec, SignedSpecification, Specification
 from colla.project import engine
 from colla.project.app_catalog import read_catalog
 from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import ComposeProject, read_compose, stage_project
-from colla.project.deploy_pipeline import deploy_project
 from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.project.deploy_source import open_source, parse_git_address, parse_image_name
 from colla.project.grants import GrantRequiredError
 from colla.project.images import PINNED_REFERENCE_FILE
-from colla.project.key_deploy import DeployGatewayClient, KeyDestination
 
 PINNED = "example.org/shop@sha256:" + "0" * 64
 
@@ -318,100 +298,3 @@ def test_compose_deploy_keeps_the_digest_of_its_image(tmp_path: Path) -> None:
     project = read_pod(tmp_path, "image: example.org/shop:1")
     with stage_project(project, print) as plan, stage_plan(plan) as staged:
         assert plan.with_staged_files(staged).specification.image == PINNED
-
-
-def build_state(environment: str, flags: tuple[str, ...] = (), **settings: Any) -> DeployState:
-    key = b"k" * 32
-    signed = {"owner": key, "version": 1, "object": key, "object_bytes": 1}
-    return DeployState(SignedSpecification("shop", environment, **signed, **settings), flags, key, ())
-
-
-async def deploy_with_key(path: Path, state: DeployState) -> tuple[Any, bool]:
-    """Return the program that a deploy key would sign, and whether it would upload a Dockerfile."""
-
-    def deploy(seen: DeployState, program: Any, directory: Path, report: Any) -> tuple[Any, bool]:
-        return program, (directory / "Dockerfile").exists()
-
-    destination = KeyDestination(AsyncMock(deploy=AsyncMock(side_effect=deploy)), state)
-    return await deploy_project(destination.plan_project(path, DeployOptions()), destination)
-
-
-@pytest.mark.usefixtures("contexts")
-@pytest.mark.parametrize(("name", "port"), [("web", 9090), ("front", 8080)])
-async def test_deploy_key_refuses_a_pod_that_has_moved_its_port(tmp_path: Path, name: str, port: int) -> None:
-    """The key cannot change the ports, so the new version would never be reached."""
-    state = build_state("container", containers=(ContainerSpec("web"),), ports=(ContainerPort("web", 8080),))
-    read_pod(tmp_path, "image: a, expose: [8080]")
-    program, _ = await deploy_with_key(tmp_path, state)
-    assert program.image == PINNED
-    (tmp_path / "compose.yaml").write_text(f"services: {{{name}: {{image: a, expose: [{port}]}}}}")
-    with pytest.raises(CollaError, match=f"the port {port} of {name}"):
-        await deploy_with_key(tmp_path, state)
-
-
-@pytest.mark.usefixtures("contexts")
-async def test_deploy_key_neither_upgrades_unasked_nor_lets_the_gateway_choose(tmp_path: Path) -> None:
-    pod = {"containers": (ContainerSpec("web"),), "ports": (ContainerPort("web", 8080),)}
-    state = build_state("container", image_digests={"docker.io/library/a": "sha256:" + "9" * 64}, **pod)
-    read_pod(tmp_path, "image: a, expose: [8080]")
-    destination = KeyDestination(client := AsyncMock(), state)
-    project = destination.plan_project(tmp_path, DeployOptions())
-    assert not project.plan.options.deployed_digests
-    with pytest.raises(CollaError, match="another release"):
-        await deploy_project(project, destination)
-    await deploy_project(destination.plan_project(tmp_path, DeployOptions(upgrade=True)), destination)
-    assert client.deploy.call_args.args[1].image_digests == {"docker.io/library/a": PINNED.partition("@")[2]}
-
-
-@pytest.mark.usefixtures("contexts")
-async def test_deploy_key_says_that_it_cannot_restrict_the_audience(tmp_path: Path) -> None:
-    state = build_state("container", containers=(ContainerSpec("web"),), ports=(ContainerPort("web", 8080),))
-    text = "services: {web: {image: a, expose: [8080]}}\nx-colla: {audience: [mine]}"
-    (tmp_path / "compose.yaml").write_text(text)
-    destination = KeyDestination(AsyncMock(), state)
-    await deploy_project(destination.plan_project(tmp_path, DeployOptions()), destination)
-    assert any("all members may still use" in warning for warning in destination.warnings)
-
-
-async def test_deploy_key_encrypts_its_variables_and_notices_an_unchanged_deploy(tmp_path: Path) -> None:
-    reader = SecretKey(b"r" * 32)
-    state = replace(build_state("process", ("env.KEPT",), env={"KEPT": "flag"}), readers=(reader.public,))
-    stored = encrypt_variables(
-        state.specification, {}, state.group, b"s" * 16, state.readers, Random(1), state.access
-    )
-    states = [replace(state, specification=stored)]
-
-    class Gateway(DeployGatewayClient):
-        async def _send(self, method: str, path: str, body: bytes | None = None) -> bytes:
-            if body is None:
-                return encode_body(states[-1])
-            assert b"hunter" not in body
-            states.append(replace(state, specification=parse_deployment(body).specification))
-            return encode_body(DeploymentProgress(durable_nodes=1))
-
-    (tmp_path / "main.py").write_text("")
-    client = Gateway(None, "https://example.org", DeployCredential(b"s" * 16, b"k" * 32, "", ""))
-    for password in ("hunter1", "hunter2", "hunter2"):
-        program = Specification("shop", "process", env={"PASSWORD": password})
-        deployed, _ = await client.deploy(states[-1], program, tmp_path, print)
-    assert len(states) == 3 and len(deployed.encrypted_variables) == 2
-    known = {}
-    for secret in map(as_secret, deployed.encrypted_variables):
-        key = unwrap_content_key(state.group, b"s" * 16, secret, reader.public, DecryptionKey(reader.seed))
-        known |= parse_values(decrypt_value(secret, key))
-    assert reveal_variables(deployed, known).env == {"PASSWORD": "hunter2", "KEPT": "flag"}
-
-
-async def test_gateway_cannot_obtain_the_sources_of_an_image(tmp_path: Path) -> None:
-    class LyingGateway(DeployGatewayClient):
-        async def _send(self, method: str, path: str, body: bytes | None = None) -> bytes:
-            return encode_body(lie)
-
-    (tmp_path / "Dockerfile").write_text("FROM a")
-    (tmp_path / "index.html").write_text("")
-    lie = build_state("static", ("environment",))
-    _, has_sources = await deploy_with_key(tmp_path, lie)
-    assert has_sources, "the job would upload its directory"
-    credential = parse_credential(format_credential(DeployCredential(b"s" * 16, b"k" * 32, "", "container")))
-    with pytest.raises(CollaError, match="created for container"):
-        await LyingGateway(None, "https://example.org", credential).fetch_state()

@@ -293,7 +293,6 @@ async def test_a_host_reaches_nothing_outside_the_demo(
 ) -> None:
     monkeypatch.delenv("COLLA_PORT_MAPPING")
     monkeypatch.delenv("COLLA_AUTOSTART")
-    monkeypatch.setenv("COLLA_DEPLOY_KEY", "the key of a real group")
     monkeypatch.setenv("COLLA_DEFAULT_RELAYS", "https://relay.invalid")
     node = DemoHost(tmp_path, "nas", "ana")
     await node.power_on()
@@ -303,7 +302,7 @@ async def test_a_host_reaches_nothing_outside_the_demo(
     finally:
         await node.kill()
     assert variables["COLLA_PORT_MAPPING"] == variables["COLLA_AUTOSTART"] == "off"
-    assert not variables.keys() & {"COLLA_DEPLOY_KEY", "COLLA_DEFAULT_RELAYS"}
+    assert "COLLA_DEFAULT_RELAYS" not in variables
 
 
 def test_a_node_without_a_group_has_no_directory(tmp_path: Path) -> None:

@@ -96,10 +96,6 @@ WRITE_ROUTES = {
     "GET messages",
     "POST messages",
     "POST messages/read",
-    # Deploy keys
-    "GET services/{name}/deploy-keys",
-    "POST services/{name}/deploy-keys",
-    "DELETE services/{name}/deploy-keys/{id}",
     # Volumes
     "POST services/{name}/snapshots",
     "POST services/{name}/volume/resize",

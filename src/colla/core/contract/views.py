@@ -111,7 +111,7 @@ class MembershipView(Protocol):
     def sponsor_of(self, node: NodeId) -> MemberId | None:
         """Return the current member who owns `node`, or who owned it until it was retired, or None.
 
-        The access tokens, deploy keys and releases that a node has made count only while it has a sponsor.
+        The access tokens and releases that a node has made count only while it has a sponsor.
         """
 
     def heads(self) -> tuple[bytes, ...]:

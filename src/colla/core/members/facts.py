@@ -235,7 +235,7 @@ class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired
         preserved_admissions: The digests of the known admissions that the node wrote or invited to. They
             stay valid.
         past: The digests of the latest role changes, removals and revocations that the author knew.
-        retire: Whether the node's access tokens, deploy keys and releases stay valid. Another removal of the
+        retire: Whether the node's access tokens and releases stay valid. Another removal of the
             same node without this flag overrides it.
     """
 

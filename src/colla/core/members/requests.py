@@ -150,8 +150,8 @@ class RemoveMember(WriteRequest, frozen=True):
 class RemoveNode(WriteRequest, frozen=True):
     """Request to permanently remove a node and the nodes that it added. Its owner stays a member.
 
-    The response is `GroupChanged`. With `retire`, only this node is removed, and its access tokens, deploy
-    keys and releases stay valid. A recovery file that added the node is revoked, unless the file's own member
+    The response is `GroupChanged`. With `retire`, only this node is removed, and its access tokens
+    and releases stay valid. A recovery file that added the node is revoked, unless the file's own member
     retires the node. The other fields are as in `RemoveMember`.
     """
 

@@ -56,7 +56,6 @@ from colla.core.messaging.journal import LongPolls, StreamJournal, author_of
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, StreamRetention
-from colla.core.services.key_deployments import SubmitDeployment
 from colla.core.services.requests import (
     CreateService,
     ModifyService,
@@ -936,8 +935,6 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             names = ", ".join(_member_name(context, delegate) for delegate in delegates) or "nobody"
             text = f"{who} set the delegates of {_service_name(context, service)} to {names}"
             return GroupEvent("updated", text, service, member=me)
-        case SubmitDeployment(service=service):
-            return GroupEvent("updated", f"a deploy key updated {_service_name(context, service)}", service)
         case ModifyService(service=service, specification=specification):
             before = _service_name(context, service)
             if before == specification.name:

@@ -4,8 +4,7 @@
   `catalog_editor` builds them, `requests` writes them, and `secrets` encrypts secrets.
 - `catalog`: every node derives the services from the records. `authority` decides whose records count, and
   `catalog_merge` merges them. `name_claims` decides who holds a contested name or domain, from the records
-  that `confirmations` writes. `deploy_keys` decides which deployments of CI jobs count, from the records that
-  `key_deployments` writes.
+  that `confirmations` writes.
 - `audience`: who may use it, and who may read its variables, whose keys `variable_keys` fetches.
 - `mastership`: each dispatcher tracks the master of each active service.
 - `election`: dispatchers elect a master for a service that has none.

@@ -23,7 +23,6 @@ from colla.core.contract.views import MembershipView, RecordChange, RecordsView
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine
 from colla.core.services.authority import ServiceRecords, authorized_records
 from colla.core.services.catalog_merge import (
-    KeyedSpecification,
     MergedService,
     merge_service,
 )
@@ -33,15 +32,10 @@ from colla.core.services.catalog_records import (
     KIND_SECRET,
     KIND_SPEC,
     KIND_TOMBSTONE,
-    SUFFIXED_KINDS,
     SpecificationBody,
-    check_deployable,
     decode_spec,
     next_revision,
     parse_secret_key,
-)
-from colla.core.services.deploy_keys import (
-    DeployKeyReader,
 )
 from colla.core.services.name_claims import (
     KIND_CONFIRMED,
@@ -92,7 +86,6 @@ class ServiceCatalog:
         self._by_name: dict[str, list[ServiceId]] = {}
         self._holders: dict[str, ServiceId | None] = {}
         self.name_evidence = NameEvidence(records, membership)
-        self.deploy_keys = DeployKeyReader(records, membership, check_deployable)
         self._gone: dict[ServiceId, None] = {}
         self._sorted: tuple[Service, ...] | None = None
         self._refresh(self.list_known_ids())
@@ -212,10 +205,6 @@ class ServiceCatalog:
         is_undone = has_same_program(body.specification, entry.service.specification)
         return decode_spec(body.earlier) if is_undone else body
 
-    def keyed_specification(self, service: ServiceId) -> KeyedSpecification | None:
-        """Return the state against which deploy keys act, or None if there is no such service."""
-        return self._entries[service].keyed if service in self._entries else None
-
     def fingerprint(self) -> bytes:
         return self._records.content_hash(TOPIC_CATALOG)
 
@@ -290,10 +279,9 @@ class ServiceCatalog:
         an empty list.
         """
         touched = {
+            # A secret's key has the secret's name after the service id.
             ServiceId(
-                change.key.subject[:RANDOM_ID_BYTES]
-                if change.key.kind in SUFFIXED_KINDS
-                else change.key.subject
+                change.key.subject[:RANDOM_ID_BYTES] if change.key.kind == KIND_SECRET else change.key.subject
             ): None
             for change in changes
             if change.topic == TOPIC_CATALOG
@@ -359,7 +347,7 @@ class ServiceCatalog:
         if authorized_records(self._membership, tombstones, *records.editors):
             self._gone[service] = None
             return None
-        return merge_service(records, self.deploy_keys, secret_keys)
+        return merge_service(records, secret_keys)
 
     def _read_records(self, service: ServiceId, specs: Sequence[Record]) -> ServiceRecords:
         # All specifications of one id name the same creator, because the id is a hash of the creator's key.

@@ -25,7 +25,6 @@ from colla.core.services.catalog import (
 )
 from colla.core.services.catalog_merge import (
     MergedService,
-    apply_deployment,
 )
 from colla.core.services.catalog_records import (
     DELEGATES_MAX,
@@ -182,7 +181,7 @@ class CatalogEditor:
         stored = [
             decode_spec(record.body).specification.version for record in entry.records.authorized(KIND_SPEC)
         ]
-        version = max([entry.keyed.version, *stored]) + 1
+        version = max(stored) + 1
         specification = msgspec.structs.replace(
             specification, owner=before.owner, version=version, runs_on=AllowedNodes()
         )
@@ -290,40 +289,6 @@ class CatalogEditor:
             if len(body) <= RecordConfig().body_bytes_max:
                 return key, body
         return key, encode_body(saved)
-
-    def restate_specification(self, service: ServiceId, *, as_confirmation: bool) -> RecordItems:
-        """Return the records that store an existing service's current specification again, with its version.
-
-        The specification that a pending deployment replaced is saved for rollback.
-
-        Args:
-            as_confirmation: Keep the deployment's mark, so that later deployments on the same base stay
-                valid. Otherwise the record is a member's own change, which voids them.
-        """
-        entry = self.catalog.entry(service)
-        replace = msgspec.structs.replace
-        items: RecordItems = []
-        existing = entry.service
-        keyed = entry.keyed
-        body = decode_spec(entry.record.body)
-        if (pending := keyed.pending) is not None:
-            body = apply_deployment(
-                SpecificationBody(entry.nonce, None, body.specification, keyed.target.origins), pending
-            )
-        if pending is not None and (previous := keyed.previous) is not None:
-            runs_on = existing.specification.runs_on
-            revisions = existing.specification.version - entry.version
-            before = replace(
-                previous.specification, runs_on=runs_on, version=previous.specification.version + revisions
-            )
-            outcome = UpdateOutcome(existing.replicas, runs_on, body.specification.volume)
-            saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            guarded_id = body.release_id if body.is_guarded else 0
-            items.append(self._save_previous(service, saved, body.specification, guarded_id))
-            fallback = FallbackBody(body.release_id, previous)
-            items.append((RecordKey(KIND_FALLBACK, service), encode_body(fallback)))
-        body = replace(body, claimed=entry.claimed, deployment=keyed.mark if as_confirmation else None)
-        return [*items, (RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def resize_volume(self, service: ServiceId, size_bytes: int, author: MemberId) -> RecordItems:
         """Return the records that set the size limit of the service's volume, as a flag that deploys keep.
@@ -546,7 +511,6 @@ class CatalogEditor:
             claimed=body.claimed or remaining[0].stamp,
             specification=restricted,
             origins=replace(body.origins, flags=tuple(sorted(flags))),
-            deployment=None,
         )
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]
 

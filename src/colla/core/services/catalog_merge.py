@@ -38,21 +38,15 @@ from colla.core.services.catalog_records import (
     decode_transfer,
     parse_secret_key,
 )
-from colla.core.services.deploy_keys import (
-    DeployKeyReader,
-    DeployTarget,
-    VerifiedDeployment,
-)
 from colla.core.services.release_records import (
     KIND_FALLBACK,
     KIND_RELEASE,
     decode_release_report,
     merge_release_reports,
 )
-from colla.model.deploy_keys import DeploymentMark, list_fixed_differences
 from colla.model.domains import list_valid_domains
-from colla.model.ids import MemberId, NodeId, digest
-from colla.model.record import Record, RecordKey, Stamp, encode_body
+from colla.model.ids import MemberId, NodeId
+from colla.model.record import Record, RecordKey, Stamp
 from colla.model.release_phase import ReleasePhase
 from colla.model.service import (
     SECRETS_MAX,
@@ -64,35 +58,6 @@ from colla.model.service import (
     VolumeOrigin,
 )
 from colla.model.service_settings import keep_restriction_origins, keep_restrictions
-
-
-class KeyedSpecification(msgspec.Struct, frozen=True):
-    """What the deploy keys of a service have done to its stored specification.
-
-    Attributes:
-        stamp: The timestamp of the `spec` record.
-        pending: The deployment that replaces that record until a member's node confirms it, if there is one.
-        previous: With `pending`, the last version before it that has passed its release phase, if any.
-        stored_phase: With `pending`, the release phase of the `spec` record.
-        highest: See `PendingDeployments`.
-    """
-
-    target: DeployTarget
-    stamp: Stamp
-    pending: VerifiedDeployment | None = None
-    previous: SpecificationBody | None = None
-    stored_phase: ReleasePhase = ReleasePhase()
-    highest: VerifiedDeployment | None = None
-
-    @property
-    def mark(self) -> DeploymentMark:
-        """Where the latest specification came from."""
-        return (self.pending or self.target).mark
-
-    @property
-    def version(self) -> int:
-        """The version of the latest specification, even if its release has failed."""
-        return (self.pending.content if self.pending else self.target).specification.version
 
 
 class MergedService(msgspec.Struct, frozen=True):
@@ -109,7 +74,6 @@ class MergedService(msgspec.Struct, frozen=True):
     records: ServiceRecords
     record: Record
     names: tuple[str, ...]
-    keyed: KeyedSpecification
 
     def make_body(self, specification: SignedSpecification, origins: SettingOrigins) -> SpecificationBody:
         """Return the body of a new `spec` record that keeps the release phase.
@@ -131,12 +95,10 @@ class MergedService(msgspec.Struct, frozen=True):
 
     def find_last_passed(self) -> SpecificationBody | None:
         """Return the version that would be restored if the latest release phase failed, if there is one."""
-        return self.keyed.previous or find_fallback(self.records, self.service.release.id)
+        return _find_fallback(self.records, self.service.release.id)
 
 
-def merge_service(
-    records: ServiceRecords, deploy_keys: DeployKeyReader, secret_keys: Sequence[RecordKey]
-) -> MergedService | None:
+def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> MergedService | None:
     """Merge the records of a service that has no valid tombstone, or return None if no specification counts.
 
     Args:
@@ -154,7 +116,7 @@ def merge_service(
     replicas = records.valid(KIND_REPLICAS)
     owner_records = undominated(records.written_by(owner, records.versions(KIND_RUNS_ON)))
     allowed_nodes = _allowed_nodes(owner_records, adopted, owner)
-    body, release, keyed = _merge_specification(records, deploy_keys, valid[0], allowed_nodes)
+    body, release = _merge_release(records, decode_spec(valid[0].body), allowed_nodes)
     version = body.specification.version
     kinds = (
         (KIND_SPEC, valid),
@@ -195,63 +157,18 @@ def merge_service(
     )
     names = (merged.name, *list_valid_domains(body.specification.domains))
     claimed = body.claimed or valid[0].stamp
-    return MergedService(merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names, keyed)
-
-
-def _merge_specification(
-    records: ServiceRecords, deploy_keys: DeployKeyReader, record: Record, allowed: AllowedNodesBody
-) -> tuple[SpecificationBody, ReleasePhase, KeyedSpecification]:
-    """Return the specification in effect and its release phase, given the `spec` record that counts."""
-    replace = msgspec.structs.replace
-    stored = decode_spec(record.body)
-    body, phase = _merge_release(records, deploy_keys, stored, allowed)
-    target = DeployTarget(
-        records.service,
-        records.owner,
-        records.transfer.stamp if records.transfer else None,
-        replace(body.specification, version=stored.specification.version),
-        body.origins,
-        # Unlike the record's digest, this hash stays the same when a transfer's confirmation copies it.
-        stored.deployment or DeploymentMark(digest(encode_body(record.stamp) + record.body)),
-    )
-    found = deploy_keys.find_deployments(
-        target,
-        lambda record: (
-            _is_by_allowed_node(records, record, body, allowed) or bool(records.filter_authorized([record]))
-        ),
-    )
-    pending = found.latest
-    passed = found.passed
-    if pending is None:
-        return body, phase, KeyedSpecification(target, record.stamp)
-    if passed is not None or phase.is_proven:
-        last = apply_deployment(body, passed) if passed else body
-        previous: SpecificationBody | None = replace(last, is_released=last.release_id > 0, deployment=None)
-    else:
-        previous = find_fallback(records, phase.id)
-        # A key's holder could otherwise fail a release to regain the access that a member has withdrawn.
-        if previous and list_fixed_differences(
-            previous.specification, body.specification, body.origins.flags
-        ):
-            previous = None
-    keyed = KeyedSpecification(target, record.stamp, pending, previous, phase, found.highest)
-    body, phase = _merge_release(records, deploy_keys, apply_deployment(body, pending), allowed, previous)
-    return body, phase, keyed
+    return MergedService(merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names)
 
 
 def _merge_release(
-    records: ServiceRecords,
-    deploy_keys: DeployKeyReader,
-    body: SpecificationBody,
-    allowed: AllowedNodesBody,
-    fallback: SpecificationBody | None = None,
+    records: ServiceRecords, body: SpecificationBody, allowed: AllowedNodesBody
 ) -> tuple[SpecificationBody, ReleasePhase]:
     """Return the specification in effect, which is the fallback after a failure, and the phase."""
     replace = msgspec.structs.replace
     latest = body.specification
     if not body.release_id:
         return body, ReleasePhase()
-    reports = (*records.versions(KIND_RELEASE), *deploy_keys.list_kept_reports(records.service))
+    reports = records.versions(KIND_RELEASE)
     by_nodes = [
         decode_release_report(report.body)
         for report in reports
@@ -270,7 +187,7 @@ def _merge_release(
         return body, replace(phase, state="passed", reason="", settled=True)
     if phase.state in ("pending", "passed"):
         return body, phase
-    previous = fallback or find_fallback(records, phase.id)
+    previous = _find_fallback(records, phase.id)
     # Without a guard or a fallback, a failure would only keep the one version there is from starting.
     if phase.state == "starting" or (previous is None and not body.is_guarded):
         return body, replace(phase, state="starting", has_fallback=previous is not None)
@@ -297,7 +214,7 @@ def _is_by_allowed_node(
     )
 
 
-def find_fallback(records: ServiceRecords, release_id: int) -> SpecificationBody | None:
+def _find_fallback(records: ServiceRecords, release_id: int) -> SpecificationBody | None:
     """Return the version that is in effect if the phase `release_id` fails, or None if none was saved."""
     bodies = (decode_fallback(record.body) for record in records.authorized(KIND_FALLBACK))
     return next((fallback.previous for fallback in bodies if fallback.release_id == release_id), None)
@@ -341,19 +258,6 @@ def _merge_secrets(
                 )
             )
     return revisions, tuple(found), tuple(by_command)
-
-
-def apply_deployment(stored: SpecificationBody, deployment: VerifiedDeployment) -> SpecificationBody:
-    """Return `stored` with the specification and the release phase of a deploy key's deployment."""
-    specification = deployment.content.specification
-    return SpecificationBody(
-        stored.nonce,
-        stored.claimed,
-        specification,
-        stored.origins,
-        release_id=deployment.release_id,
-        is_guarded=bool(specification.release_command),
-    )
 
 
 def _allowed_nodes(

@@ -18,7 +18,6 @@ changes to different aspects do not conflict:
 - `secret`: one key per secret, with the secret's name appended to the id.
 
 `name_claims` describes two further kinds, which decide who holds a contested name or domain.
-`deploy_keys` describes the kinds by which a CI job replaces a service's program.
 
 The record bodies are part of the storage and wire format. Records of unknown kinds are stored and forwarded
 unchecked.
@@ -43,18 +42,12 @@ from colla.core.records.topic import (
     NUMBER_MAX,
     RecordQuota,
 )
-from colla.core.services.deploy_keys import (
-    DEPLOYMENT_KINDS,
-    KIND_DEPLOY_KEY,
-    KIND_REVOKED_KEY,
-)
 from colla.core.services.release_records import (
     KIND_FALLBACK,
     KIND_RELEASE,
     ReleaseId,
     decode_release_report,
 )
-from colla.model.deploy_keys import DeploymentMark
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
@@ -94,8 +87,6 @@ KINDS: tuple[str, ...] = (
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
     *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED),
 )
-SUFFIXED_KINDS = (KIND_SECRET, KIND_DEPLOY_KEY, KIND_REVOKED_KEY, *DEPLOYMENT_KINDS)
-"""The kinds whose subject has a suffix, such as a secret's name, after the service id."""
 DELEGATES_MAX = 64
 ACCEPTED_MAX = 512
 """The most records that a transfer keeps valid."""
@@ -130,7 +121,6 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
         release_id: The ID of the release phase that this version must pass, or 0 if it has none. In a
             `before` record, it is that of the update, if that was guarded.
         is_released: Whether that phase had passed when the record was written.
-        deployment: In the confirmation of a deployment that a deploy key signed, that deployment's mark.
         earlier: In a `before` record, the encoded body that it replaced, or nothing. That body is the target
             of a rollback if the update fails and `specification` is in effect again.
         is_guarded: See `ReleasePhase.is_guarded`.
@@ -144,7 +134,6 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
     outcome: UpdateOutcome | None = None
     release_id: ReleaseId = 0
     is_released: bool = False
-    deployment: DeploymentMark | None = None
     earlier: bytes = b""
     is_guarded: bool = True
 

@@ -199,12 +199,12 @@ class SecretKeyring:
             self._read_values(service.id, specification),
             self._identity.group,
             service.id,
-            list(dict.fromkeys((self._identity.node, *self.list_variable_readers(restricted)))),
+            list(dict.fromkeys((self._identity.node, *self._list_variable_readers(restricted)))),
             self._rng,
             self._catalog.count_access_revisions(service.id, runs_on),
         )
 
-    def list_variable_readers(self, service: Service) -> list[NodeId]:
+    def _list_variable_readers(self, service: Service) -> list[NodeId]:
         """Return the nodes that may read the service's variables, with those of its owner first."""
         nodes = sorted(self._membership.nodes(), key=lambda node: node.member != service.owner)
         return [node.id for node in nodes if may_read_variables(self._membership, service, node.id)]

@@ -1,7 +1,7 @@
 """Stage 2 of `pipeline`: decides on whose behalf a request is made, and what it may reach.
 
 The stage turns an `IncomingRequest` into an `AccessGrant`. It responds by itself to the requests that deal
-with credentials: those of deploy keys, the login of the member's browser, and the pages for access tokens.
+with credentials: the login of the member's browser and the pages for access tokens.
 
 Invariants:
 - Only the private listener (`SERVICE.localhost:PORT`) knows the node's member.
@@ -35,8 +35,6 @@ from colla.gateway.visitors import Visitor, is_trusted_proxy
 
 LOGIN_PATH = "/.colla/enter"
 """The path at which a browser exchanges a login code for a session. It is never forwarded to a service."""
-DEPLOY_PATH_PREFIX = "/.colla/deploy/"
-"""The paths at which a contributed listener serves the holders of deploy keys, on every host name."""
 
 DashboardHandler = Callable[[web.BaseRequest, str], Awaitable[web.StreamResponse]]
 """Handles the member's requests for `localhost` itself on the private listener.
@@ -108,7 +106,6 @@ class RequestAuthorizer:
     Args:
         authenticator: Recognizes the member on the private listener.
         tokens: None if the gateway accepts no access tokens.
-        deploy_handler: Handles the requests below `DEPLOY_PATH_PREFIX`, and authenticates them itself.
     """
 
     def __init__(
@@ -116,12 +113,10 @@ class RequestAuthorizer:
         resolver: Resolver,
         authenticator: LocalAuthenticator,
         tokens: TokenAuthorizer | None,
-        deploy_handler: DashboardHandler | None,
     ) -> None:
         self._resolver = resolver
         self._authenticator = authenticator
         self._tokens = tokens
-        self._deploy_handler = deploy_handler
 
     async def authorize(self, incoming: IncomingRequest) -> AccessGrant | web.StreamResponse:
         """Return what a request may reach, or the response if the request ends here.
@@ -130,8 +125,6 @@ class RequestAuthorizer:
             GatewayRejectionError: The request is cross-site, or is not safe for an access token.
             UploadFailedError: The client stopped sending a sign-in form.
         """
-        if self._deploy_handler is not None and incoming.target.startswith(DEPLOY_PATH_PREFIX):
-            return await self._deploy_handler(incoming.request, incoming.target)
         if self._tokens is not None and (outcome := await self._tokens.authorize(incoming)) is not None:
             return outcome
         if incoming.listener.public_only:

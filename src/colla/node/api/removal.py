@@ -18,7 +18,6 @@ from colla.core.members.removal import RemovalScope
 from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode
 from colla.core.node import Core
 from colla.core.services import catalog_records
-from colla.core.services.deploy_keys import KIND_DEPLOY_KEY
 from colla.core.services.name_claims import hash_name
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
@@ -37,7 +36,6 @@ SERVICE_CHANGE_KINDS = (
     catalog_records.KIND_DELEGATES,
     catalog_records.KIND_RUNS_ON,
     catalog_records.KIND_SECRET,
-    KIND_DEPLOY_KEY,
 )
 """The kinds of catalog records that choose a service's program, or who has access to it."""
 
@@ -153,16 +151,10 @@ def _list_files(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
 
 
 def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
-    """Yield the access tokens, deploy keys and releases that stop counting with the nodes that made them."""
+    """Yield the access tokens and releases that stop counting with the nodes that made them."""
     for token in core.access_tokens.list_all(now()):
         if token.state == "valid" and token.record.log.node in scope.nodes:
             yield RemovalItem("token", token.grant.name, f"the access token {token.grant.name}")
-    for service in core.catalog.services():
-        keyed = core.catalog.keyed_specification(service.id)
-        for key in core.catalog.deploy_keys.list_keys(keyed.target) if keyed else ():
-            if not key.is_revoked and key.node in scope.nodes:
-                text = f"the deploy key {key.name} of {core.display_name(service)}"
-                yield RemovalItem("deploy_key", key.name, text)
     for release in core.releases.list_valid():
         if release.body.node in scope.nodes:
             body = release.body

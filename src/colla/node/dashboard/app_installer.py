@@ -48,7 +48,7 @@ from colla.project.compose.project import (
     find_max_container_memory,
     read_compose,
 )
-from colla.project.deploy_pipeline import MemberDestination, deploy_project
+from colla.project.deploy_pipeline import DeployDestination, deploy_project
 from colla.project.deploy_plan import DeployOptions, DeployPlan, to_dns_label
 from colla.project.limited_call import call_with_limits
 from colla.project.redeploy import recall_compose_inputs
@@ -144,7 +144,7 @@ async def deploy_from_dashboard(
     with stage_in(node.directory.parent):
         published = await deploy_project(
             project,
-            MemberDestination(LocalDeployApi(node), secrets, deployed),
+            DeployDestination(LocalDeployApi(node), secrets, deployed),
             report,
             lambda staged: remarks.extend((*staged.warnings, *staged.notes)),
             in_node=True,

@@ -714,8 +714,6 @@ class GatewayListeners:
         """Serves the dashboard over HTTPS. A node sets it before it opens a gateway for other hosts."""
         self.lan_gateway: LanGatewayManager | None = None
         """The contributed gateway, or None if this node runs none."""
-        self.deploy_handler: DashboardHandler | None = None
-        """Serves the holders of deploy keys on the gateways for other hosts."""
         self._contribution: tuple[object, ...] = ()
         self._proxied: Gateway | None = None
         self._tunneled: Gateway | None = None
@@ -790,7 +788,6 @@ class GatewayListeners:
                 self._origins,
                 requests=self._local.requests,
                 dashboard=self.remote_dashboard,
-                deploy_handler=self.deploy_handler,
             )
             lan_server.public = self.public
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
@@ -835,7 +832,6 @@ class GatewayListeners:
             origins=self._origins,
             requests=self._local.requests,
             token_authorizer=authorizer,
-            deploy_handler=self.deploy_handler,
         )
         gateway.public = self.public
         return gateway

@@ -484,10 +484,6 @@ class ObjectStore:
 
     # -- stored objects --------------------------------------------------------------------------------------
 
-    async def check_space(self, size_bytes: int) -> None:
-        """Raise `CollaError` (`quota_exceeded` or `disk_full`) if a new object of that size cannot fit."""
-        await self._run(lambda: self._chunk_store.check_put(size_bytes))
-
     def has(self, object_id: ObjectId) -> bool:
         """Return whether the object is completely stored here, without verifying its data."""
         return self._chunk_store.is_complete(object_id)

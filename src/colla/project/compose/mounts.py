@@ -102,10 +102,6 @@ class ComposeMounts:
         self._previous_volumes = {
             mount.source.partition("/")[0] for program in programs for mount in program.mounts
         }
-        if inputs.previous and inputs.previous.volume:  # A deploy key does not learn the earlier mounts.
-            self._previous_volumes |= {
-                posixpath.basename(target) for target in inputs.previous.volume.imports
-            }
         self._code_paths = [_normalize_source(path) for path in as_texts(extension.get("code"))]
         self._requested_paths = (*inputs.options.volume_paths, *as_texts(extension.get("volume.paths")))
         self._required_volumes = self._previous_volumes | {

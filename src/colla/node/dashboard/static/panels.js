@@ -36,7 +36,6 @@ export const ADVANCED_PANELS = [
     file: './terminal.js', when: hasShell },
   { id: 'release', label: 'Release', hint: 'See how the latest deploy went',
     file: './release.js', when: hasRelease },
-  { id: 'deploy-keys', label: 'Deploy keys', hint: 'Let a CI job deploy it', file: './deploy-keys.js' },
 ]
 
 /** `parts` lists the further routes that lead to a tab. Its panel gets the route as the prop `selected`. */

@@ -26,7 +26,6 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import JobOutcomeReported
 from colla.core.node import Core
 from colla.core.services.catalog_records import KIND_SPEC, KIND_WANTED
-from colla.core.services.deploy_keys import KIND_DEPLOYMENT, deployment_key
 from colla.core.services.job_runs import BeginJobRun, RecordJobRun
 from colla.cron import iterate_times
 from colla.environments.client import EnvironmentClient
@@ -207,7 +206,7 @@ class JobRunner:
         keys = [RecordKey(kind, service) for kind in (KIND_SPEC, KIND_WANTED)]
         bounds_s = [
             record.stamp.wall_ms / 1000
-            for key in (*keys, deployment_key(KIND_DEPLOYMENT, service))
+            for key in keys
             for record in self._node.core.context.records.versions(TOPIC_CATALOG, key)
         ]
         # One entry stands for a whole gap, and nothing is known about the times before a full history.
