@@ -23,7 +23,7 @@ from wiki_club import ORIGINAL, PROGRAM, STORING, Club, read_archive, start_club
 
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
-from colla.node.volumes.restore_points.stateless import CHECK_INTERVAL_S
+from colla.node.volumes.snapshots.stateless import CHECK_INTERVAL_S
 
 pytestmark = pytest.mark.cluster
 

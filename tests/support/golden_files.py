@@ -63,7 +63,7 @@ from colla.node.objects import materializer, transfer
 from colla.node.replicas import rpc as replica_rpc
 from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes import import_service, store, wire
-from colla.node.volumes.restore_points import service as restore_points
+from colla.node.volumes.snapshots import holders as restore_points
 from colla.node.volumes.snapshots import retention, rpc
 from colla.node.volumes.snapshots.index import SnapshotIndex
 from colla.project.app_catalog import AppCatalog
@@ -121,7 +121,7 @@ _TYPES: dict[str, Any] = {
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
     "volume/snapshots": store.SnapshotVersions,
-    "volume/restore-points": store.RestorePointList,
+    "volume/restore-points": store.HistoryRecord,
     "snapshot/index": SnapshotIndex,
     "snapshot/metadata": retention.SnapshotMetadata,
     "stream/replication-span": store.PageSpan,

@@ -118,7 +118,7 @@ from colla.node.storage.settings import (
 )
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.import_service import ImportService
-from colla.node.volumes.restore_points.service import RestorePointService, ServiceDefinitions
+from colla.node.volumes.snapshots.holders import RestorePointService, ServiceDefinitions
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity

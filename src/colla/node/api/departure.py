@@ -37,7 +37,7 @@ from colla.node.objects.service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
 from colla.node.runner import now
 from colla.node.shutdown import ShutdownTimer
-from colla.node.volumes.restore_points import policy
+from colla.node.volumes.snapshots import retention
 from colla.node.volumes.volume_replica import STORE_FILE
 
 log = logging.getLogger(__name__)
@@ -334,7 +334,7 @@ class GroupDeparture:
         if own is None and controller:
             own = controller.voter.contents
         if own is None:
-            has_only_restore_points = policy.is_removed(node.volumes.get_restore_points(service.id).points)
+            has_only_restore_points = retention.is_removed(node.volumes.get_history(service.id).points)
             return [] if has_only_restore_points else [f"the volume of {service.name}"]
         wanted = self._wanted.setdefault(service.id, own.position)
         # A primary keeps the only vote of a volume with one replica until it has stopped the program.

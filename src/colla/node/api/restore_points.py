@@ -53,15 +53,15 @@ from colla.node.api.volumes import (
 from colla.node.backups.backup_tree import BackupManifest
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import PLACE_TIMEOUT_S, no_capacity_error
-from colla.node.volumes.restore_points import policy
-from colla.node.volumes.restore_points.service import (
+from colla.node.volumes.retained_snapshots import PRUNE_BYTES_MIN
+from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.holders import (
     RestorePointQuery,
     RestorePointRequest,
     RestorePointSummary,
     may_keep,
     measure_usage,
 )
-from colla.node.volumes.retained_snapshots import PRUNE_BYTES_MIN
 from colla.node.volumes.store import ServiceDefinition
 from colla.platforms.clock import boot_s
 
@@ -445,14 +445,14 @@ async def _measure_usage(call: ApiContext) -> list[RestorePointUsageInfo]:
                     points[-1].definition.specification.name,
                     volume_replica.service.hex(),
                     await volume_replica.run(volume_replica.store.measure_old_bytes),
-                    policy.is_removed(points),
+                    retention.is_removed(points),
                 )
             )
     stored = call.core.holdings.contributed_objects()
     for history in call.node.restore_points.stateless.list_histories():
         name = history.points[-1].definition.specification.name
         size_bytes = measure_usage(call.core, history, stored).program_bytes
-        is_removed = policy.is_removed(history.points)
+        is_removed = retention.is_removed(history.points)
         found.append(RestorePointUsageInfo(name, history.service.hex(), size_bytes, is_removed, False))
     return found
 

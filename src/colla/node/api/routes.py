@@ -76,7 +76,7 @@ from colla.node.storage.group_directory import GroupJoiner
 from colla.node.storage.settings import SettingsStore
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.import_service import ImportService
-from colla.node.volumes.restore_points.service import RestorePointService
+from colla.node.volumes.snapshots.holders import RestorePointService
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.local_http import LocalSocketSite
 from colla.tasks import NamedLocks, TaskFailureLog, describe_error, format_traceback, spawn_awaited

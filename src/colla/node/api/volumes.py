@@ -68,8 +68,8 @@ from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
+from colla.node.volumes.snapshots.names import SnapshotTrigger, VolumeSnapshot
 from colla.node.volumes.snapshots.placement import SnapshotHolders
-from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapshot
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, authorize_request
 from colla.node.volumes.snapshots.service import purge_at_s
 from colla.node.volumes.snapshots.tree_stream import TreeStream

@@ -25,7 +25,7 @@ from colla.node.api.routes import NodeComponents
 from colla.node.dashboard.uploads import UPLOADS_DIRECTORY
 from colla.node.objects.service import GetOptions
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.node.volumes.restore_points.service import RestorePointRequest
+from colla.node.volumes.snapshots.holders import RestorePointRequest
 from colla.node.volumes.snapshots.tar import write_archive
 
 PIECE_BYTES: Final = 1 << 20

@@ -54,9 +54,9 @@ from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
 from colla.node.volumes.live_scrub import LiveScrub
-from colla.node.volumes.restore_points.local import LocalRestorePoints
 from colla.node.volumes.retained_snapshots import PRUNE_BYTES_MIN, RetainedSnapshots, prune_for_space
 from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
+from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
 from colla.node.volumes.volume_replica import (
@@ -173,7 +173,7 @@ class VolumeManager:
         for volume_replica in list(self._volume_replicas.values()):
             await volume_replica.fenceable_tasks.cancel_and_wait()
             try:
-                await self.get_restore_points(volume_replica.service).save(with_clock=True)
+                await self.get_history(volume_replica.service).save(with_clock=True)
             except CollaError as error:
                 name = short_id(volume_replica.service)
                 log.warning("volume of %s: cannot store its restore points: %s", name, error)
@@ -194,7 +194,7 @@ class VolumeManager:
                 self._drop_staged_chunks,
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
-            restore_points = LocalRestorePoints(self._volume_replicas[service])
+            restore_points = VolumeHistory(self._volume_replicas[service])
             self._snapshots[service] = RetainedSnapshots(self._transfers[service], restore_points)
             self._scrubs[service] = LiveScrub(
                 self._volume_replicas[service],
@@ -249,11 +249,11 @@ class VolumeManager:
 
     # -- restore points -------------------------------------------------------------------------------------
 
-    def get_restore_points(self, service: ServiceId) -> LocalRestorePoints:
+    def get_history(self, service: ServiceId) -> VolumeHistory:
         """Return the object that holds this node's restore points of the service's volume."""
         return self.get_snapshots(service).restore_points
 
-    def list_restore_points(self) -> list[LocalRestorePoints]:
+    def list_histories(self) -> list[VolumeHistory]:
         """Return that object for each open volume replica that has restore points."""
         found = [snapshots.restore_points for snapshots in self._snapshots.values()]
         return [restore_points for restore_points in found if restore_points.points]
@@ -281,9 +281,9 @@ class VolumeManager:
         with volume_replica.pinned(version):
             yield ReadView(volume_replica, version)
 
-    async def update_restore_points(self, service: ServiceId) -> None:
+    async def update_history(self, service: ServiceId) -> None:
         """Take and expire the volume's restore points as they are due. Raises `CollaError`."""
-        restore_points = self.get_restore_points(service)
+        restore_points = self.get_history(service)
         had_points = bool(restore_points.points)
         # During a removal, the data would look as if they had come back after their last restore point.
         if not self._locks[service].locked():
@@ -294,17 +294,17 @@ class VolumeManager:
 
     async def delete_restore_points(self, service: ServiceId, ids: list[str]) -> None:
         """Delete restore points for this computer's owner. No other node may cause this call."""
-        restore_points = self.get_restore_points(service)
+        restore_points = self.get_history(service)
         await restore_points.delete(ids)
         await self._delete_if_unused(restore_points.volume_replica)
 
-    async def _maintain_restore_points(self, restore_points: LocalRestorePoints) -> None:
+    async def _maintain_restore_points(self, restore_points: VolumeHistory) -> None:
         volume_replica = restore_points.volume_replica
         while True:
             await volume_replica.wait_until(lambda: volume_replica.exists)
             await volume_replica.wait_until(lambda: not restore_points.is_saved, RESTORE_POINT_CHECK_S)
             try:
-                await self.update_restore_points(volume_replica.service)
+                await self.update_history(volume_replica.service)
             except CollaError as error:
                 name = short_id(volume_replica.service)
                 log.warning("volume of %s: cannot store its restore points: %s", name, error)
@@ -324,7 +324,7 @@ class VolumeManager:
                 self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
 
     async def _note_refused_write(self) -> bool:
-        for restore_points in self.list_restore_points():
+        for restore_points in self.list_histories():
             volume_replica = restore_points.volume_replica
             protects_old_state = any(
                 point.is_protected and point.version.number != volume_replica.head.number
@@ -407,7 +407,7 @@ class VolumeManager:
                 self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
 
     async def _take_restore_point_before(self, effect: AwaitedVolumeEffect) -> None:
-        restore_points = self.get_restore_points(effect.service)
+        restore_points = self.get_history(effect.service)
         writer = restore_points.volume_replica.head.position.ballot.node
         if isinstance(effect, DropVolumeReplica):
             restore_points.take("removal")
@@ -866,7 +866,7 @@ class VolumeManager:
         try:
             version = await _stage(volume_replica, staged, full_tree)
             async with self.suspend_program(service):
-                self.get_restore_points(service).take("restore")
+                self.get_history(service).take("restore")
                 return await run_fenceable(volume_replica, _replace(volume_replica, staged, version, reason))
         finally:
             await volume_replica.run(staged.close)

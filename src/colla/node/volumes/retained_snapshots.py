@@ -29,7 +29,7 @@ from colla.model.volume import NO_POSITION
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
-from colla.node.volumes.restore_points.local import LocalRestorePoints
+from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.store import ChunkWrite, PageSpan, PlannedChange, VolumeVersion
 from colla.node.volumes.volume_replica import StorageRole, run_until_first_completes
 
@@ -58,7 +58,7 @@ class RetainedSnapshots:
         restore_points: The restore points in the same volume replica, which share the snapshots' space.
     """
 
-    def __init__(self, transfer: ChunkTransfer, restore_points: LocalRestorePoints) -> None:
+    def __init__(self, transfer: ChunkTransfer, restore_points: VolumeHistory) -> None:
         self.restore_points = restore_points
         self._transfer = transfer
         self.volume_replica = transfer.volume_replica

@@ -251,7 +251,7 @@ class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True):
         return [*self.secrets, *map(as_secret, self.specification.encrypted_variables)]
 
 
-class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
+class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
     """A version of a volume that this node retains by its own decision.
 
     Attributes:
@@ -269,14 +269,14 @@ class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
     definition: ServiceDefinition
 
 
-class RestorePointList(msgspec.Struct, frozen=True, array_like=True):
+class HistoryRecord(msgspec.Struct, frozen=True, array_like=True):
     """A volume's restore points, oldest first, and the definition that the next one will get."""
 
-    points: tuple[RestorePoint, ...] = ()
+    points: tuple[SnapshotEntry, ...] = ()
     definition: ServiceDefinition | None = None
 
 
-RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions, RestorePointList, float)
+RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions, HistoryRecord, float)
 
 
 class PageSpan(msgspec.Struct, frozen=True, array_like=True):
@@ -377,7 +377,7 @@ class VolumeStore:
             self.chunks = ChunkTable(self._db)
             self._load_metadata()
             self.snapshots = self._load_record(_SNAPSHOTS_RECORD, SnapshotVersions()).versions
-            self.restore_points = self._load_record(_RESTORE_POINTS_RECORD, RestorePointList())
+            self.restore_points = self._load_record(_RESTORE_POINTS_RECORD, HistoryRecord())
             self.clock_s = self._load_record(_CLOCK_RECORD, 0.0)
             self.backfill = BackfillStore(self)
             self._wal_fd = open_descriptor(f"{path}-wal", os.O_RDWR)
@@ -596,7 +596,7 @@ class VolumeStore:
             self._save_record(_SNAPSHOTS_RECORD, SnapshotVersions(ordered))
         self.snapshots = ordered
 
-    def set_restore_points(self, restore_points: RestorePointList, clock_s: float) -> None:
+    def set_restore_points(self, restore_points: HistoryRecord, clock_s: float) -> None:
         """Replace the restore points, whose versions must still be readable, and the volume's clock."""
         with self.transaction():
             if restore_points is not self.restore_points:

@@ -57,8 +57,8 @@ from colla.node.volumes.store import (
     PageKey,
     PlannedChange,
     RenameT,
-    RestorePoint,
     ServiceDefinition,
+    SnapshotEntry,
     VolumeStore,
     VolumeVersion,
     translate_store_errors,
@@ -186,7 +186,7 @@ class VolumeReplica:
         """Deletes an unprotected restore point of this volume, and returns whether there was one."""
         self.note_refused_write: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
         """Notes that a write did not fit, and returns whether protected restore points take space."""
-        self.list_restore_points: Callable[[], Sequence[RestorePoint]] = tuple
+        self.list_restore_points: Callable[[], Sequence[SnapshotEntry]] = tuple
         self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
         """Is called with each committed version, while `head` is still the one before."""
         self._total_used_bytes = total_used_bytes

@@ -41,7 +41,7 @@ from colla.node.volumes import import_service
 from colla.node.volumes.import_service import IMPORT_FILES, ImportCall, ImportService
 from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots.index import SnapshotIndex, decode_index
-from colla.node.volumes.snapshots.retention import (
+from colla.node.volumes.snapshots.names import (
     SnapshotMetadata,
     VolumeSnapshot,
     list_snapshots,

@@ -1,137 +1,186 @@
-"""Lists a service's snapshots and applies the retention policy.
+"""Decides when a node takes a restore point of a volume, and when it lets one go. Nothing here does I/O.
 
-A snapshot is an object name under `.history/` in the service's namespace. Each node numbers its own snapshots
-and reuses free numbers, because removed names also count against the service's quota.
+Each function takes the volume's restore points, oldest first. `clock_s` is the volume's own clock, which
+counts the seconds for which this node has run, including sleep. The wall clock can only cause an additional
+restore point.
+
+Invariant: for every moment since the first restore point, a protected one from that moment or before remains
+for `PROTECTION_S` of `clock_s`.
 """
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterable, Sequence
-from typing import Annotated, Final, Literal
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
-from colla.core.objects.names import SERVICES_DIRECTORY, SNAPSHOTS_DIRECTORY, ObjectNameBody, ObjectNames
-from colla.model.errors import DECODE_ERRORS
-from colla.model.ids import NodeId, ServiceId
-from colla.model.volume import COUNT_MAX, Count, VolumePosition
-from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S, has_recent_clock_jump, select_retained
-from colla.node.volumes.store import DIGEST_BYTES
+from colla.api.volumes import PROTECTION_DAYS, RestorePointReason
+from colla.model.ids import MemberId, ObjectId
+from colla.node.volumes.retention import DAY_S, HOUR_S
+from colla.node.volumes.store import ServiceDefinition, SnapshotEntry, VolumeVersion
 
-RETENTION: Final = ((HOUR_S, 2 + 24), (DAY_S, 2 + 7), (WEEK_S, 2 + 4))
-"""Pairs of (period, count). With the two extra periods, the state at the start of the current period and of
-the 24, 7 or 4 before it stays restorable.
-"""
-RECENT_PER_TRIGGER: Final = 5
-POSTPONED_SNAPSHOTS_MAX: Final = 100
-"""More snapshots than this are pruned even after a clock jump, so that there is always room for a new one."""
+PROTECTION_S: Final = PROTECTION_DAYS * DAY_S
+SECOND_POINT_AGE_S: Final = DAY_S
+"""When a volume replica takes its second protected restore point. The first may have almost no data."""
+EARLY_POINT_AGES_S: Final = tuple(hours * HOUR_S for hours in (1, 2, 4, 8, 16))
+"""When it takes further ones between those two."""
+SMALL_VOLUME_SHARE: Final = 0.01
+"""The share of a node's space for volumes up to which those are always protected."""
+PROTECTED_POINTS_MAX: Final = 12
+"""With this many protected restore points, transfers, the wall clock and a volume's return add no more."""
+UNPROTECTED_POINTS_MAX: Final = 24
+EMPTIED_FACTOR: Final = 10
+"""A volume or key-value store that shrinks by more than this factor causes a restore point."""
+FURTHER_PROGRAMS_BYTES_MAX: Final = 128 << 20
+"""The size of the programs that only a volume's unprotected restore points need. One is kept in any case."""
+FURTHER_VALUES_BYTES_MAX: Final = 128 << 20
+"""The same limit for the values of a service's key-value store."""
 
-SnapshotTrigger = Literal["hourly", "update", "restore", "import", "manual"]
-"""Why a snapshot exists: a schedule, an upcoming operation, or a request. An import also restores secrets."""
+
+def _list_milestones(points: Sequence[SnapshotEntry]) -> list[SnapshotEntry]:
+    """Return the restore points that replace all earlier ones once they are `PROTECTION_S` old."""
+    return [point for point in points if point.is_protected and point.reason in ("scheduled", "removal")]
 
 
-class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
-    """The unencrypted metadata of a volume snapshot, which every member can read.
+def may_protect_more(points: Sequence[SnapshotEntry]) -> bool:
+    """Return whether an event that others can repeat at will may cause another protected restore point."""
+    return sum(point.is_protected for point in points) < PROTECTED_POINTS_MAX
 
-    Attributes:
-        at_s: When it was taken (Unix time).
-        trigger: Why it was taken: `hourly`, `manual`, or before an `update`, `restore` or `import`.
-        version: The version of the service's specification at that time.
-        position: The last batch of writes that it contains, identified by the primary's term and a sequence
-            number.
-        digest: The digest of the version that the volume replicas retain.
-        sequence: Its place in the order of the service's snapshots, which does not depend on any clock.
+
+def may_protect_early(
+    points: Sequence[SnapshotEntry], head: VolumeVersion, clock_s: float, space_bytes: int
+) -> bool:
+    """Return whether to protect a periodic restore point of `head` because the volume is in its first day.
+
+    It must be cheap: either small, or over twice the size of each protected one, so that all of those
+    together take less than it does. `space_bytes` is the node's space for volumes.
     """
+    protected = [point.version.totals for point in points if point.is_protected]
+    if clock_s >= SECOND_POINT_AGE_S or head.totals in protected or not may_protect_more(points):
+        return False
+    size_bytes = head.totals.size_bytes
+    has_doubled = all(size_bytes > 2 * totals.size_bytes for totals in protected)
+    return has_doubled or size_bytes <= SMALL_VOLUME_SHARE * space_bytes
 
-    at_s: Annotated[float, msgspec.Meta(ge=0, le=2**36)]
-    trigger: SnapshotTrigger
-    version: Count
-    position: VolumePosition
-    digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)]
-    sequence: Count = 0
+
+def is_removed(points: Sequence[SnapshotEntry]) -> bool:
+    """Return whether the volume was removed from this node, and has not been protected again since."""
+    return any(point.reason == "removal" for point in _list_milestones(points)[-1:])
 
 
-class VolumeSnapshot(msgspec.Struct, frozen=True):
-    """A stored point-in-time copy of a volume.
+def cancel_removal(points: Sequence[SnapshotEntry]) -> tuple[SnapshotEntry, ...]:
+    """Return the restore points of a volume that has data, with no more protected ones than it may have.
 
-    Attributes:
-        binding: The entry in the group's object namespace that points to the snapshot's index.
-        node: The node that took it.
+    Others can repeat a removal and a return at will. At the limit, the last removal therefore loses its
+    protection, and the scheduled restore point before it stays for longer instead.
     """
-
-    binding: ObjectNameBody
-    node: NodeId
-    metadata: SnapshotMetadata
-
-    @property
-    def name(self) -> str:
-        """The ID by which users refer to the snapshot."""
-        return f"cut-{self.binding.object.hex()[:6]}"
+    if not is_removed(points) or may_protect_more(points):
+        return tuple(points)
+    removal = _list_milestones(points)[-1]
+    return tuple(replace(point, is_protected=False) if point is removal else point for point in points)
 
 
-def _directory(service: ServiceId) -> str:
-    return f"{SERVICES_DIRECTORY}{service.hex()}/{SNAPSHOTS_DIRECTORY}"
+def find_due_reason(
+    points: Sequence[SnapshotEntry], owner: MemberId, clock_s: float, wall_s: float
+) -> RestorePointReason | None:
+    """Return `scheduled` or `daily` if such a restore point of a volume with data is due."""
+    milestones = _list_milestones(points)
+    if not milestones or is_removed(points):
+        return "scheduled"
+    latest = milestones[-1]
+    has_reached_age = latest.clock_s < SECOND_POINT_AGE_S <= clock_s
+    if has_reached_age or clock_s - latest.clock_s >= PROTECTION_S:
+        return "scheduled"
+    # The wall clock keeps the restore points recent on a computer that is mostly off.
+    is_outdated = latest.definition.owner != owner or wall_s - latest.at_s >= PROTECTION_S
+    if is_outdated and may_protect_more(points):
+        return "scheduled"
+    is_early_point_due = any(points[-1].clock_s < age_s <= clock_s for age_s in EARLY_POINT_AGES_S)
+    if is_early_point_due or max(clock_s - points[-1].clock_s, wall_s - points[-1].at_s) >= DAY_S:
+        return "daily"
+    return None
 
 
-def list_snapshots(names: ObjectNames, service: ServiceId) -> list[VolumeSnapshot]:
-    """Return the snapshots of a service's volume, newest first by sequence number.
+def compute_expiry_s(points: Sequence[SnapshotEntry], index: int, clock_s: float) -> float:
+    """Return the earliest value of the volume's clock at which the restore point at `index` expires.
 
-    They are looked up in `names`, this node's copy of the group's directory of named objects. No data is
-    read. Names in the snapshot directory that lack valid snapshot metadata are skipped.
+    It expires `PROTECTION_S` after it was replaced, so that an attack just before that is still covered.
     """
-    found = []
-    for entry in names.entries(_directory(service)):
-        binding, node = next(
-            (version.binding, version.node)
-            for version in (entry.current, *entry.conflicts)
-            if version.binding
-        )
-        try:
-            found.append(
-                VolumeSnapshot(binding, node, msgspec.msgpack.decode(binding.note, type=SnapshotMetadata))
-            )
-        except DECODE_ERRORS:
-            continue  # Someone stored a file here manually. It is not a snapshot.
-    return sorted(
-        found, key=lambda snapshot: (snapshot.metadata.sequence, snapshot.metadata.position), reverse=True
-    )
+    if points[index].reason == "removal":
+        return points[index].clock_s + PROTECTION_S
+    replaced_s = next((point.clock_s for point in _list_milestones(points[index + 1 :])), clock_s)
+    return replaced_s + PROTECTION_S
 
 
-def next_sequence(snapshots: Iterable[VolumeSnapshot], position: VolumePosition) -> int:
-    """Return the sequence number for a snapshot of the state at `position`, which follows `snapshots`.
+def drop_expired(points: Sequence[SnapshotEntry], clock_s: float) -> tuple[SnapshotEntry, ...]:
+    """Return the restore points that have not expired, within the limit on unprotected ones."""
+    remaining = [
+        point for index, point in enumerate(points) if clock_s < compute_expiry_s(points, index, clock_s)
+    ]
+    unprotected = [point for point in remaining if not point.is_protected]
+    if len(unprotected) > UNPROTECTED_POINTS_MAX:
+        remaining.remove(choose_most_redundant(remaining, unprotected))
+    return tuple(remaining)
 
-    It is at least the position's number, because a new primary may not know the latest snapshots yet.
+
+def choose_most_redundant(
+    points: Sequence[SnapshotEntry], candidates: Sequence[SnapshotEntry]
+) -> SnapshotEntry:
+    """Return the one of `candidates` that was taken soonest after its predecessor, and on a tie the newest.
+
+    A flood of restore points thus displaces its own, and not the one from before the flood.
     """
-    return min(max([position.number, *(snapshot.metadata.sequence + 1 for snapshot in snapshots)]), COUNT_MAX)
+    gaps_s = _measure_gaps_s(points)
+    return min(reversed(candidates), key=lambda point: gaps_s[point.id])
 
 
-def next_snapshot_path(names: ObjectNames, service: ServiceId, node: NodeId) -> str:
-    """Return an unused name, in the group's directory of stored objects, for the next snapshot of a service.
+def _measure_gaps_s(points: Sequence[SnapshotEntry]) -> dict[str, float]:
+    """Return the seconds from each restore point's predecessor to it, by its ID."""
+    gaps_s = {later.id: later.clock_s - earlier.clock_s for earlier, later in pairwise(points)}
+    return {point.id: gaps_s.get(point.id, PROTECTION_S) for point in points}
 
-    The name contains the ID of `node`, which takes the snapshot, so that nodes cannot collide. It ends in the
-    lowest free number.
+
+def choose_values(points: Sequence[SnapshotEntry]) -> dict[ObjectId, int]:
+    """Return the key-value store's objects to keep, most important first, with declared sizes in bytes."""
+    gaps_s = _measure_gaps_s(points)
+    values: dict[ObjectId, int] = {}
+    further_bytes = 0
+    for point in sorted(points, key=lambda point: (not point.is_protected, -gaps_s[point.id])):
+        for entry in point.definition.key_values.entries:
+            known_bytes = values.get(entry.object, 0)
+            added_bytes = 0 if point.is_protected else entry.stored_bytes - known_bytes
+            # A later entry must not be able to make a value look larger than declared.
+            if entry.stored_bytes > known_bytes and further_bytes + added_bytes <= FURTHER_VALUES_BYTES_MAX:
+                values[entry.object] = entry.stored_bytes
+                further_bytes += added_bytes
+    return values
+
+
+def choose_programs(
+    points: Sequence[SnapshotEntry], current: ServiceDefinition | None
+) -> dict[ObjectId, int]:
+    """Return the objects to keep for the restore points and for the next one, with their sizes in bytes.
+
+    A program cannot give way to a write. Of those that no protected restore point needs, only the ones that
+    were deployed for the longest time are therefore kept, within `FURTHER_PROGRAMS_BYTES_MAX`.
     """
-    paths = (f"{_directory(service)}{node.hex()[:16]}/{number}" for number in itertools.count())
-    return next(path for path in paths if names.find(path) is None)
-
-
-def select_expired(snapshots: Sequence[VolumeSnapshot]) -> list[VolumeSnapshot]:
-    """Return which of a volume's `snapshots`, sorted newest first, the retention policy deletes.
-
-    These are kept: the newest five; the last one of each recent hour, day and week that has a snapshot; and
-    within those weeks, the newest five for each reason for taking one (hourly, manual and so on). After a
-    clock jump, all are kept until five more have been taken.
-    """
-    times_s = [snapshot.metadata.at_s for snapshot in snapshots]
-    wanted = select_retained(times_s, RETENTION)
-    weeks = list(dict.fromkeys(at_s // WEEK_S for at_s in times_s))[: dict(RETENTION)[WEEK_S]]
-    for trigger in dict.fromkeys(snapshot.metadata.trigger for snapshot in snapshots):
-        same_trigger = [
-            index for index, snapshot in enumerate(snapshots) if snapshot.metadata.trigger == trigger
-        ]
-        wanted.update(
-            index for index in same_trigger[:RECENT_PER_TRIGGER] if times_s[index] // WEEK_S in weeks
-        )
-    is_postponed = has_recent_clock_jump(times_s, HOUR_S) and len(snapshots) <= POSTPONED_SNAPSHOTS_MAX
-    return [snapshot for index, snapshot in enumerate(snapshots) if not is_postponed and index not in wanted]
+    required = [current, *(point.definition for point in points if point.is_protected)]
+    specifications = [definition.specification for definition in required if definition]
+    programs = {specification.object: specification.object_bytes for specification in specifications}
+    gaps_s = _measure_gaps_s(points)
+    deployed_s = defaultdict[ObjectId, float](float)
+    sizes = {}
+    for point in points:
+        specification = point.definition.specification
+        if specification.object not in programs:
+            deployed_s[specification.object] += gaps_s[point.id]
+            sizes[specification.object] = specification.object_bytes
+    further_bytes = 0
+    for program in sorted(deployed_s, key=deployed_s.__getitem__, reverse=True):
+        if not further_bytes or further_bytes + sizes[program] <= FURTHER_PROGRAMS_BYTES_MAX:
+            programs[program] = sizes[program]
+            further_bytes += sizes[program]
+    return programs

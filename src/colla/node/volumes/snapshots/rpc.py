@@ -20,7 +20,7 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
 from colla.model.volume import Count
 from colla.node.links.peer_rpc import RpcMethod
-from colla.node.volumes.snapshots.retention import SnapshotTrigger
+from colla.node.volumes.snapshots.names import SnapshotTrigger
 from colla.node.volumes.snapshots.tree_stream import TreeStream, bad_data_error, validated_batches
 
 CHUNK_BYTES_MAX: Final = 4 << 20

@@ -42,7 +42,7 @@ from colla.node.volumes import ReadView, VolumeManager
 from colla.node.volumes.retention import DAY_S, HOUR_S
 from colla.node.volumes.snapshots import placement
 from colla.node.volumes.snapshots.index import INDEX_BYTES_MAX, SnapshotIndex, decode_index
-from colla.node.volumes.snapshots.retention import (
+from colla.node.volumes.snapshots.names import (
     SnapshotMetadata,
     SnapshotTrigger,
     VolumeSnapshot,

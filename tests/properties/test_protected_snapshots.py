@@ -40,11 +40,10 @@ from colla.model.service import SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition, VolumeStatus
 from colla.node.api.restore_points import _with_replicated_paths
 from colla.node.volumes.request_bodies import has_node_room
-from colla.node.volumes.restore_points import local, policy, service
-from colla.node.volumes.restore_points.key_values import record_key_values
 from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
-from colla.node.volumes.snapshots import placement
-from colla.node.volumes.store import RestorePoint, RestorePointList, ServiceDefinition, VolumeStore
+from colla.node.volumes.snapshots import history, holders, placement, retention
+from colla.node.volumes.snapshots.key_values import record_key_values
+from colla.node.volumes.store import HistoryRecord, ServiceDefinition, SnapshotEntry, VolumeStore
 from colla.node.volumes.volume_replica import STORE_FILE, StorageRole
 
 ANNA = MemberId(b"a" * 32)
@@ -82,10 +81,10 @@ class Siege:
         self.history: list[Moment] = []
 
     @property
-    def points(self) -> tuple[RestorePoint, ...]:
-        return self.victim.data.get_restore_points(SERVICE).points
+    def points(self) -> tuple[SnapshotEntry, ...]:
+        return self.victim.data.get_history(SERVICE).points
 
-    async def read(self, point: RestorePoint) -> Tree:
+    async def read(self, point: SnapshotEntry) -> Tree:
         with self.victim.data.read_version(SERVICE, point.version) as view:
             return apply_changes({}, [change async for change in view.changes()])
 
@@ -134,9 +133,9 @@ class Siege:
             await placement.reconcile(self.victim.data.get_snapshots(SERVICE), (), status, (), self.running_s)
 
     async def take_over_repeatedly(self) -> None:
-        for _ in range(policy.UNPROTECTED_POINTS_MAX + policy.PROTECTED_POINTS_MAX):
+        for _ in range(retention.UNPROTECTED_POINTS_MAX + retention.PROTECTED_POINTS_MAX):
             self.victim.definition = replace(DEFINITION, owner=MemberId(self.rng.randbytes(32)))
-            self.victim.data.get_restore_points(SERVICE).update()
+            self.victim.data.get_history(SERVICE).update()
 
     async def jump_wall_clock(self) -> None:
         self.wall_offset_s += self.rng.choice((-400, -8, 8, 15, 400)) * DAY_S
@@ -161,7 +160,7 @@ class Siege:
     async def settle(self) -> None:
         """Run the victim's maintenance, delete all that it does not retain, and note what it stores."""
         victim = self.victim
-        await victim.data.update_restore_points(SERVICE)
+        await victim.data.update_history(SERVICE)
         if victim.volume_replica.exists:
             victim.volume_replica._recent.clear()
             victim.volume_replica.committed = victim.volume_replica.head
@@ -179,7 +178,7 @@ class Siege:
                     moment.tree for moment in before if attack.running_s - moment.running_s <= 8 * DAY_S
                 ]
                 assert any(tree in recent for tree in trees), f"nothing is left from before moment {index}"
-        assert sum(not point.is_protected for point in self.points) <= policy.UNPROTECTED_POINTS_MAX
+        assert sum(not point.is_protected for point in self.points) <= retention.UNPROTECTED_POINTS_MAX
 
     async def run(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -199,7 +198,7 @@ class Siege:
 async def siege(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Siege]:
     async with three_hosts(tmp_path) as hosts:
         made = Siege(hosts)
-        monkeypatch.setattr(local, "time", SimpleNamespace(time=lambda: time.time() + made.wall_offset_s))
+        monkeypatch.setattr(history, "time", SimpleNamespace(time=lambda: time.time() + made.wall_offset_s))
         yield made
 
 
@@ -210,24 +209,24 @@ async def test_every_moment_of_the_last_week_can_be_undone(siege: Siege, seed: i
 
 
 def take_no_restore_points(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(local.LocalRestorePoints, "_append", lambda *_: None)
+    patch.setattr(history.VolumeHistory, "_append", lambda *_: None)
 
 
 def expire_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
-    def drop_expired(points: tuple[RestorePoint, ...], clock_s: float) -> tuple[RestorePoint, ...]:
+    def drop_expired(points: tuple[SnapshotEntry, ...], clock_s: float) -> tuple[SnapshotEntry, ...]:
         remaining = honest(points, clock_s)
-        return tuple(point for point in remaining if local.time.time() - point.at_s < 2 * WEEK_S)
+        return tuple(point for point in remaining if history.time.time() - point.at_s < 2 * WEEK_S)
 
-    honest = policy.drop_expired
-    patch.setattr(policy, "drop_expired", drop_expired)
+    honest = retention.drop_expired
+    patch.setattr(retention, "drop_expired", drop_expired)
 
 
 def give_way_to_writes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(local.LocalRestorePoints, "find_prunable", lambda self: next(iter(self.points), None))
+    patch.setattr(history.VolumeHistory, "find_prunable", lambda self: next(iter(self.points), None))
 
 
 def expire_when_replaced(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(policy, "compute_expiry_s", lambda points, index, _: points[index].clock_s + WEEK_S)
+    patch.setattr(retention, "compute_expiry_s", lambda points, index, _: points[index].clock_s + WEEK_S)
 
 
 @pytest.mark.extended
@@ -403,12 +402,12 @@ async def test_a_node_that_stores_a_volume_again_gives_a_former_owner_no_later_s
 async def test_a_volume_that_keeps_coming_back_has_a_bounded_number_of_restore_points(siege: Siege) -> None:
     await siege.empty()
     await siege.settle()
-    for _ in range(policy.PROTECTED_POINTS_MAX):
+    for _ in range(retention.PROTECTED_POINTS_MAX):
         await siege.purge()
         await siege.wait(HOUR_S)
         await siege.empty()
         await siege.settle()
-    assert sum(point.is_protected for point in siege.points) <= policy.PROTECTED_POINTS_MAX + 2
+    assert sum(point.is_protected for point in siege.points) <= retention.PROTECTED_POINTS_MAX + 2
     await siege.purge()
     await siege.wait(WEEK_S - 2 * HOUR_S)
     await siege.check()
@@ -416,14 +415,14 @@ async def test_a_volume_that_keeps_coming_back_has_a_bounded_number_of_restore_p
     assert not siege.points
 
 
-def make_service(siege: Siege, core: Any) -> service.RestorePointService:
+def make_service(siege: Siege, core: Any) -> holders.RestorePointService:
     directory = siege.victim.volume_replica.directory.parent
     rpc = RpcNetwork().add(core)
-    return service.RestorePointService(directory, lambda: core, siege.victim.data, None, None, rpc, print)
+    return holders.RestorePointService(directory, lambda: core, siege.victim.data, None, None, rpc, print)
 
 
 @pytest.fixture
-async def restore_points(siege: Siege) -> service.RestorePointService:
+async def restore_points(siege: Siege) -> holders.RestorePointService:
     """The victim's service for restore points, on one of Anna's nodes."""
     core: Any = SimpleNamespace(
         identity=SimpleNamespace(node=siege.victim.node, group=b"g"),
@@ -462,7 +461,7 @@ async def test_only_the_node_itself_may_restore_for_an_owner_who_was_removed(
 
 
 async def test_a_fetched_program_counts_against_the_contribution(
-    siege: Siege, restore_points: service.RestorePointService
+    siege: Siege, restore_points: holders.RestorePointService
 ) -> None:
     holdings = LocalObjects(())
     fetched = asyncio.Event()
@@ -479,7 +478,7 @@ async def test_a_fetched_program_counts_against_the_contribution(
 
 
 async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
-    siege: Siege, restore_points: service.RestorePointService, monkeypatch: pytest.MonkeyPatch
+    siege: Siege, restore_points: holders.RestorePointService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create_precious_state(siege)
     await siege.purge()
@@ -487,7 +486,7 @@ async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
     siege.victim.start()
     core = restore_points._core()
     restarted = make_service(siege, core)
-    monkeypatch.setattr(service, "OPEN_RETRY_S", 0.01)
+    monkeypatch.setattr(holders, "OPEN_RETRY_S", 0.01)
     with monkeypatch.context() as patch:
         patch.setattr(VolumeStore, "__init__", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
         siege.victim.background_tasks.spawn(restarted.open_stores())
@@ -500,7 +499,7 @@ async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
 
 @pytest.mark.parametrize(("is_purged", "expected_bytes"), [(False, 700), (True, 720)])
 async def test_programs_count_with_their_real_size_unless_the_core_counts_them(
-    siege: Siege, restore_points: service.RestorePointService, is_purged: bool, expected_bytes: int
+    siege: Siege, restore_points: holders.RestorePointService, is_purged: bool, expected_bytes: int
 ) -> None:
     await create_precious_state(siege)
     # A false size would otherwise use up the creator's share, so that no node accepts the restored volume.
@@ -532,7 +531,7 @@ async def set_key_values(siege: Siege, *letters: bytes) -> None:
 
 
 async def test_values_are_fetched_within_the_share_and_kept_for_a_week(
-    siege: Siege, restore_points: service.RestorePointService
+    siege: Siege, restore_points: holders.RestorePointService
 ) -> None:
     await create_precious_state(siege)
     await set_key_values(siege, b"x")
@@ -549,8 +548,8 @@ async def test_values_are_fetched_within_the_share_and_kept_for_a_week(
     siege.victim.background_tasks.spawn(restore_points.fetch_values())
     await eventually(holdings.object_ids)
     (history,) = await restore_points.list_local()
-    assert service.measure_usage(core, history, holdings.contributed_objects()).program_bytes == 250
-    await siege.wait(policy.PROTECTION_S - HOUR_S)
+    assert holders.measure_usage(core, history, holdings.contributed_objects()).program_bytes == 250
+    await siege.wait(retention.PROTECTION_S - HOUR_S)
     assert list(filter(restore_points.needs_object, real_sizes)) == [b"a" * 32]
     await siege.wait(2 * HOUR_S)
     assert not restore_points.needs_object(b"a" * 32)
@@ -593,7 +592,7 @@ def test_the_keys_beyond_the_limit_are_counted() -> None:
 
 
 async def test_many_deploys_do_not_keep_many_large_programs(
-    siege: Siege, restore_points: service.RestorePointService
+    siege: Siege, restore_points: holders.RestorePointService
 ) -> None:
     await create_precious_state(siege)
     programs = [ObjectId(bytes([number]) * 32) for number in range(20)]
@@ -607,7 +606,7 @@ async def test_many_deploys_do_not_keep_many_large_programs(
 
 
 async def test_services_with_the_same_name_do_not_hide_an_older_one(
-    siege: Siege, restore_points: service.RestorePointService, monkeypatch: pytest.MonkeyPatch
+    siege: Siege, restore_points: holders.RestorePointService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create_precious_state(siege)
     await siege.wait(60)
@@ -618,23 +617,23 @@ async def test_services_with_the_same_name_do_not_hide_an_older_one(
     decoy = siege.victim.data.get_volume_replica(ServiceId(b"d" * 16))
     store = VolumeStore(decoy.directory / STORE_FILE)
     points = tuple(replace(siege.points[0], id=f"point-{number:08x}") for number in range(len(wanted)))
-    store.set_restore_points(RestorePointList(points, DEFINITION), 0.0)
+    store.set_restore_points(HistoryRecord(points, DEFINITION), 0.0)
     store.close()
     await decoy.open(create=False)
-    monkeypatch.setattr(service, "LISTED_MAX", len(wanted))
-    (listed,) = (await restore_points.search(service.RestorePointQuery("wiki"))).values()
+    monkeypatch.setattr(holders, "LISTED_MAX", len(wanted))
+    (listed,) = (await restore_points.search(holders.RestorePointQuery("wiki"))).values()
     assert wanted <= {summary.id for summary in listed}
 
 
 async def test_the_node_of_a_guest_is_not_asked_for_restore_points(
-    siege: Siege, restore_points: service.RestorePointService
+    siege: Siege, restore_points: holders.RestorePointService
 ) -> None:
     roles = {b"shed": Role.MEMBER, b"den": Role.GUEST}
     core = restore_points._core()
     core.context.online_peers = roles.keys
     core.membership.role_of = roles.get
     restore_points._rpc = AsyncMock()
-    assert list(await restore_points.search(service.RestorePointQuery())) == [siege.victim.node, b"shed"]
+    assert list(await restore_points.search(holders.RestorePointQuery())) == [siege.victim.node, b"shed"]
 
 
 def test_a_restore_in_place_ends_an_import_that_would_keep_the_service_down() -> None:

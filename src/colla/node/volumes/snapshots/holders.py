@@ -42,12 +42,11 @@ from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.volumes import VolumeManager
-from colla.node.volumes.restore_points import policy
-from colla.node.volumes.restore_points.archived import ArchivedRestorePoints, load_archived
-from colla.node.volumes.restore_points.key_values import KeyValueRecorder
-from colla.node.volumes.restore_points.local import LocalRestorePoints, RestorePointHistory
-from colla.node.volumes.restore_points.stateless import StatelessRestorePointSet
+from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
+from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.index import INDEX_BYTES_MAX
+from colla.node.volumes.snapshots.key_values import KeyValueRecorder
 from colla.node.volumes.snapshots.rpc import (
     CHUNK_BYTES_MAX,
     IDLE_TIMEOUT_S,
@@ -56,7 +55,8 @@ from colla.node.volumes.snapshots.rpc import (
     decode_tree,
     encode_tree,
 )
-from colla.node.volumes.store import DIGEST_BYTES, RestorePoint, ServiceDefinition
+from colla.node.volumes.snapshots.stateless import StatelessHistorySet
+from colla.node.volumes.store import DIGEST_BYTES, ServiceDefinition, SnapshotEntry
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ LIST_TIMEOUT_S: Final = 5.0
 LISTED_MAX: Final = 2048
 """How many restore points one node lists in one response."""
 
-HeldRestorePoints: TypeAlias = RestorePointHistory | ArchivedRestorePoints
+HeldRestorePoints: TypeAlias = SnapshotHistory | ArchivedHistory
 _PointId = Annotated[str, Meta(pattern=rf"\A{RESTORE_POINT_PREFIX}[0-9a-f]{{8}}\Z")]
 _ServiceId = Annotated[ServiceId, Meta(max_length=32)]
 _UnixTime = Annotated[float, Meta(ge=0, le=2**36)]
@@ -196,10 +196,10 @@ class RestorePointService:
         self._volumes = volumes
         self._objects = objects
         describe = ServiceDefinitions(core, with_volume=False).describe
-        self.stateless = StatelessRestorePointSet(
+        self.stateless = StatelessHistorySet(
             directory / RESTORE_POINTS_NAME, core, describe, volumes.context.boot_s
         )
-        self._archived: list[ArchivedRestorePoints] | None = None
+        self._archived: list[ArchivedHistory] | None = None
         self._archive_lock = asyncio.Lock()
         self._object_service = object_service
         self._rpc = rpc
@@ -211,10 +211,10 @@ class RestorePointService:
         rpc.register(DESCRIBE_RESTORE_POINT, self._describe, authorize=self._find)
         rpc.register(READ_RESTORE_POINT, self._send_tree, authorize=self._find)
 
-    async def list_local(self) -> list[LocalRestorePoints]:
+    async def list_local(self) -> list[VolumeHistory]:
         """Return the volume replicas on this node that have restore points, once all have been opened."""
         await self._opened.wait()
-        return self._volumes.list_restore_points()
+        return self._volumes.list_histories()
 
     async def _list_held(self) -> list[HeldRestorePoints]:
         volumes = await self.list_local()
@@ -230,7 +230,7 @@ class RestorePointService:
         """Delete one of this node's restore points for this computer's owner, or raise `not_found`."""
         for held in await self._list_held():
             if any(point.id == point_id for point in held.points):
-                if isinstance(held, LocalRestorePoints):
+                if isinstance(held, VolumeHistory):
                     await self._volumes.delete_restore_points(held.service, [point_id])
                 else:
                     await held.delete([point_id])
@@ -269,7 +269,7 @@ class RestorePointService:
         """Return whether a restore point has this program or value. It may until all stores are open."""
         if not self._are_all_open or object_id in self.stateless.programs:
             return True
-        volumes = self._volumes.list_restore_points()
+        volumes = self._volumes.list_histories()
         for history in (*volumes, *self.stateless.list_histories()):
             declared_bytes = history.values.get(object_id)
             if declared_bytes and 0 < self._core().holdings.get_size_bytes(object_id) <= declared_bytes:
@@ -350,7 +350,7 @@ class RestorePointService:
         is_orphaned = is_owner_gone and core.catalog.service(service_id) is None
         return is_orphaned or node in core.membership.nodes_of(owner_at_the_time)
 
-    def _may_read(self, caller: NodeId, service: ServiceId, point: RestorePoint) -> bool:
+    def _may_read(self, caller: NodeId, service: ServiceId, point: SnapshotEntry) -> bool:
         return caller == self._core().identity.node or self.is_owner(caller, service, point.definition.owner)
 
     async def _list(self, caller: NodeId, query: RestorePointQuery) -> RestorePointListing:
@@ -370,7 +370,7 @@ class RestorePointService:
 
     async def _find(
         self, caller: NodeId, request: RestorePointRequest
-    ) -> tuple[HeldRestorePoints, RestorePoint]:
+    ) -> tuple[HeldRestorePoints, SnapshotEntry]:
         for held in await self._list_held():
             if held.service == request.service:
                 for point in held.points:
@@ -385,13 +385,13 @@ class RestorePointService:
         held, point = await self._find(caller, request)
         definition = point.definition
         sealed_for = identity
-        if isinstance(held, ArchivedRestorePoints):
+        if isinstance(held, ArchivedHistory):
             sealed_for = held.identity
             await self._offer_archived_program(held, definition.specification.object)
         if not self.may_restore(caller, request.service, definition.owner):
             return replace(definition, keys={})
         values = {entry.object for entry in definition.key_values.entries}
-        if isinstance(held, ArchivedRestorePoints) and values:
+        if isinstance(held, ArchivedHistory) and values:
             lacking = [value for value in values if not self._objects.has(value)]
             await held.copy_values(lacking, self._objects, self._post)
         keys = {
@@ -400,7 +400,7 @@ class RestorePointService:
         }
         return replace(definition, keys=keys)
 
-    async def _offer_archived_program(self, held: ArchivedRestorePoints, program: ObjectId) -> None:
+    async def _offer_archived_program(self, held: ArchivedHistory, program: ObjectId) -> None:
         """Copy a program to this node's objects, from which the caller fetches it next."""
         if not self._objects.has(program):
             with self._objects.pinned(program):
@@ -412,7 +412,7 @@ class RestorePointService:
             held, point = await self._find(caller, request)
             if point.definition.specification.volume is None:
                 return
-            if isinstance(held, ArchivedRestorePoints):
+            if isinstance(held, ArchivedHistory):
                 async for change in held.read_tree(point):
                     yield change
                 return
@@ -525,11 +525,11 @@ def _open_keys(
     return keys
 
 
-def _list_programs(history: RestorePointHistory) -> dict[ObjectId, int]:
-    return policy.choose_programs(history.points, history.definition)
+def _list_programs(history: SnapshotHistory) -> dict[ObjectId, int]:
+    return retention.choose_programs(history.points, history.definition)
 
 
-def measure_usage(core: Core, history: RestorePointHistory, stored: dict[ObjectId, int]) -> RestorePointUsage:
+def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, int]) -> RestorePointUsage:
     """Return what a service's restore points take. If the core manages it, that is only its old programs.
 
     The values of its key-value store count like programs.
@@ -538,11 +538,11 @@ def measure_usage(core: Core, history: RestorePointHistory, stored: dict[ObjectI
         stored: The real sizes of this node's objects in bytes. A specification can claim any size.
     """
     programs = _list_programs(history)
-    if isinstance(history, LocalRestorePoints):
+    if isinstance(history, VolumeHistory):
         is_managed = history.service in core.volumes.controllers
         disk_bytes = 0 if is_managed else history.volume_replica.disk_bytes
     else:
-        is_managed = not policy.is_removed(history.points)
+        is_managed = not retention.is_removed(history.points)
         disk_bytes = 0
     if is_managed and history.definition:
         del programs[history.definition.specification.object]
@@ -559,7 +559,7 @@ def measure_usage(core: Core, history: RestorePointHistory, stored: dict[ObjectI
 def _summarize(local: HeldRestorePoints, index: int) -> RestorePointSummary:
     point = local.points[index]
     clock_s = local.clock_s
-    remaining_s = max(1.0, policy.compute_expiry_s(local.points, index, clock_s) - clock_s)
+    remaining_s = max(1.0, retention.compute_expiry_s(local.points, index, clock_s) - clock_s)
     specification = point.definition.specification
     return RestorePointSummary(
         id=point.id,

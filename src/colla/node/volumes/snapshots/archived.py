@@ -25,16 +25,16 @@ from colla.model.manifest import ChunkData
 from colla.node.objects import ObjectStore, StoredObject
 from colla.node.storage.settings import read_node_key, read_settings
 from colla.node.volumes.manager import ReadView
-from colla.node.volumes.restore_points import policy
-from colla.node.volumes.restore_points.local import LocalRestorePoints, RestorePointHistory
-from colla.node.volumes.restore_points.stateless import StatelessRestorePoints, list_stored_services
-from colla.node.volumes.store import RestorePoint
+from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
+from colla.node.volumes.snapshots.stateless import StatelessHistory, list_stored_services
+from colla.node.volumes.store import SnapshotEntry
 from colla.node.volumes.volume_replica import VolumeContext, VolumeReplica
 
 log = logging.getLogger(__name__)
 
 
-class ArchivedRestorePoints:
+class ArchivedHistory:
     """The restore points of one service in an archive. Methods open its files, and raise `CollaError`.
 
     Attributes:
@@ -48,7 +48,7 @@ class ArchivedRestorePoints:
         self.service = service
         self.path = path
         self.identity = identity
-        self.points: tuple[RestorePoint, ...] = ()
+        self.points: tuple[SnapshotEntry, ...] = ()
         self.clock_s = 0.0
         # The core must not take the archived store for this node's volume replica.
         self._context = dataclasses.replace(
@@ -67,12 +67,12 @@ class ArchivedRestorePoints:
                 await volume_replica.close()
 
     @contextlib.asynccontextmanager
-    async def _open(self) -> AsyncIterator[RestorePointHistory]:
+    async def _open(self) -> AsyncIterator[SnapshotHistory]:
         if self.path.parent.name == VOLUMES_NAME:
             async with self._open_volume() as volume_replica:
-                yield LocalRestorePoints(volume_replica)
+                yield VolumeHistory(volume_replica)
         else:
-            history = StatelessRestorePoints(self.service, self.path.parent, self._context.boot_s)
+            history = StatelessHistory(self.service, self.path.parent, self._context.boot_s)
             async with self._lock:
                 await history.read_file()
                 yield history
@@ -80,7 +80,7 @@ class ArchivedRestorePoints:
     async def load(self) -> None:
         """Read `points` and `clock_s`, after taking a restore point of the last state that the node had."""
         async with self._open() as history:
-            if history.points and not policy.is_removed(history.points):
+            if history.points and not retention.is_removed(history.points):
                 history.take("removal")
                 await history.save()
             self.points = history.points
@@ -92,7 +92,7 @@ class ArchivedRestorePoints:
             await history.delete(ids)
             self.points = history.points
 
-    async def read_tree(self, point: RestorePoint) -> AsyncIterator[FileChange]:
+    async def read_tree(self, point: SnapshotEntry) -> AsyncIterator[FileChange]:
         """Yield the full contents of the volume in a restore point."""
         async with self._open_volume() as volume_replica:
             async for change in ReadView(volume_replica, point.version).changes():
@@ -130,7 +130,7 @@ async def _copy_object(object_id: ObjectId, source: ObjectStore, target: ObjectS
     return await target.finish_fetch(object_id)
 
 
-def _list_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> list[ArchivedRestorePoints]:
+def _list_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> list[ArchivedHistory]:
     found = []
     for archive in list_archives(data_dir):
         try:
@@ -141,16 +141,14 @@ def _list_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> li
             continue
         if settings.group == group.hex():
             found += [
-                ArchivedRestorePoints(service, directory / service.hex(), identity, context)
+                ArchivedHistory(service, directory / service.hex(), identity, context)
                 for directory in (archive / VOLUMES_NAME, archive / RESTORE_POINTS_NAME)
                 for service in list_stored_services(directory)
             ]
     return found
 
 
-async def load_archived(
-    data_dir: Path, group: GroupId, context: VolumeContext
-) -> list[ArchivedRestorePoints]:
+async def load_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> list[ArchivedHistory]:
     """Return the restore points in the group's archives in colla's data directory. Failures are logged."""
     found = await asyncio.to_thread(_list_archived, data_dir, group, context)
     for archived in found:

@@ -22,11 +22,11 @@ from msgspec.structs import replace
 from colla.api.volumes import RESTORE_POINT_PREFIX, RestorePointReason
 from colla.model.ids import ObjectId, ServiceId
 from colla.model.volume import NO_POSITION
-from colla.node.volumes.restore_points import policy
+from colla.node.volumes.snapshots import retention
 from colla.node.volumes.store import (
-    RestorePoint,
-    RestorePointList,
+    HistoryRecord,
     ServiceDefinition,
+    SnapshotEntry,
     VolumeStore,
     VolumeVersion,
 )
@@ -65,13 +65,13 @@ def _add_keys(definition: ServiceDefinition, source: ServiceDefinition) -> Servi
     return replace(definition, keys=keys)
 
 
-class RestorePointHistory(ABC):
+class SnapshotHistory(ABC):
     """Takes, ages and deletes one service's restore points. Methods that use the disk raise `CollaError`."""
 
     def __init__(self, service: ServiceId, boot_s: Callable[[], float]) -> None:
         self.service = service
         self._boot_s = boot_s
-        self._list = RestorePointList()
+        self._list = HistoryRecord()
         self._clock_origin_s = 0.0
         """The value of the boot clock at which `clock_s` would have been 0."""
         self._described: ServiceDefinition | None = None
@@ -80,7 +80,7 @@ class RestorePointHistory(ABC):
         self._deferred_until_s = 0.0
         self._peak: KeyValuePeak | None = None
         self._values: dict[ObjectId, int] = {}
-        self._points_of_values: tuple[RestorePoint, ...] = ()
+        self._points_of_values: tuple[SnapshotEntry, ...] = ()
 
     @property
     @abstractmethod
@@ -99,14 +99,14 @@ class RestorePointHistory(ABC):
     async def save(self, *, with_clock: bool = False) -> None:
         """Durably store the list if it has changed, and the clock if that is due or `with_clock` is set."""
 
-    def _load(self) -> RestorePointList:
+    def _load(self) -> HistoryRecord:
         return self._list
 
     def _may_protect_early(self) -> bool:
         return False
 
     @property
-    def points(self) -> tuple[RestorePoint, ...]:
+    def points(self) -> tuple[SnapshotEntry, ...]:
         """The restore points, oldest first."""
         return self._load().points
 
@@ -118,10 +118,10 @@ class RestorePointHistory(ABC):
 
     @property
     def values(self) -> dict[ObjectId, int]:
-        """The result of `policy.choose_values` for the restore points."""
+        """The result of `retention.choose_values` for the restore points."""
         if self.points is not self._points_of_values:
             self._points_of_values = self.points
-            self._values = policy.choose_values(self.points)
+            self._values = retention.choose_values(self.points)
         return self._values
 
     @property
@@ -130,7 +130,7 @@ class RestorePointHistory(ABC):
         self._load()
         return self._boot_s() - self._clock_origin_s
 
-    def _set_points(self, points: Collection[RestorePoint]) -> None:
+    def _set_points(self, points: Collection[SnapshotEntry]) -> None:
         if tuple(points) != self.points:
             self._list = replace(self._list, points=tuple(points))
             self._note_change()
@@ -154,17 +154,17 @@ class RestorePointHistory(ABC):
         """Take the restore point that is due, if any, and let go of those that have expired."""
         self._follow_state()
         if definition := self.definition:
-            reason = policy.find_due_reason(self.points, definition.owner, self.clock_s, time.time())
+            reason = retention.find_due_reason(self.points, definition.owner, self.clock_s, time.time())
             if reason is not None:
                 self._append(reason)
-        self._set_points(policy.drop_expired(self.points, self.clock_s))
+        self._set_points(retention.drop_expired(self.points, self.clock_s))
         if self._boot_s() >= self._deferred_until_s:
             self._apply_deferred()
 
     def _follow_state(self) -> None:
         """If this node has a state, note its return after a removal and changes of the service."""
         if self.head.position != NO_POSITION:
-            self._set_points(policy.cancel_removal(self.points))
+            self._set_points(retention.cancel_removal(self.points))
             self._follow_definition()
 
     def _follow_definition(self) -> None:
@@ -185,7 +185,7 @@ class RestorePointHistory(ABC):
         points = tuple(
             replace(point, definition=_add_keys(point.definition, current)) for point in self.points
         )
-        changed = RestorePointList(points, _add_keys(current, known or current))
+        changed = HistoryRecord(points, _add_keys(current, known or current))
         is_same = known is not None and _is_same_service(known, current) and points == self.points
         if is_same and known is not None and known.key_values != current.key_values:
             self._deferred = changed.definition
@@ -199,7 +199,7 @@ class RestorePointHistory(ABC):
         """Take a restore point of a key-value store that was emptied, which happens one key at a time."""
         peak = self._get_recent_peak() or KeyValuePeak(known, self.head, self._boot_s())
         self._peak = peak if _count_keys(current) < _count_keys(peak.definition) else None
-        if _count_keys(current) * policy.EMPTIED_FACTOR < _count_keys(peak.definition):
+        if _count_keys(current) * retention.EMPTIED_FACTOR < _count_keys(peak.definition):
             self._keep_peak()
 
     def _get_recent_peak(self) -> KeyValuePeak | None:
@@ -236,11 +236,11 @@ class RestorePointHistory(ABC):
         if definition is None or not (points or head.totals.entries or definition.key_values.entries):
             return
         # Without a restore point for the removal, the earlier ones would never expire.
-        if head.position == NO_POSITION and (reason != "removal" or policy.is_removed(points)):
+        if head.position == NO_POSITION and (reason != "removal" or retention.is_removed(points)):
             return
         is_protected = reason in ("scheduled", "removal")
         if reason == "transfer":
-            is_protected = policy.may_protect_more(points)
+            is_protected = retention.may_protect_more(points)
         elif reason == "daily":
             is_protected = self._may_protect_early()
         if not points:
@@ -251,14 +251,14 @@ class RestorePointHistory(ABC):
         if is_repeated and not is_protected:
             return
         point_id = RESTORE_POINT_PREFIX + secrets.token_hex(4)
-        point = RestorePoint(point_id, reason, is_protected, time.time(), self.clock_s, head, definition)
-        self._set_points(policy.drop_expired((*points, point), self.clock_s))
+        point = SnapshotEntry(point_id, reason, is_protected, time.time(), self.clock_s, head, definition)
+        self._set_points(retention.drop_expired((*points, point), self.clock_s))
 
     async def delete(self, ids: Collection[str]) -> None:
         """Delete restore points, even protected ones, and free their space."""
         points = self.points
         remaining = [point for point in points if point.id not in ids]
-        if remaining and policy.is_removed(points) and not policy.is_removed(remaining):
+        if remaining and retention.is_removed(points) and not retention.is_removed(remaining):
             # No later restore point will come, so the last one must make all of them expire.
             remaining[-1] = replace(
                 remaining[-1], reason="removal", is_protected=True, clock_s=points[-1].clock_s
@@ -267,7 +267,7 @@ class RestorePointHistory(ABC):
         await self.save()
 
 
-class LocalRestorePoints(RestorePointHistory):
+class VolumeHistory(SnapshotHistory):
     """The restore points in one volume replica."""
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
@@ -288,14 +288,14 @@ class LocalRestorePoints(RestorePointHistory):
 
     def _may_protect_early(self) -> bool:
         space_bytes = self.volume_replica.context.contributed_bytes()
-        return policy.may_protect_early(self.points, self.head, self.clock_s, space_bytes)
+        return retention.may_protect_early(self.points, self.head, self.clock_s, space_bytes)
 
-    def _load(self) -> RestorePointList:
+    def _load(self) -> HistoryRecord:
         """Return the current list, and start the clock if the store has been opened since the last call."""
         store = self.volume_replica.store if self.volume_replica.exists else None
         if store is not self._store:
             self._store = store
-            self._list = store.restore_points if store else RestorePointList()
+            self._list = store.restore_points if store else HistoryRecord()
             self._clock_origin_s = self._boot_s() - (store.clock_s if store else 0.0)
             self._described = None
             self._peak = None
@@ -312,7 +312,10 @@ class LocalRestorePoints(RestorePointHistory):
         """Take a restore point of the newest state if the committed version `successor` calls for one."""
         # This also applies without data, or returning data would get the definition from before the removal.
         self._follow_definition()
-        if successor.totals.size_bytes * policy.EMPTIED_FACTOR < self.volume_replica.head.totals.size_bytes:
+        if (
+            successor.totals.size_bytes * retention.EMPTIED_FACTOR
+            < self.volume_replica.head.totals.size_bytes
+        ):
             self._append("emptied")
 
     async def save(self, *, with_clock: bool = False) -> None:
@@ -326,12 +329,12 @@ class LocalRestorePoints(RestorePointHistory):
             await volume_replica.run(partial(store.set_restore_points, current, self.clock_s))
             await volume_replica.sync_store()
 
-    def find_prunable(self) -> RestorePoint | None:
+    def find_prunable(self) -> SnapshotEntry | None:
         """Return the unprotected restore point to give up first, among those whose removal frees space."""
         protected = [point.version for point in self.points if point.is_protected]
         staying = {version.number for version in (*protected, self.volume_replica.head)}
         candidates = [point for point in self.points if point.version.number not in staying]
-        return policy.choose_most_redundant(self.points, candidates) if candidates else None
+        return retention.choose_most_redundant(self.points, candidates) if candidates else None
 
     async def prune(self) -> bool:
         """Delete the restore point of `find_prunable`, and return whether there was one."""

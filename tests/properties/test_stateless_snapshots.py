@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from colla.core.objects.copies import LocalObjects
 from colla.model.ids import ServiceId
 from colla.model.service import Service, SettingOrigins, SignedSpecification, VolumeSpec
-from colla.node.volumes.restore_points import policy, stateless
 from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
-from colla.node.volumes.store import RestorePoint, ServiceDefinition
+from colla.node.volumes.snapshots import retention, stateless
+from colla.node.volumes.store import ServiceDefinition, SnapshotEntry
 
 BLOG = ServiceId(b"b" * 16)
 SPECIFICATION = SignedSpecification(
@@ -40,12 +40,12 @@ class StoringNode:
         return [Service(BLOG, self.definition.specification, True, 1)] if self.definition else []
 
     @property
-    def points(self) -> list[RestorePoint]:
+    def points(self) -> list[SnapshotEntry]:
         return [point for history in self.kept.list_histories() for point in history.points]
 
     async def start(self) -> bool:
         booted_s = self.running_s
-        self.kept = stateless.StatelessRestorePointSet(
+        self.kept = stateless.StatelessHistorySet(
             self.directory, lambda: self.core, lambda _: self.definition, lambda: self.running_s - booted_s
         )
         return await self.kept.open_all()
@@ -94,7 +94,7 @@ async def test_every_change_of_the_last_week_can_be_undone(tmp_path: Path, seed:
             if definition.specification.object in held:
                 latest_held_s = at_s
             assert node.running_s - at_s >= WEEK_S or at_s - latest_held_s <= 8 * DAY_S
-        assert len(node.points) <= policy.PROTECTED_POINTS_MAX + policy.UNPROTECTED_POINTS_MAX + 3
+        assert len(node.points) <= retention.PROTECTED_POINTS_MAX + retention.UNPROTECTED_POINTS_MAX + 3
     node.definition = None
     await node.wait(WEEK_S)
     assert not (tmp_path / BLOG.hex()).exists() and not node.kept.programs

@@ -22,13 +22,13 @@ from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import ObjectId, ServiceId, digest, short_id
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
-from colla.node.volumes.restore_points import policy
-from colla.node.volumes.restore_points.local import RestorePointHistory
 from colla.node.volumes.retention import HOUR_S
+from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.history import SnapshotHistory
 from colla.node.volumes.store import (
     DIGEST_BYTES,
     EMPTY_VERSION,
-    RestorePointList,
+    HistoryRecord,
     ServiceDefinition,
     VolumeTotals,
     VolumeVersion,
@@ -44,11 +44,11 @@ CLOCK_SAVE_INTERVAL_S: Final = HOUR_S
 """How often a file is rewritten only for its clock. A crash sets the clock back by at most this much."""
 
 
-class RestorePointFile(msgspec.Struct, frozen=True):
-    """The stored form of `StatelessRestorePoints`."""
+class HistoryFile(msgspec.Struct, frozen=True):
+    """The stored form of `StatelessHistory`."""
 
     format_version: int
-    restore_points: RestorePointList
+    restore_points: HistoryRecord
     head: VolumeVersion
     clock_s: float
 
@@ -58,7 +58,7 @@ def list_stored_services(directory: Path) -> list[ServiceId]:
     return [ServiceId(bytes.fromhex(path.name)) for path in sorted(directory.glob("[0-9a-f]" * 32))]
 
 
-class StatelessRestorePoints(RestorePointHistory):
+class StatelessHistory(SnapshotHistory):
     """The restore points of one service without a volume.
 
     In place of a volume's contents, their versions have the digest of the definition and the program's size.
@@ -94,7 +94,7 @@ class StatelessRestorePoints(RestorePointHistory):
         try:
             header = msgspec.msgpack.decode(data, type=FormatHeader)
             check_format_version(self._path, header.format_version, FILE_VERSION)
-            stored = msgspec.msgpack.decode(data, type=RestorePointFile)
+            stored = msgspec.msgpack.decode(data, type=HistoryFile)
         except DECODE_ERRORS as error:
             log.error("the restore points in %s are corrupt: %s", self._path, error)
             return
@@ -122,12 +122,12 @@ class StatelessRestorePoints(RestorePointHistory):
         async with self._save_lock:
             is_clock_due = with_clock or self.clock_s - self._stored_clock_s >= CLOCK_SAVE_INTERVAL_S
             if self._has_changed or (self.points and is_clock_due):
-                stored = RestorePointFile(FILE_VERSION, self._list, self._head, self.clock_s)
+                stored = HistoryFile(FILE_VERSION, self._list, self._head, self.clock_s)
                 await asyncio.to_thread(self._write_file, stored)
                 self._has_changed = self._list is not stored.restore_points
                 self._stored_clock_s = stored.clock_s
 
-    def _write_file(self, stored: RestorePointFile) -> None:
+    def _write_file(self, stored: HistoryFile) -> None:
         directory = self._path.parent
         with translate_disk_errors(self._path):
             if not directory.exists():
@@ -139,7 +139,7 @@ class StatelessRestorePoints(RestorePointHistory):
                 self._path.unlink(missing_ok=True)
 
 
-class StatelessRestorePointSet:
+class StatelessHistorySet:
     """Keeps the restore points of all services without a volume up to date.
 
     Attributes:
@@ -158,11 +158,11 @@ class StatelessRestorePointSet:
         self._core = core
         self._describe = describe
         self._boot_s = boot_s
-        self._histories: dict[ServiceId, StatelessRestorePoints] = {}
+        self._histories: dict[ServiceId, StatelessHistory] = {}
         self._unread: set[ServiceId] = set()
         self.programs: set[ObjectId] = set()
 
-    def list_histories(self) -> list[StatelessRestorePoints]:
+    def list_histories(self) -> list[StatelessHistory]:
         """Return the restore points of each service that has any."""
         return [history for history in self._histories.values() if history.points]
 
@@ -171,7 +171,7 @@ class StatelessRestorePointSet:
         for service in await asyncio.to_thread(list_stored_services, self._directory):
             if service in self._histories:
                 continue
-            history = StatelessRestorePoints(service, self._directory, self._boot_s)
+            history = StatelessHistory(service, self._directory, self._boot_s)
             try:
                 await history.read_file()
             except CollaError as error:
@@ -180,7 +180,7 @@ class StatelessRestorePointSet:
             else:
                 self._unread.discard(service)
                 self._histories[service] = history
-                self.programs.update(policy.choose_programs(history.points, history.definition))
+                self.programs.update(retention.choose_programs(history.points, history.definition))
         return not self._unread
 
     def update(self) -> None:
@@ -197,13 +197,13 @@ class StatelessRestorePointSet:
             if is_followed or core.holdings.holds(service.specification.object):
                 current[service.id] = self._describe(service.id)
         for service_id in current.keys() - self._histories.keys():
-            self._histories[service_id] = StatelessRestorePoints(service_id, self._directory, self._boot_s)
+            self._histories[service_id] = StatelessHistory(service_id, self._directory, self._boot_s)
         for service_id, history in self._histories.items():
             history.follow(current.get(service_id))
         self.programs = {
             program
             for history in self.list_histories()
-            for program in policy.choose_programs(history.points, history.definition)
+            for program in retention.choose_programs(history.points, history.definition)
             if core.holdings.holds(program)
         }
 
