@@ -71,7 +71,7 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     dispatcher_missing: bool = False
     """Whether no node that may be the service's master is online. No replica is started or replaced then."""
     purge_at_s: float = 0.0
-    """When the service will be purged from the trash (Unix time), or 0 if it is not in the trash."""
+    """When the service will be purged (Unix time), or 0 unless it was removed."""
     origins: SettingOrigins = SettingOrigins()
     """Where its settings came from, which decides whether a later deploy keeps them."""
     lost_domains: tuple[str, ...] = ()
@@ -462,8 +462,8 @@ class ScaleRequest(msgspec.Struct, frozen=True):
 class RemoveServiceQuery(msgspec.Struct, frozen=True):
     """Options for removing a service.
 
-    By default, a service with a volume goes to the trash, from which it can be restored for 30 days. With
-    `purge`, its volume and snapshots are deleted at once, and only restore points remain, for seven days.
+    By default, a service with a volume keeps it, and can be restored for 30 days. With
+    `purge`, its volume is deleted at once, and only protected snapshots remain, for seven days.
     """
 
     purge: bool = False
@@ -484,7 +484,7 @@ class RollbackResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         version: The earlier version that was restored. It is published under a new version number.
-        branch: The name under which the volume's replaced content was saved. Empty unless the volume was
+        undo_snapshot: The snapshot that has the volume's replaced content. Empty unless the volume was
             restored too.
         findings: Why no snapshot could be taken beforehand.
         changes: The settings that the rollback changed.
@@ -492,7 +492,7 @@ class RollbackResponse(msgspec.Struct, frozen=True):
 
     service: str
     version: int
-    branch: str = ""
+    undo_snapshot: str = ""
     findings: tuple[Finding, ...] = ()
     changes: tuple[SettingChange, ...] = ()
 

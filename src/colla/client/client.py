@@ -149,6 +149,17 @@ from colla.api.services import (
     ServiceNodeRequest,
     WhyResponse,
 )
+from colla.api.snapshots import (
+    RestorePlan,
+    SnapshotCreatedResponse,
+    SnapshotCreateRequest,
+    SnapshotDeletedResponse,
+    SnapshotExportRequest,
+    SnapshotFilesResponse,
+    SnapshotInfo,
+    SnapshotRestoreRequest,
+    SnapshotsResponse,
+)
 from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse, TokenRevokeResponse
 from colla.api.upgrades import (
     AcceptUpgradeRequest,
@@ -165,13 +176,6 @@ from colla.api.volumes import (
     DirectoryImportProgress,
     DirectoryImportRequest,
     InitialImportRequest,
-    RestorePointExportRequest,
-    RestorePointInfo,
-    RestorePointRestoreRequest,
-    RestorePointsResponse,
-    RestorePointUsageInfo,
-    SnapshotCreatedResponse,
-    TrashEntryInfo,
     VolumeCloneRequest,
     VolumeExportRequest,
     VolumeExportResponse,
@@ -179,7 +183,6 @@ from colla.api.volumes import (
     VolumeImportRequest,
     VolumeResizeRequest,
     VolumeResizeResponse,
-    VolumeRestoreRequest,
     VolumeRestoreResponse,
     VolumeStatusResponse,
 )
@@ -765,11 +768,11 @@ class Client:
     async def remove_service(self, name: str, *, purge: bool = False) -> ServiceChangeResponse:
         """Stop a service's replicas and remove the service from the group.
 
-        A service with a volume moves to the trash, from which `activate` can restore it for 30 days.
+        A service with a volume keeps it, and `activate` can restore the service for 30 days.
 
         Args:
-            purge: Skip the trash, and delete the volume and its snapshots at once. The nodes that stored it
-                keep their restore points for seven days.
+            purge: Delete the volume at once. The nodes that stored it
+                keep their protected snapshots for seven days.
         """
         return await self._call(
             "DELETE",
@@ -777,10 +780,6 @@ class Client:
             ServiceChangeResponse,
             query=_build_query(purge=purge),
         )
-
-    async def list_trash(self) -> tuple[TrashEntryInfo, ...]:
-        """Return the removed services whose volumes are still in the trash and can be restored."""
-        return await self._call("GET", "trash", tuple[TrashEntryInfo, ...])
 
     # -- login links and port forwards
 
@@ -1154,97 +1153,102 @@ class Client:
     # -- volumes and snapshots
 
     async def get_volume(self, name: str) -> VolumeStatusResponse:
-        """Return the status of a service's volume: its primary, volume replicas, snapshots and branches.
+        """Return the status of a service's volume: its primary and its volume replicas.
 
         A volume replica is one node's stored copy of the volume, and the primary is the node that may
-        write it. A branch preserves writes that diverged from the volume's current history.
+        write it.
 
         Raises:
             CollaError: `not_found`, or `no_volume` if the service is stateless.
         """
         return await self._call("GET", f"services/{_quote_segment(name)}/volume", VolumeStatusResponse)
 
-    async def create_snapshot(self, name: str) -> SnapshotCreatedResponse:
-        """Create a snapshot of the service's volume. A large snapshot is completed in the background.
-
-        Raises:
-            CollaError: `not_found`, `no_volume`, `not_allowed`, `busy`, or `unreachable` if no online node
-                has the volume.
-        """
-        path = f"services/{_quote_segment(name)}/snapshots"
-        return await self._call("POST", path, SnapshotCreatedResponse, timeout_s=TRANSFER_TIMEOUT_S)
-
-    async def restore_volume(self, name: str, snapshot: str) -> VolumeRestoreResponse:
-        """Replace the content of a service's volume with the named snapshot or branch.
-
-        A branch preserves writes that diverged from the volume's history. `get_volume` lists snapshots and
-        branches.
-
-        Raises:
-            CollaError: `not_found`, `not_allowed` or `no_primary`, among others.
-        """
-        path = f"services/{_quote_segment(name)}/volume/restore"
-        body = VolumeRestoreRequest(snapshot)
-        return await self._call("POST", path, VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
-
-    async def list_restore_points(self, name: str = "") -> RestorePointsResponse:
-        """Return your restore points on all online nodes, and all that this node stores.
+    async def list_snapshots(self, name: str = "") -> SnapshotsResponse:
+        """Return your snapshots on all online nodes, all that this node stores, and the removed services.
 
         Args:
-            name: Select those of the services that have or had this name, including purged ones.
+            name: Select the services that have or had this name, including purged ones.
         """
-        return await self._call("GET", "restore-points", RestorePointsResponse, query={"service": name})
+        return await self._call("GET", "snapshots", SnapshotsResponse, query={"service": name})
 
-    async def restore_from_point(
-        self, point: RestorePointInfo, *, as_copy: bool = False, name: str = ""
-    ) -> VolumeRestoreResponse:
-        """Bring back a service's data, program and secrets. See `RestorePointRestoreRequest`.
+    async def create_snapshot(self, name: str, snapshot_name: str = "") -> SnapshotCreatedResponse:
+        """Create a snapshot of the service `name` that does not expire.
 
         Raises:
-            CollaError: `not_owner`, `name_taken`, `object_lost`, or any error of `restore_volume`.
+            CollaError: `no_volume`, `not_allowed`, `name_taken` or `unreachable`, among others.
         """
-        path = f"restore-points/{_quote_segment(point.id)}/restore"
-        body = RestorePointRestoreRequest(point.node, point.service_id, as_copy, name)
+        path = f"services/{_quote_segment(name)}/snapshots"
+        body = SnapshotCreateRequest(snapshot_name)
+        return await self._call("POST", path, SnapshotCreatedResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def plan_restore(
+        self, snapshot: SnapshotInfo, *, node: str = "", clone: bool = False, name: str = ""
+    ) -> RestorePlan:
+        """Return what `restore_snapshot` would do with these arguments, or raise its refusal."""
+        path = f"snapshots/{_quote_segment(snapshot.id)}/restore-plan"
+        body = SnapshotRestoreRequest(snapshot.service_id, node, clone, name)
+        return await self._call("POST", path, RestorePlan, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def restore_snapshot(
+        self, snapshot: SnapshotInfo, *, node: str = "", clone: bool = False, name: str = ""
+    ) -> VolumeRestoreResponse:
+        """Bring back a service's data, program, secrets and keys. See `SnapshotRestoreRequest`.
+
+        Raises:
+            CollaError: `choose_node`, `not_owner`, `name_taken` or `no_primary`, among others.
+        """
+        path = f"snapshots/{_quote_segment(snapshot.id)}/restore"
+        body = SnapshotRestoreRequest(snapshot.service_id, node, clone, name)
         return await self._call("POST", path, VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def export_restore_point(self, point: RestorePointInfo, target: Path) -> VolumeExportResponse:
-        """Write a restore point's volume to a new tar archive, with the secrets if the service is yours."""
-        path = f"restore-points/{_quote_segment(point.id)}/export"
-        body = RestorePointExportRequest(point.node, point.service_id, _absolute_path(target))
-        return await self._call("POST", path, VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+    async def list_snapshot_files(
+        self, snapshot: SnapshotInfo, path: str = "", *, after: str = "", node: str = ""
+    ) -> SnapshotFilesResponse:
+        """Return one page of a directory in a snapshot. See `SnapshotFilesQuery`."""
+        route = f"snapshots/{_quote_segment(snapshot.id)}/files"
+        query = {"service_id": snapshot.service_id, "path": path, "after": after, "node": node}
+        return await self._call("GET", route, SnapshotFilesResponse, query=query)
 
-    async def list_restore_point_usage(self) -> tuple[RestorePointUsageInfo, ...]:
-        """Return the space that restore points take on this node, for each volume."""
-        kind = tuple[RestorePointUsageInfo, ...]
-        return await self._call("GET", "local-restore-points", kind, timeout_s=TRANSFER_TIMEOUT_S)
+    async def export_snapshot(
+        self, snapshot: SnapshotInfo, target: Path, *, path: str = "", node: str = ""
+    ) -> VolumeExportResponse:
+        """Write a snapshot, or `path` in it, to the new local file `target`. See `SnapshotExportRequest`."""
+        route = f"snapshots/{_quote_segment(snapshot.id)}/export"
+        body = SnapshotExportRequest(snapshot.service_id, _absolute_path(target), path, node)
+        return await self._call("POST", route, VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def delete_restore_point(self, point_id: str) -> None:
-        """Delete a restore point of this node, even a protected one. Other nodes keep theirs."""
-        path = f"local-restore-points/{_quote_segment(point_id)}"
-        await self._call("DELETE", path, EmptyResponse, timeout_s=TRANSFER_TIMEOUT_S)
+    async def delete_snapshot(self, snapshot: SnapshotInfo) -> SnapshotDeletedResponse:
+        """Delete a snapshot on every node on which it is not protected, and return where it stays."""
+        path = f"snapshots/{_quote_segment(snapshot.id)}"
+        query = {"service_id": snapshot.service_id}
+        return await self._call(
+            "DELETE", path, SnapshotDeletedResponse, query=query, timeout_s=TRANSFER_TIMEOUT_S
+        )
+
+    async def delete_local_snapshot(self, snapshot: SnapshotInfo) -> None:
+        """Delete this node's copy of a snapshot, even a protected one. Other nodes keep theirs."""
+        path = f"local-snapshots/{_quote_segment(snapshot.id)}"
+        query = {"service_id": snapshot.service_id}
+        await self._call("DELETE", path, EmptyResponse, query=query, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def import_volume(self, name: str, archive: Path) -> VolumeRestoreResponse:
         """Replace the content of a service's volume with a tar archive, and set the secrets that it contains.
 
         Raises:
-            CollaError: `bad_archive`, or any error of `restore_volume`.
+            CollaError: `bad_archive`, or any error of `restore_snapshot`.
         """
         path = f"services/{_quote_segment(name)}/volume/import"
         body = VolumeImportRequest(_absolute_path(archive))
         return await self._call("POST", path, VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def export_volume(self, name: str, target: Path, snapshot: str = "") -> VolumeExportResponse:
+    async def export_volume(self, name: str, target: Path) -> VolumeExportResponse:
         """Write the volume and the secrets of the service `name` to the new local tar archive `target`.
-
-        Args:
-            snapshot: The snapshot to export, or a branch (a saved state that diverged from the volume's
-                history). If empty, the current content is exported.
 
         Raises:
             CollaError: `target_exists`, among others.
         """
         path = f"services/{_quote_segment(name)}/volume/export"
-        body = VolumeExportRequest(_absolute_path(target), snapshot)
+        body = VolumeExportRequest(_absolute_path(target))
         return await self._call("POST", path, VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def resize_volume(self, name: str, size_bytes: int) -> VolumeResizeResponse:
@@ -1281,36 +1285,20 @@ class Client:
         path = f"services/{_quote_segment(name)}/volume/initial-import"
         return _check_import(self._stream_json_lines("POST", path, DirectoryImportProgress, request))
 
-    async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> ServiceChangeResponse:
-        """Start a copy of the service `name` as a new service, with an earlier state of its volume.
+    async def clone_volume(self, name: str, *, new_name: str = "") -> ServiceChangeResponse:
+        """Start a copy of the service `name` as a new service, with the current content of its volume.
 
         The original service is not changed.
 
         Args:
-            snapshot: The snapshot to start from, or a branch (a saved state that diverged from the volume's
-                history). `get_volume` lists both.
             new_name: The new service's name. Defaults to the original name followed by `-old`.
 
         Raises:
-            CollaError: Any error of `restore_volume`.
+            CollaError: Any error of `restore_snapshot`.
         """
         path = f"services/{_quote_segment(name)}/volume/clone"
-        body = VolumeCloneRequest(snapshot, new_name)
+        body = VolumeCloneRequest(new_name)
         return await self._call("POST", path, ServiceChangeResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
-
-    async def remove_snapshot(self, name: str, snapshot: str) -> None:
-        """Permanently delete a snapshot of the volume of the service `name`.
-
-        `snapshot` may also name a branch, which is a saved state that diverged from the volume's history.
-
-        Raises:
-            CollaError: `not_found` or `not_allowed`.
-        """
-        await self._call(
-            "DELETE",
-            f"services/{_quote_segment(name)}/snapshots/{_quote_segment(snapshot)}",
-            EmptyResponse,
-        )
 
     async def force_failover(self, name: str, node: str) -> ServiceChangeResponse:
         """Make a service's volume writable again from the copy on `node`, although too few copies are online.

@@ -45,7 +45,7 @@ def unsent_writes_warning(service_name: str, node_name: str) -> Finding:
         f"The last writes of {service_name} were not sent, and are only on {node_name}. If the service "
         "continues without them, they are kept there as a branch that does not expire."
     )
-    fix = Fix("inspect_branch", service_name)
+    fix = Fix("show_diverged", service_name)
     return Finding("warning", "unsent_writes", text, "", (fix,), service_name, node_name)
 
 
