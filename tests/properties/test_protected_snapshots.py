@@ -20,7 +20,17 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 from rpc_network import RpcNetwork
-from volume_replicas import SERVICE, Tree, VolumeHost, apply_changes, file, three_hosts
+from volume_replicas import (
+    ANNA,
+    DEFINITION,
+    SERVICE,
+    SPECIFICATION,
+    Tree,
+    VolumeHost,
+    apply_changes,
+    file,
+    three_hosts,
+)
 from waiting import eventually
 
 from colla.capture.protocol import FileChange, PathDeletion
@@ -36,27 +46,16 @@ from colla.core.objects.names import EncryptedContentKey, ObjectNameBody
 from colla.core.volumes.branches import describe_loss
 from colla.core.volumes.messages import BallotRange
 from colla.model.ids import MemberId, ObjectId, ServiceId
-from colla.model.service import SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition, VolumeStatus
 from colla.node.api.restore_points import _with_replicated_paths
 from colla.node.volumes.request_bodies import has_node_room
-from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots import history, holders, placement, retention
+from colla.node.volumes.snapshots.entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.snapshots.key_values import record_key_values
-from colla.node.volumes.store import HistoryRecord, ServiceDefinition, SnapshotEntry, VolumeStore
+from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S, WEEK_S
+from colla.node.volumes.store import VolumeStore
 from colla.node.volumes.volume_replica import STORE_FILE, StorageRole
 
-ANNA = MemberId(b"a" * 32)
-SPECIFICATION = SignedSpecification(
-    name="wiki",
-    environment="process",
-    volume=VolumeSpec(("/data",), max_size_bytes=400_000),
-    owner=ANNA,
-    version=1,
-    object=ObjectId(b"o" * 32),
-    object_bytes=1,
-)
-DEFINITION = ServiceDefinition(SPECIFICATION, ANNA, SettingOrigins(), (), {})
 FILE_BYTES = 150_000
 STEPS = 40
 

@@ -63,8 +63,8 @@ from colla.node.objects import materializer, transfer
 from colla.node.replicas import rpc as replica_rpc
 from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes import import_service, store, wire
+from colla.node.volumes.snapshots import entries, retention, rpc
 from colla.node.volumes.snapshots import holders as restore_points
-from colla.node.volumes.snapshots import retention, rpc
 from colla.node.volumes.snapshots.index import SnapshotIndex
 from colla.project.app_catalog import AppCatalog
 
@@ -120,8 +120,7 @@ _TYPES: dict[str, Any] = {
     "object/encrypted-index": materializer.EncryptedObjectIndex,
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
-    "volume/snapshots": store.SnapshotVersions,
-    "volume/restore-points": store.HistoryRecord,
+    "volume/snapshots": entries.HistoryRecord,
     "snapshot/index": SnapshotIndex,
     "snapshot/metadata": retention.SnapshotMetadata,
     "stream/replication-span": store.PageSpan,
@@ -134,7 +133,7 @@ _TYPES: dict[str, Any] = {
     "rpc/restore-point-query": restore_points.RestorePointQuery,
     "rpc/restore-point-listing": restore_points.RestorePointListing,
     "rpc/restore-point-request": restore_points.RestorePointRequest,
-    "rpc/service-definition": store.ServiceDefinition,
+    "rpc/service-definition": entries.ServiceDefinition,
     "rpc/import-call": import_service.ImportCall,
     "rpc/backup-file": backup_host.LIST_FILES.request,
     "rpc/backup-file-range": backup_host.READ_FILE.request,

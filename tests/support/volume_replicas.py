@@ -34,15 +34,27 @@ from colla.core.contract.events import (
     VolumeOperationFailed,
     VolumeOperationSucceeded,
 )
-from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
+from colla.model.service import SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.volume import GateState, VolumeBallot, VolumePosition
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.ingest import SidecarSocket
-from colla.node.volumes.store import ServiceDefinition
+from colla.node.volumes.snapshots.entries import ServiceDefinition
 from colla.node.volumes.trial import VolumeTrial
 from colla.tasks import BackgroundTasks
 
 SERVICE = ServiceId(b"s" * 16)
+ANNA = MemberId(b"a" * 32)
+SPECIFICATION = SignedSpecification(
+    name="wiki",
+    environment="process",
+    volume=VolumeSpec(("/data",), max_size_bytes=400_000),
+    owner=ANNA,
+    version=1,
+    object=ObjectId(b"o" * 32),
+    object_bytes=1,
+)
+DEFINITION = ServiceDefinition(SPECIFICATION, ANNA, SettingOrigins(), (), {})
 Tree = dict[bytes, tuple[FileEntry, bytes]]
 _numbers = itertools.count(1)
 
@@ -103,7 +115,7 @@ class VolumeHost:
         self.contributed_bytes = 1 << 34
         self.on_write: Callable[[VolumeHost, bytes], Awaitable[object]] | None = None
         self.definition: ServiceDefinition | None = None
-        """The service's definition. Without one, the node takes no restore points."""
+        """The service's definition. Without one, the node takes no snapshots."""
         self.boot_offset_s = 0.0
         self.background_tasks = BackgroundTasks()
         self.start()
@@ -187,8 +199,13 @@ class VolumeHost:
             lambda: all(self.acked.get(host.node) == self.volume_replica.head.position for host in hosts)
         )
 
-    async def tree(self, branch: str = "") -> Tree:
-        async with self.data.read_view(SERVICE, branch) as snapshot:
+    async def tree(self, snapshot_id: str = "") -> Tree:
+        if snapshot_id:
+            entry = self.data.get_history(SERVICE).find(snapshot_id)
+            assert entry is not None
+            with self.data.read_version(SERVICE, entry.version) as view:
+                return apply_changes({}, [change async for change in view.changes()])
+        async with self.data.read_view(SERVICE) as snapshot:
             return apply_changes({}, [change async for change in snapshot.changes()])
 
     async def launch(self) -> FakeSidecar:

@@ -18,7 +18,8 @@ from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo
 from colla.http.destinations import may_be_public_name
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId, digest
-from colla.node.volumes.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
+from colla.node.backups.retention import has_recent_clock_jump, select_retained
+from colla.node.volumes.snapshots.retention import DAY_S, WEEK_S
 
 PLAN_VERSION: Final = 3
 RETRY_S: Final = 900.0

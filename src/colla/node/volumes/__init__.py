@@ -14,7 +14,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `relaxed_reads.py` | which responses to GET and HEAD need not wait while the volume lags |
 | `size_limit.py` | telling a running replica a new size limit |
 | `directory_import.py`, `import_service.py`, `import_channel.py` | importing a directory |
-| `volume_replica.py` | one volume replica on the event loop: fencing, syncing, branches, maintenance |
+| `volume_replica.py` | one volume replica on the event loop: fencing, syncing, maintenance |
 | `warm_cache.py`, `warm_tree.py` | plain-file copies of large volumes, for fast failover |
 | `live_scrub.py` | comparing the running program's files with the store, and repairing them |
 | `scrub_schedule.py` | the weekly schedule of scrubs |
@@ -22,9 +22,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `progress_meter.py` | progress reports that extend the deadlines of slow operations |
 | `store.py`, `chunks.py` | the multi-version SQLite file of a volume replica, and its shared chunks |
 | `tree_diff.py` | the deletions and renames between two versions of the store |
-| `retained_snapshots.py` | snapshots as retained versions: handing them to other volume replicas, pruning |
-| `snapshots/` | snapshots, export and restore |
-| `restore_points/` | the states that this node retains by its own decision, whatever others send |
+| `snapshots/` | the states that this node retains, and their export and restore |
 """
 
 from colla.node.volumes.manager import ReadView, VolumeManager

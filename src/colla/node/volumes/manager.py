@@ -7,7 +7,7 @@ service has run here, that directory also holds the live directories, which only
 Invariants:
 - The effects for one volume replica are performed in order, but a fence takes effect as soon as it is
   requested.
-- A store that has restore points is never deleted.
+- A store that has snapshots is never deleted.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import contextlib
 import logging
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, assert_never
@@ -54,8 +54,8 @@ from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
 from colla.node.volumes.live_scrub import LiveScrub
-from colla.node.volumes.retained_snapshots import PRUNE_BYTES_MIN, RetainedSnapshots, prune_for_space
 from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
+from colla.node.volumes.snapshots.entries import SnapshotEntry
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
@@ -90,8 +90,8 @@ STREAMS_MAX = 48
 COMMIT_WAIT_S = 3.0
 CAPTURE_WAIT_S = 10.0
 SUSPEND_S = 600.0
-RESTORE_POINT_CHECK_S = 1.0
-RESTORE_POINT_RETRY_S = 10.0
+HISTORY_CHECK_S = 1.0
+HISTORY_RETRY_S = 10.0
 
 T = TypeVar("T")
 AwaitedVolumeEffect = (
@@ -144,7 +144,7 @@ class VolumeManager:
         self._submit = submit
         self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
         self._transfers: dict[ServiceId, ChunkTransfer] = {}
-        self._snapshots: dict[ServiceId, RetainedSnapshots] = {}
+        self._histories: dict[ServiceId, VolumeHistory] = {}
         self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._scrubs: dict[ServiceId, LiveScrub] = {}
         self._suspension_locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -158,8 +158,8 @@ class VolumeManager:
         self._background = BackgroundTasks()
         self._warm_caches: dict[ServiceId, WarmCache] = {}
         self._loop = asyncio.get_running_loop()
-        self.refused_for_protection_s: float | None = None
-        """When a write last failed while protected restore points took space, by `VolumeContext.boot_s`."""
+        self.on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None] = lambda service, entry: None
+        """Is called when this node, as the primary, has taken an hourly snapshot or one before a restore."""
         for left in (
             *directory.glob(f"{TEMPORARY_PREFIX}*"),
             *directory.glob(f"[0-9a-f]*/{TEMPORARY_PREFIX}*"),
@@ -176,7 +176,7 @@ class VolumeManager:
                 await self.get_history(volume_replica.service).save(with_clock=True)
             except CollaError as error:
                 name = short_id(volume_replica.service)
-                log.warning("volume of %s: cannot store its restore points: %s", name, error)
+                log.warning("volume of %s: cannot store its snapshots: %s", name, error)
             await volume_replica.close()
 
     def get_volume_replica(self, service: ServiceId) -> VolumeReplica:
@@ -194,26 +194,18 @@ class VolumeManager:
                 self._drop_staged_chunks,
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
-            restore_points = VolumeHistory(self._volume_replicas[service])
-            self._snapshots[service] = RetainedSnapshots(self._transfers[service], restore_points)
+            history = VolumeHistory(
+                self._volume_replicas[service], lambda entry: self.on_snapshot_taken(service, entry)
+            )
+            self._histories[service] = history
             self._scrubs[service] = LiveScrub(
                 self._volume_replicas[service],
                 lambda: self._background.spawn(self._restart_to_repair(service)),
             )
-            self._volume_replicas[service].prune_for_space = partial(
-                prune_for_space, self._snapshots.values()
-            )
-            self._volume_replicas[service].note_refused_write = self._note_refused_write
-            self._volume_replicas[service].prune_restore_point = restore_points.prune
-            self._volume_replicas[service].list_restore_points = lambda: restore_points.points
-            self._volume_replicas[service].before_advance = restore_points.before_advance
+            self._volume_replicas[service].before_advance = history.before_advance
             self._background.spawn_restarting(self._volume_replicas[service].watch_disk)
-            self._background.spawn_restarting(partial(self._maintain_restore_points, restore_points))
+            self._background.spawn_restarting(partial(self._maintain_history, history))
         return self._volume_replicas[service]
-
-    def get_snapshots(self, service: ServiceId) -> RetainedSnapshots:
-        """Return the object that retains, sends and receives the snapshots of the service's volume."""
-        return self._snapshots[self.get_volume_replica(service).service]
 
     def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer:
         """Return the object that pre-copies content to the standbys of the service's volume."""
@@ -247,16 +239,15 @@ class VolumeManager:
                 # The failure of one volume must not count against the one that needs the space.
                 log.warning("volume of %s: cannot delete staged chunks: %s", short_id(service), error)
 
-    # -- restore points -------------------------------------------------------------------------------------
+    # -- snapshots ------------------------------------------------------------------------------------------
 
     def get_history(self, service: ServiceId) -> VolumeHistory:
-        """Return the object that holds this node's restore points of the service's volume."""
-        return self.get_snapshots(service).restore_points
+        """Return the object that holds this node's snapshots of the service's volume."""
+        return self._histories[self.get_volume_replica(service).service]
 
     def list_histories(self) -> list[VolumeHistory]:
-        """Return that object for each open volume replica that has restore points."""
-        found = [snapshots.restore_points for snapshots in self._snapshots.values()]
-        return [restore_points for restore_points in found if restore_points.points]
+        """Return that object for each open volume replica that has snapshots."""
+        return [history for history in self._histories.values() if history.entries]
 
     async def open_all(self) -> bool:
         """Open every store on the disk, including those of volumes that the core has forgotten.
@@ -269,7 +260,7 @@ class VolumeManager:
             try:
                 await self._open_existing(ServiceId(bytes.fromhex(path.parent.name)))
             except (CollaError, ValueError) as error:
-                log.warning("cannot read the restore points in %s: %s", path, error)
+                log.warning("cannot read the snapshots in %s: %s", path, error)
                 if isinstance(error, CollaError) and error.code != "format_too_old":
                     is_complete = False
         return is_complete
@@ -282,61 +273,50 @@ class VolumeManager:
             yield ReadView(volume_replica, version)
 
     async def update_history(self, service: ServiceId) -> None:
-        """Take and expire the volume's restore points as they are due. Raises `CollaError`."""
-        restore_points = self.get_history(service)
-        had_points = bool(restore_points.points)
-        # During a removal, the data would look as if they had come back after their last restore point.
+        """Take and expire the volume's snapshots as they are due. Raises `CollaError`."""
+        history = self.get_history(service)
+        had_entries = bool(history.entries)
+        # During a removal, the data would look as if they had come back after their last snapshot.
         if not self._locks[service].locked():
-            restore_points.update()
-        if had_points and not restore_points.points:
-            await self._delete_if_unused(restore_points.volume_replica)
-        await restore_points.save()
+            await history.update_and_measure()
+        if had_entries and not history.entries:
+            await self._delete_if_unused(history.volume_replica)
+        await history.save()
 
-    async def delete_restore_points(self, service: ServiceId, ids: list[str]) -> None:
-        """Delete restore points for this computer's owner. No other node may cause this call."""
-        restore_points = self.get_history(service)
-        await restore_points.delete(ids)
-        await self._delete_if_unused(restore_points.volume_replica)
+    async def delete_snapshots(
+        self, service: ServiceId, ids: Collection[str], *, including_protected: bool = False
+    ) -> None:
+        """Delete snapshots and free their space. Only this computer's owner may include protected ones."""
+        await self._open_existing(service)
+        history = self.get_history(service)
+        if not any(map(history.find, ids)):
+            return
+        await history.delete(ids, including_protected=including_protected)
+        await self._delete_if_unused(history.volume_replica)
 
-    async def _maintain_restore_points(self, restore_points: VolumeHistory) -> None:
-        volume_replica = restore_points.volume_replica
+    async def _maintain_history(self, history: VolumeHistory) -> None:
+        volume_replica = history.volume_replica
         while True:
             await volume_replica.wait_until(lambda: volume_replica.exists)
-            await volume_replica.wait_until(lambda: not restore_points.is_saved, RESTORE_POINT_CHECK_S)
+            await volume_replica.wait_until(lambda: not history.is_saved, HISTORY_CHECK_S)
             try:
-                await self.update_history(volume_replica.service)
+                if history.poll() or not history.is_saved:
+                    await self.update_history(volume_replica.service)
             except CollaError as error:
                 name = short_id(volume_replica.service)
-                log.warning("volume of %s: cannot store its restore points: %s", name, error)
-                await asyncio.sleep(RESTORE_POINT_RETRY_S)
+                log.warning("volume of %s: cannot store its snapshots: %s", name, error)
+                await asyncio.sleep(HISTORY_RETRY_S)
 
     async def _delete_if_unused(self, volume_replica: VolumeReplica) -> None:
-        """Delete a store that was kept only for restore points that are now gone."""
+        """Delete a store that was kept only for snapshots that are now gone."""
         async with self._locks[volume_replica.service]:
-            has_states = volume_replica.branches or volume_replica.snapshots
-            is_empty = volume_replica.head.position == NO_POSITION and not has_states
-            if (
-                is_empty
-                and volume_replica.role is StorageRole.FENCED
-                and not volume_replica.list_restore_points()
-            ):
-                await self._drop(volume_replica, including_branches=True)
-                self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
-
-    async def _note_refused_write(self) -> bool:
-        for restore_points in self.list_histories():
-            volume_replica = restore_points.volume_replica
-            protects_old_state = any(
-                point.is_protected and point.version.number != volume_replica.head.number
-                for point in restore_points.points
+            is_empty = (
+                volume_replica.head.position == NO_POSITION
+                and not self.get_history(volume_replica.service).entries
             )
-            if (
-                protects_old_state
-                and await volume_replica.run(volume_replica.store.measure_old_bytes) >= PRUNE_BYTES_MIN
-            ):
-                self.refused_for_protection_s = self._context.boot_s()
-                return True
-        return False
+            if is_empty and volume_replica.role is StorageRole.FENCED:
+                await self._drop(volume_replica)
+                self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
 
     # -- the core's effects ---------------------------------------------------------------------------------
 
@@ -391,7 +371,7 @@ class VolumeManager:
                 )
                 await volume_replica.refresh_and_sync()
                 self._ensure_warm_cache(volume_replica)
-                await self._take_restore_point_before(effect)
+                await self._take_snapshot_before(effect)
                 await self._apply_effect(
                     volume_replica, effect, lambda: fence_count != self._fence_counts[volume_replica.service]
                 )
@@ -406,16 +386,16 @@ class VolumeManager:
             else:
                 self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
 
-    async def _take_restore_point_before(self, effect: AwaitedVolumeEffect) -> None:
-        restore_points = self.get_history(effect.service)
-        writer = restore_points.volume_replica.head.position.ballot.node
+    async def _take_snapshot_before(self, effect: AwaitedVolumeEffect) -> None:
+        history = self.get_history(effect.service)
+        writer = history.volume_replica.head.position.ballot.node
         if isinstance(effect, DropVolumeReplica):
-            restore_points.take("removal")
-            await restore_points.save()
+            history.take("removal")
+            await history.save()
         elif isinstance(effect, FetchVolumeState) or (
             isinstance(effect, ReplicateFromPrimary | BecomePrimary) and effect.ballot.node != writer
         ):
-            restore_points.take("primary")
+            history.take("primary")
 
     async def _apply_effect(
         self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]
@@ -464,11 +444,13 @@ class VolumeManager:
                         ingest.resume()
             case SaveBranch():
                 if volume_replica.exists:
-                    await volume_replica.save_branch(effect.why, effect.answers, effect.until_ms)
+                    await self.get_history(effect.service).save_branch(
+                        effect.why, effect.answers, effect.until_ms
+                    )
             case DropVolumeReplica():
-                # A snapshot is still here only if a current volume replica has not received it yet.
-                has_saved_states = volume_replica.branches or volume_replica.snapshots
-                await self._drop(volume_replica, including_branches=effect.branches or not has_saved_states)
+                if effect.branches:
+                    self.get_history(effect.service).drop_manual_and_diverged()
+                await self._drop(volume_replica)
             case _:
                 assert_never(effect)
         volume_replica.notify_waiters()
@@ -516,9 +498,10 @@ class VolumeManager:
                     replication.ReplicationSender(self._transfers[volume_replica.service], node).run
                 )
 
-    async def _drop(self, volume_replica: VolumeReplica, *, including_branches: bool) -> None:
+    async def _drop(self, volume_replica: VolumeReplica) -> None:
         volume_replica.generation += 1
-        deletes_store = including_branches and not volume_replica.list_restore_points()
+        history = self.get_history(volume_replica.service)
+        deletes_store = not history.entries
         if deletes_store:
             await volume_replica.close()
         else:
@@ -527,11 +510,7 @@ class VolumeManager:
             await volume_replica.sync()
         unused = volume_replica.directory if deletes_store else volume_replica.directory / LIVE_DIRECTORY
         await volume_replica.run(partial(self._delete_in_background, unused))
-        if including_branches and not deletes_store:
-            snapshots = self._snapshots[volume_replica.service]
-            await snapshots.release(snapshots.digests)
-            await volume_replica.drop_branches(lambda branch: True)
-            await snapshots.abandon_backfill()
+        await history.free_space()
         if self._directory.exists():
             await volume_replica.run(partial(sync_directory, self._directory))
 
@@ -561,18 +540,12 @@ class VolumeManager:
                 request = await channel.receive(
                     wire.ReplicationMessage, OPEN_TIMEOUT_S, wire.REQUEST_BYTES_MAX
                 )
-                if isinstance(request, wire.SnapshotQuery | wire.SnapshotOffer):
-                    await self._serve_snapshots(peer, request, channel)
-                    return
                 if not isinstance(request, wire.StreamRequest):
                     raise MalformedMessageError("the stream does not start with a request")
                 volume_replica = self._volume_replicas.get(request.service)
                 if (
                     volume_replica is not None
-                    and (
-                        _is_authorized(self._transfers[request.service], peer, request)
-                        or self._snapshots[request.service].may_fetch(peer, request)
-                    )
+                    and _is_authorized(self._transfers[request.service], peer, request)
                     and self._streams[volume_replica.service] < STREAMS_MAX
                 ):
                     self._streams[volume_replica.service] += 1
@@ -585,25 +558,6 @@ class VolumeManager:
                 log.log(level, "volume stream with %s failed: %r", short_id(peer), error)
                 if volume_replica is not None:
                     volume_replica.on_session_failed(error)
-
-    async def _serve_snapshots(
-        self, peer: NodeId, request: wire.SnapshotQuery | wire.SnapshotOffer, channel: wire.ReplicationChannel
-    ) -> None:
-        """Answer a query or an offer. Unlike in replication, a full disk here does not fence the volume."""
-        if not self._context.may_store(request.service, peer):
-            return
-        snapshots = self._snapshots.get(request.service)
-        if snapshots is None:
-            await channel.send(wire.SnapshotList(()))
-        elif self._streams[request.service] < STREAMS_MAX:
-            self._streams[request.service] += 1
-            try:
-                if isinstance(request, wire.SnapshotOffer):
-                    await snapshots.receive(peer, request, channel)
-                await channel.send(wire.SnapshotList(snapshots.digests))
-            finally:
-                self._streams[request.service] -= 1
-        await channel.wait_closed()
 
     # -- running replicas -----------------------------------------------------------------------------------
 
@@ -784,49 +738,19 @@ class VolumeManager:
                 await volume_replica.open(create=False)
         return volume_replica
 
-    async def drop_branch(self, service: ServiceId, name: str) -> None:
-        """Delete a branch (a saved, diverged state) of the service's volume from this node.
-
-        Raises `CollaError` (`no_such_branch`) if it is not here.
-        """
-        volume_replica = await self._open_existing(service)
-        _find_branch(volume_replica, name)
-        await volume_replica.drop_branches(lambda branch: branch.name == name)
-
     @contextlib.asynccontextmanager
-    async def read_snapshot(self, service: ServiceId, digest: bytes) -> AsyncIterator[ReadView]:
-        """Provide a read-only view of the snapshot with this digest, which stays readable if it is pruned.
-
-        Raises:
-            CollaError: `not_found` if this node's volume replica does not retain it.
-        """
-        volume_replica = await self._open_existing(service)
-        if (version := self._snapshots[service].find(digest)) is None:
-            hint = "Run `colla snapshot ls` to see where each snapshot is stored."
-            raise CollaError("not_found", "The node does not store this snapshot.", hint)
-        with volume_replica.pinned(version):
-            yield ReadView(volume_replica, version)
-
-    @contextlib.asynccontextmanager
-    async def read_view(self, service: ServiceId, branch: str = "") -> AsyncIterator[ReadView]:
+    async def read_view(self, service: ServiceId) -> AsyncIterator[ReadView]:
         """Provide a read-only view of the local copy of a volume that is stable while the context is open.
 
-        Without `branch`, the view shows the newest local state, after waiting up to three seconds for a
-        quorum to store it. If that does not happen and this node is primary, it shows the newest state that a
-        quorum has stored instead.
-
-        Args:
-            branch: The name of an old state that was saved after a divergence or before a restore, to read
-                that state.
+        The view shows the newest local state, after waiting up to three seconds for a quorum to store it. If
+        that does not happen and this node is primary, it shows the newest state that a quorum has stored.
 
         Raises:
-            CollaError: `no_data` if this node does not store the volume, or `no_such_branch`.
+            CollaError: `no_data` if this node does not store the volume.
         """
         volume_replica = await self._open_existing(service)
-        with volume_replica.pinned(
-            _find_branch(volume_replica, branch) if branch else volume_replica.head
-        ) as version:
-            is_committed = branch or await volume_replica.wait_until(
+        with volume_replica.pinned(volume_replica.head) as version:
+            is_committed = await volume_replica.wait_until(
                 lambda: (
                     volume_replica.role is StorageRole.FENCED
                     or volume_replica.committed.number >= version.number
@@ -843,19 +767,17 @@ class VolumeManager:
             ) as chosen:
                 yield ReadView(volume_replica, chosen)
 
-    async def replace(self, service: ServiceId, full_tree: AsyncIterable[FileChange], reason: str) -> str:
+    async def replace(self, service: ServiceId, full_tree: AsyncIterable[FileChange]) -> str:
         """Restore a volume: replace all of its contents with `full_tree`, and wait for a quorum.
 
         This node must be the volume's primary. The new contents are first read and validated, and only then
-        is the service suspended. The previous contents are saved under a name (a branch), so that the restore
-        can be undone.
+        is the service suspended. The previous contents become a snapshot, so that the restore can be undone.
 
         Args:
             full_tree: The complete new contents. Any exception that it raises is propagated.
-            reason: The description to store with the previous contents.
 
         Returns:
-            The name of that branch, or "" if the volume had never been written.
+            The ID of that snapshot, or "" if the volume had never been written.
 
         Raises:
             CollaError: The data is invalid or too large, the disk fails, or this node is no longer primary.
@@ -866,8 +788,8 @@ class VolumeManager:
         try:
             version = await _stage(volume_replica, staged, full_tree)
             async with self.suspend_program(service):
-                self.get_history(service).take("restore")
-                return await run_fenceable(volume_replica, _replace(volume_replica, staged, version, reason))
+                work = _replace(self.get_history(service), staged, version, self.on_snapshot_taken)
+                return await run_fenceable(volume_replica, work)
         finally:
             await volume_replica.run(staged.close)
             await _delete(directory)
@@ -988,8 +910,12 @@ async def _stage(
 
 
 async def _replace(
-    volume_replica: VolumeReplica, staged: VolumeStore, version: VolumeVersion, reason: str
+    history: VolumeHistory,
+    staged: VolumeStore,
+    version: VolumeVersion,
+    on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None],
 ) -> str:
+    volume_replica = history.volume_replica
     if volume_replica.role is not StorageRole.PRIMARY:
         raise _fenced_error()
     volume_replica.generation += 1
@@ -1000,25 +926,16 @@ async def _replace(
     wanted = await volume_replica.build_inventory(version, invalidate_corrupt=False, store=staged)
     async for batch in volume_replica.read(version, diff_inventories(current, wanted), staged):
         await volume_replica.write(partial(volume_replica.store.write, batch))
-    name = await volume_replica.save_branch(reason) if volume_replica.head.position.number else ""
+    before = await history.retain("restore") if volume_replica.head.position.number else None
+    if before is not None:
+        on_snapshot_taken(history.service, before)
     position = VolumePosition(volume_replica.ballot, volume_replica.head.position.number + 1)
     volume_replica.advance(await volume_replica.run(partial(volume_replica.store.commit, position)))
     await wait_at_gate(
         volume_replica, volume_replica.generation, lambda: volume_replica.gate.confirmed >= position.number
     )
     volume_replica.context.post(WriteAcknowledged(volume_replica.service))
-    return name
-
-
-def _find_branch(volume_replica: VolumeReplica, name: str) -> VolumeVersion:
-    for branch, version in volume_replica.branches:
-        if branch.name == name:
-            return version
-    raise CollaError(
-        "no_such_branch",
-        f"This node has no branch named {name!r}.",
-        "Run `colla volume inspect` to list the branches.",
-    )
+    return before.id if before else ""
 
 
 def _temporary_name() -> str:

@@ -297,21 +297,10 @@ def _count_lacking_bytes(ingest: ChangeIngest, body_bytes: int) -> int:
 
 
 async def has_node_room(ingest: ChangeIngest, new_bytes: int) -> bool:
-    """Return whether this node's contribution holds `new_bytes` more. Staged chunks count as free space.
-
-    The volume's unprotected restore points give way, if that can make enough room.
-    """
+    """Return whether this node's contribution holds `new_bytes` more. Staged chunks count as free space."""
     volume_replica = ingest.volume_replica
-    while lacking_bytes := _count_lacking_bytes(ingest, new_bytes):
-        store = volume_replica.store
-        lacking_bytes -= await volume_replica.run(store.chunks.measure_unreferenced_bytes)
-        if lacking_bytes <= 0:
-            break
-        could_fit = lacking_bytes <= await volume_replica.run(store.measure_old_bytes)
-        if not (could_fit and await volume_replica.prune_restore_point()):
-            await volume_replica.note_refused_write()
-            return False
-    return True
+    lacking_bytes = _count_lacking_bytes(ingest, new_bytes)
+    return lacking_bytes <= await volume_replica.run(volume_replica.store.chunks.measure_unreferenced_bytes)
 
 
 def _count_free_bytes(ingest: ChangeIngest) -> float:

@@ -2,7 +2,7 @@
 
 Nothing is overwritten. Each entry and each page is a row with the version that created it (`born`) and
 possibly the version that replaced it (`died`), so versions share unchanged pages and a state is identified by
-a number. The replication log is the newest versions, and a branch is a named version. Changes of any size
+a number. The replication log is the newest versions, and a snapshot is a retained one. Changes of any size
 accumulate in the *open* version, which stays invisible until one small write commits it. Rows that no
 retained version can see are garbage collected. File names, links, modes and owners are only database values
 here.
@@ -14,9 +14,6 @@ therefore rewrites only entries, and the digest does not depend on the numbers, 
 A 64 KiB block that is written whole is one row that names a shared chunk (see `chunks.py`). When part of it
 changes later, it is split into one row per page, so a database keeps its small deltas. The form is each
 node's own choice, because the digest depends only on the pages.
-
-Snapshots and restore points are retained versions too. A snapshot that arrives after the head has passed it
-is written by `BackfillStore`, under a negative version number.
 
 All methods block and must be called from one thread, except `sync`.
 
@@ -39,9 +36,10 @@ import os
 import shutil
 import sqlite3
 import time
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import groupby, pairwise
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, groupby, pairwise
 from pathlib import Path
 from types import NoneType
 from typing import Any, TypeGuard, TypeVar
@@ -49,7 +47,6 @@ from typing import Any, TypeGuard, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.volumes import RestorePointReason
 from colla.capture.protocol import (
     BLOCK_BYTES,
     DENSE_BYTES,
@@ -77,13 +74,9 @@ from colla.capture.protocol import (
     locate_hash,
     measure_listed_bytes,
 )
-from colla.core.objects.names import ObjectNameBody
-from colla.model.encrypted_variables import as_secret
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version
-from colla.model.ids import MemberId
-from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
-from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
+from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes import chunks
 from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
@@ -117,10 +110,7 @@ RENAMED_ENTRIES_MAX = 2 * ENTRIES_MAX
 NO_FILE = 0
 """A number that no entry has."""
 
-BACKFILL_ORIGIN = -(1 << 40)
-"""The number of the empty tree from which the versions of `BackfillStore` count upward."""
-
-_HEAD_RECORD, _BACKFILL_RECORD, _SNAPSHOTS_RECORD, _RESTORE_POINTS_RECORD, _CLOCK_RECORD = range(5)
+_HEAD_RECORD, _HISTORY_RECORD, _CLOCK_RECORD = range(3)
 """The rows of the table `metadata`. They are separate, so that a commit rewrites no snapshot list."""
 _PRAGMAS = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF;
@@ -151,6 +141,24 @@ _OF_PATH = "owner IN (SELECT number FROM items WHERE owner = ?)"
 _IN_RANGE = "owner >= ?2 AND owner < ?3"
 _FIRST_PATH = b""
 """SQLite sorts this after all numbers and before all paths."""
+_ROW_BYTES = "40 + 3 * length(owner) + length(value)"
+_CONTENT_BYTES = "(SELECT length(data) + min(length(data) / 8, 512) FROM contents WHERE id = content)"
+"""The sizes of a row with its indexes, and of a page or chunk, with about what SQLite adds to them."""
+_OLD = "items INDEXED BY deaths WHERE died <= ?"
+_OLD_ROWS_QUERY = (
+    f"SELECT born, died, total({_ROW_BYTES}) + total({_CONTENT_BYTES}) FROM {_OLD} GROUP BY 2, 1"
+)
+_OLD_CHUNKS_QUERY = f"""
+SELECT lifetimes, total(length(page_hashes) + {_CONTENT_BYTES})
+FROM (
+    SELECT substr(value, 1, {HASH_BYTES}) AS name, count(*) AS uses,
+        group_concat(DISTINCT born || ' ' || died) AS lifetimes
+    FROM {_OLD} AND page >= 0 AND length(value) = {CHUNK_ROW_BYTES} GROUP BY name
+) CROSS JOIN chunks ON hash = name AND refs = uses GROUP BY lifetimes
+"""
+
+OldContent = Mapping[frozenset[int], int]
+"""Maps sets of version numbers to the bytes that exactly those versions have, and the head does not."""
 
 
 class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
@@ -196,87 +204,13 @@ class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         head: The newest version.
         uncommitted: The totals of `head` plus the pending changes, or None if there are no such changes.
-        branches: The named states that are preserved after a divergence or restore, with their versions.
     """
 
     head: VolumeVersion = EMPTY_VERSION
     uncommitted: VolumeTotals | None = None
-    branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
 
 
-class SnapshotVersions(msgspec.Struct, frozen=True, array_like=True):
-    """The versions that a volume's store retains as snapshots, ordered by position."""
-
-    versions: tuple[VolumeVersion, ...] = ()
-
-
-class KeyValueState(msgspec.Struct, frozen=True, array_like=True):
-    """The key-value store that a service uses through the workload API, without the values themselves.
-
-    Attributes:
-        entries: The keys with the objects of their values. The paths lack the service's directory.
-        service_key_ids: The service keys that encrypt them.
-        omitted_count: How many further keys exceeded the limit of a restore point.
-    """
-
-    entries: tuple[ObjectNameBody, ...] = ()
-    service_key_ids: tuple[bytes, ...] = ()
-    omitted_count: int = 0
-
-
-class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True):
-    """What it takes to run a service again, apart from its volume and the object with its files.
-
-    Attributes:
-        keys: The key for each of `key_ids` that is known. It is sealed for the node that holds this value.
-    """
-
-    specification: SignedSpecification
-    owner: MemberId
-    origins: SettingOrigins
-    secrets: tuple[EncryptedSecret, ...]
-    keys: dict[bytes, bytes]
-    replicas: int = 1
-    delegates: tuple[MemberId, ...] = ()
-    key_values: KeyValueState = KeyValueState()
-
-    @property
-    def key_ids(self) -> list[bytes]:
-        """The IDs of the keys that decrypt `encrypted_values` and `key_values`."""
-        return [*(secret.id for secret in self.encrypted_values), *self.key_values.service_key_ids]
-
-    @property
-    def encrypted_values(self) -> list[EncryptedSecret]:
-        """The secrets, and the values of the variables in the same form."""
-        return [*self.secrets, *map(as_secret, self.specification.encrypted_variables)]
-
-
-class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
-    """A version of a volume that this node retains by its own decision.
-
-    Attributes:
-        is_protected: Whether it stays even if a write needs its space.
-        at_s: When it was taken (Unix time). This never decides when it expires.
-        clock_s: The same moment by the volume's own clock; see `restore_points/policy.py`.
-    """
-
-    id: str
-    reason: RestorePointReason
-    is_protected: bool
-    at_s: float
-    clock_s: float
-    version: VolumeVersion
-    definition: ServiceDefinition
-
-
-class HistoryRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A volume's restore points, oldest first, and the definition that the next one will get."""
-
-    points: tuple[SnapshotEntry, ...] = ()
-    definition: ServiceDefinition | None = None
-
-
-RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions, HistoryRecord, float)
+RecordT = TypeVar("RecordT", bound=msgspec.Struct | float)
 
 
 class PageSpan(msgspec.Struct, frozen=True, array_like=True):
@@ -351,17 +285,9 @@ class VolumeStore:
     and OS errors, so call them inside `translate_store_errors`.
 
     Attributes:
-        snapshots: The versions that are retained as snapshots, oldest first.
-        restore_points: The stored restore points. `clock_s` is the volume's clock when they were last stored.
-        backfill: The writer for snapshots that this store does not have as versions of its own.
+        clock_s: The volume's clock when its history was last stored.
         renamed_entries: How many entries the last call of `write` has moved.
     """
-
-    _record = _HEAD_RECORD
-    _origin = 0
-    _never: int | None = None
-    """The value of `died` in the rows of the open version."""
-    _current = "died IS NULL"
 
     def __init__(self, path: Path) -> None:
         """Open or create the file at `path` and sync its contents to disk."""
@@ -376,10 +302,7 @@ class VolumeStore:
             check_format_version(path, self._query_value("PRAGMA user_version"), STORE_VERSION)
             self.chunks = ChunkTable(self._db)
             self._load_metadata()
-            self.snapshots = self._load_record(_SNAPSHOTS_RECORD, SnapshotVersions()).versions
-            self.restore_points = self._load_record(_RESTORE_POINTS_RECORD, HistoryRecord())
             self.clock_s = self._load_record(_CLOCK_RECORD, 0.0)
-            self.backfill = BackfillStore(self)
             self._wal_fd = open_descriptor(f"{path}-wal", os.O_RDWR)
             stack.callback(os.close, self._wal_fd)
             self.sync()
@@ -389,7 +312,7 @@ class VolumeStore:
             self._closing = stack.pop_all()
 
     def _load_metadata(self) -> None:
-        self.metadata = self._load_record(self._record, StoreMetadata(VolumeVersion(self._origin)))
+        self.metadata = self._load_record(_HEAD_RECORD, StoreMetadata())
         self._collected: dict[int, int] = {}
         """Maps each retained version to the version up to which the garbage after it has been collected."""
         self._sum = self._size = self._entries = self._listed = 0
@@ -461,7 +384,7 @@ class VolumeStore:
         try:
             yield
             if self.metadata != before:
-                self._save_record(self._record, self.metadata)
+                self._save_record(_HEAD_RECORD, self.metadata)
             self._db.execute("COMMIT")
         except BaseException:
             self.metadata = before
@@ -567,54 +490,51 @@ class VolumeStore:
         if self.metadata.uncommitted is not None:
             with self.transaction():
                 self._db.execute("DELETE FROM items WHERE born = ?", (self.open_version.number,))
-                self._db.execute(
-                    "UPDATE items SET died = ? WHERE died = ?", (self._never, self.open_version.number)
-                )
+                self._db.execute("UPDATE items SET died = NULL WHERE died = ?", (self.open_version.number,))
                 self.chunks.delete_unreferenced(0)
                 self.metadata = replace(self.metadata, uncommitted=None)
 
     def clear(self) -> VolumeVersion:
         """Discard uncommitted changes, make an empty file tree the volume's newest version, and return it.
 
-        Older versions that were saved under a name (branches) stay readable.
+        Older versions stay readable.
         """
         with self.transaction():
             self.discard()
-            self._db.execute(f"UPDATE items SET died = ? WHERE {self._current}", (self.open_version.number,))
+            self._db.execute("UPDATE items SET died = ? WHERE died IS NULL", (self.open_version.number,))
             self.metadata = replace(self.metadata, head=VolumeVersion(self.open_version.number))
         return self.metadata.head
 
-    def set_branches(self, branches: Iterable[tuple[VolumeBranch, VolumeVersion]]) -> None:
-        """Replace the stored list of branches: named versions that are protected from garbage collection."""
-        with self.transaction():
-            self.metadata = replace(self.metadata, branches=tuple(branches))
+    def load_history(self, default: RecordT) -> RecordT:
+        """Return what `set_history` has stored, with the type of `default`, or else `default` itself."""
+        return self._load_record(_HISTORY_RECORD, default)
 
-    def set_snapshots(self, versions: Iterable[VolumeVersion]) -> None:
-        """Replace the list of snapshots. They must still be readable, and are protected from collection."""
-        ordered = tuple(sorted(versions, key=lambda version: version.position))
+    def set_history(self, record: msgspec.Struct | None, clock_s: float) -> None:
+        """Store the volume's clock, and its list of snapshots unless `record` is None."""
         with self.transaction():
-            self._save_record(_SNAPSHOTS_RECORD, SnapshotVersions(ordered))
-        self.snapshots = ordered
-
-    def set_restore_points(self, restore_points: HistoryRecord, clock_s: float) -> None:
-        """Replace the restore points, whose versions must still be readable, and the volume's clock."""
-        with self.transaction():
-            if restore_points is not self.restore_points:
-                self._save_record(_RESTORE_POINTS_RECORD, restore_points)
+            if record is not None:
+                self._save_record(_HISTORY_RECORD, record)
             self._save_record(_CLOCK_RECORD, clock_s)
-        self.restore_points = restore_points
         self.clock_s = clock_s
 
-    def measure_old_bytes(self) -> int:
-        """Return how much file content the head does not need. This reads all rows of other versions."""
-        chunk_rows = f"page >= 0 AND length(value) = {CHUNK_ROW_BYTES}"
-        old_rows = "items INDEXED BY deaths WHERE died IS NOT NULL"
-        query = (
-            f"SELECT (SELECT total(length(data)) FROM contents WHERE id IN (SELECT content FROM {old_rows} "
-            f"UNION ALL SELECT content FROM chunks JOIN (SELECT substr(value, 1, {HASH_BYTES}) AS name, "
-            f"count(*) AS uses FROM {old_rows} AND {chunk_rows} GROUP BY 1) ON hash = name AND refs = uses))"
-        )
-        return int(self._query_value(query))
+    def measure_old_content(self, numbers: Collection[int]) -> OldContent:
+        """Estimate the disk space of what the head lacks, by the versions among `numbers` that have it.
+
+        This takes time in proportion to the rows that the head lacks.
+        """
+        ordered = sorted(numbers)
+        sizes: Counter[frozenset[int]] = Counter()
+
+        def list_holders(born: int, died: int) -> list[int]:
+            return ordered[bisect_left(ordered, born) : bisect_left(ordered, died)]
+
+        head = (self.metadata.head.number,)
+        for born, died, size_bytes in self._db.execute(_OLD_ROWS_QUERY, head):
+            sizes[frozenset(list_holders(born, died))] += int(size_bytes)
+        for lifetimes, size_bytes in self._db.execute(_OLD_CHUNKS_QUERY, head):
+            holders = (list_holders(*map(int, lifetime.split())) for lifetime in lifetimes.split(","))
+            sizes[frozenset(chain.from_iterable(holders))] += int(size_bytes)
+        return sizes
 
     def _write_entry(self, entry: FileEntry) -> None:
         path = entry.path
@@ -661,7 +581,7 @@ class VolumeStore:
             raise MalformedMessageError("a directory cannot move into itself")
         self._check_parent(rename.path)
         self._changed = True
-        rows = f"FROM items WHERE {_IN_RANGE} AND {self._current}"
+        rows = f"FROM items WHERE {_IN_RANGE} AND died IS NULL"
         for bounds in _list_subtree_ranges(rename.source):
             for old, value in self._db.execute(f"SELECT owner, value {rows}", (version, *bounds)):
                 new = rename.path + old[len(rename.source) :]
@@ -781,8 +701,8 @@ class VolumeStore:
         version = self.metadata.head.number + 1
         self._update_totals(number, start, value, 1)
         self._db.execute(
-            "INSERT INTO items VALUES (?, ?, ?, ?, ?, NULL, NULL)",
-            (number, start, version, self._never, value),
+            "INSERT INTO items VALUES (?, ?, ?, NULL, ?, NULL, NULL)",
+            (number, start, version, value),
         )
 
     def _split_chunk(self, number: int, start: int) -> None:
@@ -795,9 +715,7 @@ class VolumeStore:
 
     def _get_page_hashes(self, number: int, start: int) -> dict[int, bytes]:
         """Return the hashes of a block's pages in the open version, by page number, without zero pages."""
-        query = (
-            f"SELECT page, value FROM items WHERE owner = ? AND page >= ? AND page < ? AND {self._current}"
-        )
+        query = "SELECT page, value FROM items WHERE owner = ? AND page >= ? AND page < ? AND died IS NULL"
         rows = dict(self._db.execute(query, (number, start, start + BLOCK_PAGES)))
         if not _is_chunk_row(value := rows.get(start), start):
             return rows
@@ -820,19 +738,19 @@ class VolumeStore:
             self._update_totals(owner, page, value, 1)
             content = execute("INSERT INTO contents VALUES (NULL, ?)", (data,)).lastrowid if data else None
             execute(
-                "INSERT INTO items VALUES (?, ?, ?, ?, ?, ?, ?)",
-                (owner, page, version, self._never, value, content, number),
+                "INSERT INTO items VALUES (?, ?, ?, NULL, ?, ?, ?)",
+                (owner, page, version, value, content, number),
             )
 
     def _remove(self, path: bytes) -> None:
-        pages = f"owner IN (SELECT number FROM items WHERE {_IN_RANGE} AND {self._current})"
+        pages = f"owner IN (SELECT number FROM items WHERE {_IN_RANGE} AND died IS NULL)"
         for bounds in _list_subtree_ranges(path):
             self._end_rows(pages, *bounds)
             self._end_rows(_IN_RANGE, *bounds)
 
     def _end_rows(self, where: str, *values: object) -> None:
         """Remove the matching rows from the open version and its totals. `values` begin at `?2`."""
-        query = f"SELECT owner, page, value FROM items WHERE {where} AND {self._current}"
+        query = f"SELECT owner, page, value FROM items WHERE {where} AND died IS NULL"
         found = False
         for owner, page, value in self._db.execute(query, (None, *values)):
             found = True
@@ -844,7 +762,7 @@ class VolumeStore:
         values = (self.metadata.head.number + 1, *values)
         # The unary plus stops SQLite from scanning all rows of the open version through an index.
         self._db.execute(f"DELETE FROM items WHERE {where} AND +born = ?1", values)
-        self._db.execute(f"UPDATE items SET died = ?1 WHERE {where} AND {self._current}", values)
+        self._db.execute(f"UPDATE items SET died = ?1 WHERE {where} AND died IS NULL", values)
 
     def _update_totals(self, owner: bytes | int, page: int, value: bytes, sign: int) -> None:
         self._changed = True
@@ -868,21 +786,13 @@ class VolumeStore:
         """Do one step of freeing the disk space of old versions, and return whether to call this again.
 
         A step deletes data that only unneeded versions contain, or shrinks the file. These versions are kept:
-        those whose numbers are in `wanted`, all that are newer than the newest of them, and those saved under
-        a name (branches), as snapshots or as restore points. Staged chunks are kept until they expire, unless
-        `including_staged` is set. For the versions of `backfill`, only the negative numbers in `wanted`
-        count.
+        those whose numbers are in `wanted`, and all that are newer than the newest of them. Staged chunks are
+        kept until they expire, unless `including_staged` is set.
         """
-        saved = (
-            *self.snapshots,
-            *(version for _, version in self.metadata.branches),
-            *(point.version for point in self.restore_points.points),
-        )
-        retained = sorted({BACKFILL_ORIGIN, 0, *wanted, *(version.number for version in saved)})
-        newest_backfilled = max((number for number in wanted if number < 0), default=BACKFILL_ORIGIN)
+        retained = sorted({0, *wanted})
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}
         for low, high in pairwise(retained):
-            if self._collected[low] < high <= (newest_backfilled if low < 0 else max(wanted)):
+            if self._collected[low] < high:
                 rows = self._db.execute(
                     "SELECT owner, page, born FROM items INDEXED BY deaths WHERE died > ? AND died <= ? AND "
                     "born > ? LIMIT ?",
@@ -1064,7 +974,7 @@ class VolumeStore:
 
         No query stays open between batches. `where` must use all of `values`, and must not use an index.
         """
-        after = (first, ENTRY_PAGE, BACKFILL_ORIGIN)
+        after = (first, ENTRY_PAGE, 0)
         types = (
             (bytes, int, int, bytes, int) if isinstance(first, bytes) else (int, int, int, bytes, NoneType)
         )
@@ -1251,37 +1161,6 @@ class VolumeStore:
         )
         query = f"SELECT owner FROM items INDEXED BY numbers WHERE number = ({similar}) AND {_VISIBLE}"
         return self._query_value(query, base, self._row(version, number, 0)[1]) or b""
-
-
-class BackfillStore(VolumeStore):
-    """A second sequence of versions in a store's file, for snapshots that arrive after the head passed them.
-
-    Its version numbers are negative, and the rows of its head die at version 0. Neither sequence therefore
-    sees the other's rows, and both can have an open version at once. They share the chunks. Only the writing
-    methods are meant to be called here: the main store reads and collects the versions of both.
-    """
-
-    _record = _BACKFILL_RECORD
-    _origin = BACKFILL_ORIGIN
-    _never = 0
-    _current = "+died = 0"  # The unary plus makes SQLite search by owner.
-
-    def __init__(self, main: VolumeStore) -> None:
-        self._main = main
-        self._db = main._db
-        self.path = main.path
-        self.chunks = main.chunks
-        self.corrupt_pages = main.corrupt_pages
-        self.used_bytes = 0
-        self._load_metadata()
-
-    @contextlib.contextmanager
-    def transaction(self) -> Iterator[None]:
-        """Make all writes inside the context atomic, and count their disk space for the main store."""
-        self.used_bytes = self._main.used_bytes
-        with super().transaction():
-            yield
-        self._main.used_bytes = self.used_bytes
 
 
 def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iterator[PlannedChange]:

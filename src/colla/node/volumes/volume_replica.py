@@ -18,7 +18,7 @@ import enum
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -35,7 +35,6 @@ from colla.core.contract.events import (
 )
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
-from colla.model.text import ELSEWHERE
 from colla.model.volume import (
     BRANCHES_REPORTED_MAX,
     NEARLY_FULL,
@@ -50,6 +49,7 @@ from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import wire
 from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
+from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.store import (
     EMPTY_VERSION,
     CorruptPageError,
@@ -57,8 +57,6 @@ from colla.node.volumes.store import (
     PageKey,
     PlannedChange,
     RenameT,
-    ServiceDefinition,
-    SnapshotEntry,
     VolumeStore,
     VolumeVersion,
     translate_store_errors,
@@ -77,7 +75,6 @@ A peer at one of them needs no full comparison, even after a failover.
 """
 RECENT_S = 20.0
 """How long a recent version is retained."""
-BRANCHES_MAX = 256
 MAINTENANCE_INTERVAL_S = 1.0
 EXPIRE_INTERVAL_S = 600.0
 """How often a volume without writes deletes its expired staged chunks."""
@@ -123,7 +120,7 @@ class VolumeContext:
     may_store: Callable[[ServiceId, NodeId], bool]
     """Returns whether a node is allowed to store a service's volume."""
     describe_service: Callable[[ServiceId], ServiceDefinition | None] = lambda service: None
-    """Returns the definition for a service's restore points, or None if it is unknown or has no volume."""
+    """Returns the definition for a service's snapshots, or None if it is unknown or has no volume."""
 
 
 class StorageRole(enum.Enum):
@@ -167,7 +164,10 @@ class VolumeReplica:
         """The nodes that the core last authorized. No other node receives any data."""
         self.gate = GateState()
         self.head = self.synced = self.committed = EMPTY_VERSION
-        self.branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
+        self.history = HistoryRecord()
+        """The snapshots. `VolumeHistory` sets this, which protects their versions from collection at once."""
+        self.synced_history = self.history
+        self._written_history = self.history
         self.generation = 0
         """How many times the volume has changed to a state that no local replica wrote."""
         self.unrepaired = 0
@@ -180,13 +180,6 @@ class VolumeReplica:
         self.write_lock = asyncio.Lock()
         """Held by the one task that may use the store's open version."""
         self.pins: Counter[int] = Counter()
-        self.prune_for_space: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
-        """Deletes an old state on this node when a write does not fit, and returns whether there was one."""
-        self.prune_restore_point: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
-        """Deletes an unprotected restore point of this volume, and returns whether there was one."""
-        self.note_refused_write: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
-        """Notes that a write did not fit, and returns whether protected restore points take space."""
-        self.list_restore_points: Callable[[], Sequence[SnapshotEntry]] = tuple
         self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
         """Is called with each committed version, while `head` is still the one before."""
         self._total_used_bytes = total_used_bytes
@@ -198,7 +191,7 @@ class VolumeReplica:
         self._sync_thread = WatchedThread("volume-sync")
         self._maintenance = BackgroundTasks()
         self._open_lock = asyncio.Lock()
-        self._branch_lock = asyncio.Lock()
+        self._history_lock = asyncio.Lock()
         self._corrupt = self._warned = False
 
     # -- waiting --------------------------------------------------------------------------------------------
@@ -269,9 +262,9 @@ class VolumeReplica:
         """A summary of this copy of the volume, which the node uses in elections and status reports.
 
         It gives the last batch of writes that is flushed to disk, the sizes of the data and of the database,
-        and the most recent named states that were saved after a divergence or before a restore.
+        and the most recent branches that are on disk.
         """
-        reported = tuple(branch for branch, _ in self.branches[-BRANCHES_REPORTED_MAX:])
+        reported = self.branches[-BRANCHES_REPORTED_MAX:]
         synced = self.synced
         return VolumeContents(
             synced.position, synced.totals.size_bytes, self.disk_bytes, synced.written_ms, reported
@@ -303,7 +296,7 @@ class VolumeReplica:
                 if not self._corrupt:
                     self._corrupt = True
                     self.fence()
-                    self._reset_versions(EMPTY_VERSION, ())
+                    self._reset_versions(EMPTY_VERSION)
                     self.generation += 1
                     self.context.post(VolumeReplicaFailed(self.service, error.message, corrupted=True))
                 raise
@@ -352,7 +345,7 @@ class VolumeReplica:
                         )
                 self._corrupt = False
             if create or path_exists(self.directory / STORE_FILE):
-                self._store = VolumeStore(self.directory / STORE_FILE)
+                self._store = self._open_store()
 
         async with self._open_lock:
             if self.exists and len(self._maintenance):
@@ -363,7 +356,7 @@ class VolumeReplica:
             except CorruptStoreError:
                 await self.run(open_store)
             if self.exists:
-                self._reset_versions(self.store.metadata.head, self.store.metadata.branches)
+                self._reset_versions(self.store.metadata.head)
                 for work in (
                     self._sync_loop,
                     self._maintenance_loop,
@@ -372,12 +365,21 @@ class VolumeReplica:
                 ):
                     self._maintenance.spawn_restarting(work)
 
-    def _reset_versions(
-        self, head: VolumeVersion, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]
-    ) -> None:
+    def _open_store(self) -> VolumeStore:
+        """Open the store and read its history, which must be known before anything can collect garbage."""
+        store = VolumeStore(self.directory / STORE_FILE)
+        try:
+            self.history = store.load_history(HistoryRecord())
+        except BaseException:
+            store.close()
+            raise
+        self.synced_history = self.history
+        self._written_history = self.history
+        return store
+
+    def _reset_versions(self, head: VolumeVersion) -> None:
         self.head = self.synced = head
         self.committed = EMPTY_VERSION
-        self.branches = branches
         self._recent.clear()
 
     async def close(self) -> None:
@@ -392,7 +394,7 @@ class VolumeReplica:
         await self._maintenance.cancel_and_wait()
         await self._run_on(self._sync_thread, lambda: None)
         await self.run(close_store)
-        self._reset_versions(EMPTY_VERSION, ())
+        self._reset_versions(EMPTY_VERSION)
 
     # -- fencing --------------------------------------------------------------------------------------------
 
@@ -472,7 +474,8 @@ class VolumeReplica:
                 self.context.post(SegmentStored(self.service, self.context.node, head.position))
             self.notify_waiters()
 
-    def _retained_versions(self) -> Iterator[VolumeVersion]:
+    def list_recent_versions(self) -> Iterator[VolumeVersion]:
+        """Yield the readable versions at the end of the log, newest first."""
         yield self.head
         yield from (version for _, version in reversed(self._recent))
         yield self.committed
@@ -483,7 +486,7 @@ class VolumeReplica:
         `committed` becomes the newest locally retained version of the same term that is not beyond
         `position`. It never moves backward, and it stays unchanged if there is no such version.
         """
-        for version in self._retained_versions():
+        for version in self.list_recent_versions():
             if version.position.ballot == position.ballot and version.position.number <= position.number:
                 self.committed = version if version.number >= self.committed.number else self.committed
                 break
@@ -499,7 +502,7 @@ class VolumeReplica:
         return next(
             (
                 version
-                for version in (EMPTY_VERSION, *self._retained_versions(), *pinned)
+                for version in (EMPTY_VERSION, *self.list_recent_versions(), *pinned)
                 if version.totals.digest == digest
             ),
             None,
@@ -556,74 +559,31 @@ class VolumeReplica:
             yield await self.run(lambda: source.load_changes(version.number, batches.current()))
             batches.advance()
 
-    # -- branches -------------------------------------------------------------------------------------------
-
-    async def save_branch(self, reason: str, acknowledged_writes: int = 0, until_ms: int = 0) -> str:
-        """Save the volume's newest state under a name (a branch), so that it survives being overwritten.
-
-        This is done before a restore, and before writes that diverged from the primary's are discarded. If
-        the state is already saved, nothing changes. At the limit of 256 branches, the oldest one that has an
-        expiry is deleted.
-
-        Args:
-            reason: Why the state is saved, for display.
-            acknowledged_writes: How many writes in the branch were acknowledged to clients.
-            until_ms: The Unix time in milliseconds at which the branch expires, or 0 for never.
-
-        Returns:
-            The branch's name, which is the same on every node that has this state.
-
-        Raises:
-            CollaError: `too_many` if the limit is reached and no branch has an expiry.
-        """
-        async with self._branch_lock:
-            with self.pinned(self.head) as head:
-                for branch, _ in self.branches:
-                    if branch.position == head.position:
-                        return branch.name
-                remaining = list(self.branches)
-                if len(remaining) >= BRANCHES_MAX:
-                    expiring = next((saved for saved in remaining if saved[0].until_ms), None)
-                    if expiring is None:
-                        hint = "List them with `colla snapshot ls` and delete some with `colla snapshot rm`."
-                        raise CollaError(
-                            "too_many",
-                            f"This node already stores {len(remaining)} branches of the volume, which "
-                            "is the limit.",
-                            hint,
-                        )
-                    remaining.remove(expiring)
-                position = head.position
-                name = f"branch-{position.ballot.term}-{position.number}-{head.totals.digest[:2].hex()}"
-                created_ms = int(time.time() * 1000)
-                size_bytes = head.totals.size_bytes
-                branch = VolumeBranch(
-                    name, head.position, created_ms, reason[:600], acknowledged_writes, size_bytes, until_ms
-                )
-                await self._store_branches((*remaining, (branch, head)))
-                return name
-
-    async def drop_branches(self, predicate: Callable[[VolumeBranch], bool]) -> None:
-        """Delete the branches (saved, diverged states of the volume) for which `predicate` is true."""
-        async with self._branch_lock:
-            remaining = tuple(saved for saved in self.branches if not predicate(saved[0]))
-            if remaining != self.branches:
-                await self._store_branches(remaining)
-
-    async def _store_branches(self, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]) -> None:
-        await self.run(lambda: self.store.set_branches(branches))
-        self.branches = branches
-        await self.sync_store()
-        self.context.post(VolumeContentsChanged(self.service, self.contents))
-
-    async def sync_store(self) -> None:
-        """Flush everything that has been written to the store to disk, even if the head has not changed."""
-        await self._run_on(self._sync_thread, self.store.sync)
+    # -- snapshots -----------------------------------------------------------------------------------------
 
     @property
-    def snapshots(self) -> tuple[VolumeVersion, ...]:
-        """The versions that this volume replica retains as snapshots, oldest first."""
-        return self.store.snapshots if self.exists else ()
+    def branches(self) -> tuple[VolumeBranch, ...]:
+        """The branches that are durably stored, oldest first."""
+        entries = self.synced_history.entries if self.exists else ()
+        return tuple(entry.branch for entry in entries if entry.branch)
+
+    async def save_history(self, clock_s: float) -> None:
+        """Durably store `history` and the volume's clock, and tell the core if the branches have changed."""
+
+        def write() -> HistoryRecord:
+            history = self.history
+            self.store.set_history(None if history is self._written_history else history, clock_s)
+            self._written_history = history
+            return history
+
+        async with self._history_lock:
+            branches = self.branches
+            written = await self.run(write)
+            await self._run_on(self._sync_thread, self.store.sync)
+            if written is self._written_history:  # The store may have been reopened meanwhile.
+                self.synced_history = written
+            if branches != self.branches:
+                self.context.post(VolumeContentsChanged(self.service, self.contents))
 
     # -- maintenance ----------------------------------------------------------------------------------------
 
@@ -644,7 +604,6 @@ class VolumeReplica:
         collected_s = time.monotonic()
         while self.exists:
             try:
-                await self.drop_branches(lambda branch: 0 < branch.until_ms <= time.time() * 1000)
                 while self._recent and self._recent[0][0] < time.monotonic() - RECENT_S:
                     self._recent.popleft()
                 if collected != self._versions_in_use() or time.monotonic() - collected_s > EXPIRE_INTERVAL_S:
@@ -659,23 +618,38 @@ class VolumeReplica:
             self._warn_if_nearly_full()
             await asyncio.sleep(MAINTENANCE_INTERVAL_S)
 
-    def _versions_in_use(self) -> set[int]:
+    @property
+    def held_versions(self) -> set[int]:
+        """The numbers of the versions that stay even if a write needs their space, apart from snapshots."""
         self.pins = +self.pins
+        # Higher ones belong to an earlier file.
+        pinned = (number for number in self.pins if number <= self.head.number)
+        return {self.head.number, self.committed.number, *pinned}
+
+    def _versions_in_use(self) -> set[int]:
         return {
-            # Higher ones belong to an earlier file.
-            *(number for number in self.pins if number <= self.head.number),
-            *(version.number for version in self._retained_versions()),
-            *(version.number for _, version in self.branches),
-            *(snapshot.number for snapshot in self.snapshots),
-            *(point.version.number for point in self.list_restore_points()),
-            self.store.backfill.metadata.head.number,
+            *self.held_versions,
+            *(version.number for version in self.list_recent_versions()),
+            *(entry.version.number for entry in (*self.history.entries, *self._written_history.entries)),
         }
 
     async def collect_garbage(self, *, including_staged: bool = False) -> None:
         """Free the disk space of versions that are no longer in use, and optionally of all staged chunks."""
         wanted = self._versions_in_use()
-        while await self.run(lambda: self.store.collect_garbage(wanted, including_staged=including_staged)):
+        newest = max(wanted)
+
+        def collect() -> bool:
+            # A list that was being written just now may name a version that `history` has already lost.
+            written = {min(entry.version.number, newest) for entry in self._written_history.entries}
+            return self.store.collect_garbage(wanted | written, including_staged=including_staged)
+
+        while await self.run(collect):
             pass
+
+    async def drop_recent_versions(self) -> None:
+        """Collect garbage, including the versions that are only kept for peers that lag behind."""
+        self._recent.clear()
+        await self.collect_garbage()
 
     async def write(self, work: Callable[[int], T]) -> T:
         """Run `work`, which writes to the volume's database, on the database thread and return its result.
@@ -683,7 +657,6 @@ class VolumeReplica:
         `work` is passed the size in bytes that the file may grow to. If it fails with `disk_full`, the recent
         versions that are kept for lagging peers and the staged chunks of all volumes on this node are
         deleted, and it is run once more.
-        After that, the node's snapshots and unprotected restore points are deleted until it fits.
         """
         capacity_bytes = self.capacity_bytes
         try:
@@ -694,19 +667,7 @@ class VolumeReplica:
         self._recent.clear()
         await self.collect_garbage()
         await self._drop_staged_chunks()
-        while True:
-            try:
-                return await self.run(partial(work, self.capacity_bytes))
-            except CollaError as error:
-                if error.code != "disk_full":
-                    raise
-                if await self.prune_for_space():
-                    continue
-                if not await self.note_refused_write():
-                    raise
-                text = f"{error.message} Protected restore points take part of it."
-                hint = f"{error.hint} Run `colla df`{ELSEWHERE}on that node to see them."
-                raise CollaError(error.code, text, hint) from None
+        return await self.run(partial(work, self.capacity_bytes))
 
     def _warn_if_nearly_full(self) -> None:
         if self.role is StorageRole.PRIMARY and (bytes_max := self.context.bytes_max(self.service)):

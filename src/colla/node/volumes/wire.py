@@ -40,7 +40,6 @@ from colla.model.volume import Count, VolumeBallot, VolumePosition
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
 from colla.node.volumes.store import (
-    DIGEST_BYTES,
     ChunkWrite,
     CorruptPageError,
     PageSpan,
@@ -78,8 +77,6 @@ INLINE_BYTES_MAX = 256 * 1024
 """How much new content a segment carries itself, which saves a small write the round trip of a fetch."""
 CHUNK_WRITE_KIND = b"\xff"
 """The first byte of a `ChunkWrite` in a plan. The other encoded changes start with their capture kind."""
-SNAPSHOTS_MAX = 512
-"""How many snapshots one volume replica retains."""
 CHUNKS_PER_MESSAGE_MAX = PART_BYTES_MAX // protocol.PAGE_BYTES
 
 ChunkNames = Annotated[
@@ -261,34 +258,8 @@ class CascadeNotice(ReplicationMessage, frozen=True, tag=15):
     standbys: Annotated[tuple[Annotated[NodeId, Meta(max_length=32)], ...], Meta(max_length=64)]
 
 
-class SnapshotOffer(ReplicationMessage, frozen=True, tag=20):
-    """The first message of a stream on which a node asks a volume replica to retain a state as a snapshot.
-
-    The receiver answers with `SnapshotList` if it has the state or declines it. Otherwise it first sends
-    `ReceiverDigest` and receives the state as one segment.
-    """
-
-    service: ServiceId
-    position: VolumePosition
-    digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)]
-
-
-class SnapshotQuery(ReplicationMessage, frozen=True, tag=21):
-    """Asks which snapshots of a volume a node retains."""
-
-    service: ServiceId
-
-
-class SnapshotList(ReplicationMessage, frozen=True, tag=22):
-    """The digests of the states that a volume replica retains as snapshots."""
-
-    digests: Annotated[
-        tuple[Annotated[bytes, Meta(max_length=DIGEST_BYTES)], ...], Meta(max_length=SNAPSHOTS_MAX)
-    ]
-
-
 StreamRequest = StartReplication | FetchStateRequest | PageRequest | VolumeChunkRequest | StartPrecopy
-"""The messages that may start a stream, apart from those about snapshots."""
+"""The messages that may start a stream."""
 
 _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.Decoder(
     StartReplication
@@ -307,9 +278,6 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | PrecopyNotice
     | PrecopyAck
     | CascadeNotice
-    | SnapshotOffer
-    | SnapshotQuery
-    | SnapshotList
 )
 _PLAN_DECODER = msgspec.msgpack.Decoder(
     Annotated[list[bytes | PageSpan], Meta(max_length=PART_BYTES_MAX // protocol.PAGE_BYTES)]

@@ -18,7 +18,7 @@ from random import randbytes
 import pytest
 from capture_methods import for_each_method
 from hardware_faults import flip_bit_silently
-from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, real_capture, three_hosts
+from volume_replicas import DEFINITION, SERVICE, FakeSidecar, VolumeHost, file, real_capture, three_hosts
 from waiting import eventually
 
 if sys.platform != "linux":
@@ -246,7 +246,8 @@ async def test_repair_does_not_end_the_suspension_of_a_restore(hosts, start_scru
         yield FileEntry(b"restored", FILE)
 
     # The restore waits for the scripted program, which does not stop.
-    a.background_tasks.spawn(a.data.replace(SERVICE, snapshot(), "a test"))
+    a.definition = DEFINITION
+    a.background_tasks.spawn(a.data.replace(SERVICE, snapshot()))
     await eventually(lambda: a.requests)
     start_scrub()
     await eventually(lambda: a.data._suspension_locks[SERVICE]._waiters or len(a.requests) > 1)

@@ -156,7 +156,7 @@ async def test_random_renames_match_a_plain_directory(hosts, tmp_path, monkeypat
             assert omit(list_stored(await standby.tree()), BACKGROUND) == expected
             if number % 8 == 0:
                 snapshots[standby.volume_replica.head] = expected
-                await standby.volume_replica.run(lambda: store.set_snapshots(snapshots))
+                standby.volume_replica.pins[standby.volume_replica.head.number] += 1
                 is_connected.set()
                 await primary.wait_replicated_to(lagging)
                 is_connected.clear()

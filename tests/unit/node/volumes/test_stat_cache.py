@@ -17,7 +17,7 @@ import psutil
 import pytest
 from capture_methods import for_each_method, only_fallback, serve_volume
 from hardware_faults import flip_bit
-from volume_replicas import SERVICE, VolumeHost, file, real_capture, three_hosts
+from volume_replicas import DEFINITION, SERVICE, VolumeHost, file, real_capture, three_hosts
 from waiting import eventually
 
 if sys.platform != "linux":
@@ -350,7 +350,8 @@ async def test_forged_cache_does_not_survive_a_restore(hosts: list[VolumeHost]) 
         for change in (FileEntry(b"data", DIRECTORY, 0o700), *file(b"data/photo", PHOTO)):
             yield change
 
-    await a.data.replace(SERVICE, snapshot(), "a test")
+    a.definition = DEFINITION
+    await a.data.replace(SERVICE, snapshot())
     async with real_capture(a) as (directory, _):
         assert (directory / "photo").read_bytes() == PHOTO
 

@@ -202,29 +202,24 @@ def shuffle_tree(rng: Random, tree: Tree) -> list[FileChange | PathRename]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("is_backfill", [False, True])
-def test_receiver_reaches_any_version_across_renames(
-    store: VolumeStore, tmp_path: Path, seed: int, is_backfill: bool
-) -> None:
+def test_receiver_reaches_any_version_across_renames(store: VolumeStore, tmp_path: Path, seed: int) -> None:
     rng = Random(seed)
-    sender = store.backfill if is_backfill else store
     trees: dict[VolumeVersion, Tree] = {}
     tree: Tree = {}
     base = EMPTY_VERSION
     with closing(VolumeStore(tmp_path / "other" / "store.db")) as other:
-        receiver = other.backfill if is_backfill else other
         for _ in range(100):
             for _ in range(rng.randint(1, 6)):
-                sender.write(batch := shuffle_tree(rng, tree), CAPACITY_BYTES)
+                store.write(batch := shuffle_tree(rng, tree), CAPACITY_BYTES)
                 tree = apply_changes(tree, batch)
-            trees[sender.commit(NO_POSITION)] = tree
+            trees[store.commit(NO_POSITION)] = tree
             store.collect_garbage([base.number, *(version.number for version in list(trees)[-6:])])
             wanted = rng.choice(list(trees)[-6:])
             changes = store.load_changes(wanted.number, store.plan_changes(base.number, wanted.number))
             had = {data for _, data in trees.get(base, {}).values()}
             assert not any(change.data in had for change in changes if isinstance(change, PageWrite))
-            receiver.write(changes, CAPACITY_BYTES)
-            received = receiver.commit(NO_POSITION)
+            other.write(changes, CAPACITY_BYTES)
+            received = other.commit(NO_POSITION)
             other.collect_garbage([received.number])
             assert received.totals == wanted.totals
             listed = read_inventory(other, received).entries.values()
@@ -236,11 +231,11 @@ def test_receiver_reaches_any_version_across_renames(
 
 def test_snapshot_shares_a_renamed_file_until_it_is_deleted(store: VolumeStore) -> None:
     store.write(file(b"old", content := BLOCKS[2] + b"a page of its own"), CAPACITY_BYTES)
-    store.set_snapshots([snapshot := store.commit(NO_POSITION)])
+    snapshot = store.commit(NO_POSITION)
     for change, old_bytes in (PathRename(b"new", b"old"), 0), (PathDeletion(b"new"), len(content)):
         store.write([change], CAPACITY_BYTES)
-        store.collect_garbage([store.commit(NO_POSITION).number])
-        assert store.measure_old_bytes() == old_bytes
+        store.collect_garbage([snapshot.number, store.commit(NO_POSITION).number])
+        assert old_bytes <= sum(store.measure_old_content([snapshot.number]).values()) < old_bytes + 2000
         assert store.read(snapshot.number, b"old", 0, len(content)) == content
 
 

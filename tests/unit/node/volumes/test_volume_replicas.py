@@ -14,7 +14,16 @@ from random import randbytes
 import pytest
 from capture_methods import for_each_method
 from hardware_faults import flip_bit
-from volume_replicas import SERVICE, FakeSidecar, VolumeHost, apply_changes, file, real_capture, three_hosts
+from volume_replicas import (
+    DEFINITION,
+    SERVICE,
+    FakeSidecar,
+    VolumeHost,
+    apply_changes,
+    file,
+    real_capture,
+    three_hosts,
+)
 from waiting import eventually
 
 from colla.capture import protocol
@@ -187,6 +196,7 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
     await eventually(lambda: a.acked[a.node].number == 3)
     assert (await c.do(FetchVolumeState, b.node, newest)).contents.position == newest
     await a.do(FenceVolume, b"")
+    a.definition = DEFINITION
     (branch,) = (await a.do(SaveBranch, "it lost", 1, 0)).contents.branches
     await c.become_primary(a, b)
     successor = await c.launch()
@@ -201,6 +211,8 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
     assert a.data.find_gate_blocker(SERVICE, program.replica).code == "overwritten"
     assert await a.tree() == successor.tree
     await a.do(DropVolumeReplica, False)
+    a.boot_offset_s += 100 * 86400
+    await a.data.update_history(SERVICE)
     await a.volume_replica.collect_garbage()
     assert (await restart(a)).position == NO_POSITION and await a.tree(branch.name) == program.tree
     assert (
@@ -472,7 +484,7 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
         yield FileEntry(b"..", FILE)
 
     with pytest.raises(CollaError):
-        await a.data.replace(SERVICE, bad(), "no")
+        await a.data.replace(SERVICE, bad())
     assert not a.requests
     digest = b.volume_replica.head.totals.digest
     async with b.data.read_view(SERVICE) as snapshot:
@@ -487,11 +499,11 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
         assert apply_changes({}, [change async for change in snapshot.changes()]) == before
         program.die()
         await a.data.on_replica_ended(program.replica)
-        name = await a.data.replace(SERVICE, snapshot.changes(), "a restore")
+        a.definition = DEFINITION
+        name = await a.data.replace(SERVICE, snapshot.changes())
     await a.wait_replicated_to(b)
     assert (await a.launch()).tree == await b.tree() == before and await a.tree(name) == program.tree
-    await a.data.drop_branch(SERVICE, name)
-    await a.do(SaveBranch, "its time is over", 0, 1)
+    assert not isinstance(await a.do(SaveBranch, "its time is over", 0, 1), VolumeOperationFailed)
     await eventually(lambda: not a.volume_replica.branches)
 
 

@@ -1,9 +1,9 @@
-"""The restore points in the archived directory of an earlier node of this computer in the same group.
+"""The snapshots in the archived directory of an earlier node of this computer in the same group.
 
 An administrator can remove every node that stores a service, and a removed node returns only as a new one.
 The new node therefore offers what its predecessors had (decision 0156).
 
-Invariant: nothing moves out of an archive, and its restore points never expire.
+Invariant: nothing moves out of an archive, and its snapshots never expire.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from colla.node.objects import ObjectStore, StoredObject
 from colla.node.storage.settings import read_node_key, read_settings
 from colla.node.volumes.manager import ReadView
 from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.entries import SnapshotEntry
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.stateless import StatelessHistory, list_stored_services
-from colla.node.volumes.store import SnapshotEntry
 from colla.node.volumes.volume_replica import VolumeContext, VolumeReplica
 
 log = logging.getLogger(__name__)
 
 
 class ArchivedHistory:
-    """The restore points of one service in an archive. Methods open its files, and raise `CollaError`.
+    """The snapshots of one service in an archive. Methods open its files, and raise `CollaError`.
 
     Attributes:
         path: The directory of its volume replica, or its file if it had no volume.
@@ -48,7 +48,7 @@ class ArchivedHistory:
         self.service = service
         self.path = path
         self.identity = identity
-        self.points: tuple[SnapshotEntry, ...] = ()
+        self.entries: tuple[SnapshotEntry, ...] = ()
         self.clock_s = 0.0
         # The core must not take the archived store for this node's volume replica.
         self._context = dataclasses.replace(
@@ -78,24 +78,28 @@ class ArchivedHistory:
                 yield history
 
     async def load(self) -> None:
-        """Read `points` and `clock_s`, after taking a restore point of the last state that the node had."""
+        """Read `entries` and `clock_s`, after taking a snapshot of the last state that the node had."""
         async with self._open() as history:
-            if history.points and not retention.is_removed(history.points):
+            if history.entries and not retention.is_removed(history.entries):
                 history.take("removal")
                 await history.save()
-            self.points = history.points
+            self.entries = history.entries
             self.clock_s = history.clock_s
 
-    async def delete(self, ids: Collection[str]) -> None:
-        """Delete restore points for this computer's owner."""
-        async with self._open() as history:
-            await history.delete(ids)
-            self.points = history.points
+    def find(self, snapshot_id: str) -> SnapshotEntry | None:
+        """Return the oldest entry with this full ID, or None."""
+        return next((entry for entry in self.entries if entry.id == snapshot_id), None)
 
-    async def read_tree(self, point: SnapshotEntry) -> AsyncIterator[FileChange]:
-        """Yield the full contents of the volume in a restore point."""
+    async def delete(self, ids: Collection[str], *, including_protected: bool = False) -> None:
+        """Delete snapshots. Only this computer's owner may include protected ones."""
+        async with self._open() as history:
+            await history.delete(ids, including_protected=including_protected)
+            self.entries = history.entries
+
+    async def read_tree(self, entry: SnapshotEntry) -> AsyncIterator[FileChange]:
+        """Yield the full contents of the volume in a snapshot."""
         async with self._open_volume() as volume_replica:
-            async for change in ReadView(volume_replica, point.version).changes():
+            async for change in ReadView(volume_replica, entry.version).changes():
                 yield change
 
     async def copy_program(self, program: ObjectId, target: ObjectStore) -> StoredObject | None:
@@ -137,7 +141,7 @@ def _list_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> li
             settings = read_settings(archive)
             identity = NodeIdentity(group, read_node_key(archive, settings))
         except CollaError as error:
-            log.warning("cannot look for restore points in %s: %s", archive, error)
+            log.warning("cannot look for snapshots in %s: %s", archive, error)
             continue
         if settings.group == group.hex():
             found += [
@@ -149,11 +153,11 @@ def _list_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> li
 
 
 async def load_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> list[ArchivedHistory]:
-    """Return the restore points in the group's archives in colla's data directory. Failures are logged."""
+    """Return the snapshots in the group's archives in colla's data directory. Failures are logged."""
     found = await asyncio.to_thread(_list_archived, data_dir, group, context)
     for archived in found:
         try:
             await archived.load()
         except CollaError as error:
-            log.warning("cannot read the restore points in %s: %s", archived.path, error)
+            log.warning("cannot read the snapshots in %s: %s", archived.path, error)
     return found

@@ -1,4 +1,4 @@
-"""Records the key-value store of a service in the definition that its restore points get (decision 0156)."""
+"""Records the key-value store of a service in the definition that its snapshots get (decision 0156)."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from colla.core.objects.names import SERVICE_PATTERN, ObjectNameBody
 from colla.core.services.secrets import seal_keys
 from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_MEMBERSHIP, TOPIC_PROGRAMS
-from colla.node.volumes.store import KeyValueState, ServiceDefinition
+from colla.node.volumes.snapshots.entries import KeyValueState, ServiceDefinition
 
 ENTRIES_BYTES_MAX: Final = 1 << 20
-"""The encoded size of the keys in one restore point. A key takes about 130 bytes more than its name."""
+"""The encoded size of the keys in one snapshot. A key takes about 130 bytes more than its name."""
 SERVICE_KEYS_MAX: Final = 256
 """How many different service keys may encrypt them."""
 READ_INTERVAL_S: Final = 0.5
@@ -26,7 +26,7 @@ READ_INTERVAL_S: Final = 0.5
 
 
 def record_key_values(bindings: Sequence[ObjectNameBody]) -> KeyValueState:
-    """Return the state with as many of a service's `bindings` as a restore point may have."""
+    """Return the state with as many of a service's `bindings` as a snapshot may have."""
     entries = []
     key_ids: set[bytes] = set()
     size_bytes = 0

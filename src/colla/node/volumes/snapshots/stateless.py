@@ -1,4 +1,4 @@
-"""The restore points of services without a volume, which hold only a definition and its program.
+"""The snapshots of services without a volume, which hold only a definition and its program.
 
 A node that contributes disk space begins to take them once it has a service's files, because it runs the
 service or stores a copy. Each service has one small file (decision 0156).
@@ -14,25 +14,18 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from colla.core.node import Core
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
-from colla.model.ids import ObjectId, ServiceId, digest, short_id
+from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
-from colla.node.volumes.retention import HOUR_S
 from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.snapshots.history import SnapshotHistory
-from colla.node.volumes.store import (
-    DIGEST_BYTES,
-    EMPTY_VERSION,
-    HistoryRecord,
-    ServiceDefinition,
-    VolumeTotals,
-    VolumeVersion,
-)
+from colla.node.volumes.snapshots.retention import HOUR_S
+from colla.node.volumes.store import DIGEST_BYTES, EMPTY_VERSION, VolumeTotals, VolumeVersion
 from colla.platforms.files import sync_directory
 
 log = logging.getLogger(__name__)
@@ -48,7 +41,7 @@ class HistoryFile(msgspec.Struct, frozen=True):
     """The stored form of `StatelessHistory`."""
 
     format_version: int
-    restore_points: HistoryRecord
+    history: HistoryRecord
     head: VolumeVersion
     clock_s: float
 
@@ -59,7 +52,7 @@ def list_stored_services(directory: Path) -> list[ServiceId]:
 
 
 class StatelessHistory(SnapshotHistory):
-    """The restore points of one service without a volume.
+    """The snapshots of one service without a volume.
 
     In place of a volume's contents, their versions have the digest of the definition and the program's size.
     """
@@ -84,7 +77,7 @@ class StatelessHistory(SnapshotHistory):
         self._has_changed = True
 
     async def read_file(self) -> None:
-        """Load the stored restore points. A corrupt file is reported, and counts as empty.
+        """Load the stored snapshots. A corrupt file is reported, and counts as empty.
 
         Raises:
             CollaError: The file cannot be read, or has another format.
@@ -96,15 +89,15 @@ class StatelessHistory(SnapshotHistory):
             check_format_version(self._path, header.format_version, FILE_VERSION)
             stored = msgspec.msgpack.decode(data, type=HistoryFile)
         except DECODE_ERRORS as error:
-            log.error("the restore points in %s are corrupt: %s", self._path, error)
+            log.error("the snapshots in %s are corrupt: %s", self._path, error)
             return
-        self._list = stored.restore_points
+        self._list = stored.history
         self._head = stored.head
         self._stored_clock_s = stored.clock_s
         self._clock_origin_s = self._boot_s() - stored.clock_s
 
     def follow(self, current: ServiceDefinition | None) -> None:
-        """Take and expire restore points, given the service's definition, or None if it is gone from here."""
+        """Take and expire snapshots, given the service's definition, or None if it is gone from here."""
         is_new = current is not self._current
         self._current = current
         if current is None and self._head != EMPTY_VERSION:
@@ -112,19 +105,20 @@ class StatelessHistory(SnapshotHistory):
             self._head = EMPTY_VERSION
         elif current is not None and is_new:
             self._follow_definition()
-            fingerprint = digest(msgspec.msgpack.encode(replace(current, keys={})))[:DIGEST_BYTES]
+            fingerprint = current.fingerprint[:DIGEST_BYTES]
             if fingerprint != self._head.totals.digest:
                 totals = VolumeTotals(fingerprint, current.specification.object_bytes, entries=1)
                 self._head = VolumeVersion(1, VolumePosition(number=1), totals, int(time.time() * 1000))
-        self.update()
+        if self.poll():
+            self.update(old_content={})
 
     async def save(self, *, with_clock: bool = False) -> None:
         async with self._save_lock:
             is_clock_due = with_clock or self.clock_s - self._stored_clock_s >= CLOCK_SAVE_INTERVAL_S
-            if self._has_changed or (self.points and is_clock_due):
+            if self._has_changed or (self.entries and is_clock_due):
                 stored = HistoryFile(FILE_VERSION, self._list, self._head, self.clock_s)
                 await asyncio.to_thread(self._write_file, stored)
-                self._has_changed = self._list is not stored.restore_points
+                self._has_changed = self._list is not stored.history
                 self._stored_clock_s = stored.clock_s
 
     def _write_file(self, stored: HistoryFile) -> None:
@@ -133,14 +127,14 @@ class StatelessHistory(SnapshotHistory):
             if not directory.exists():
                 directory.mkdir(mode=0o700)
                 sync_directory(directory.parent)
-            if stored.restore_points.points:
+            if stored.history.entries:
                 replace_file(self._path, msgspec.msgpack.encode(stored))
             else:
                 self._path.unlink(missing_ok=True)
 
 
 class StatelessHistorySet:
-    """Keeps the restore points of all services without a volume up to date.
+    """Keeps the snapshots of all services without a volume up to date.
 
     Attributes:
         programs: The objects that they need and this node has. One that has just arrived is not among them,
@@ -163,8 +157,8 @@ class StatelessHistorySet:
         self.programs: set[ObjectId] = set()
 
     def list_histories(self) -> list[StatelessHistory]:
-        """Return the restore points of each service that has any."""
-        return [history for history in self._histories.values() if history.points]
+        """Return the snapshots of each service that has any."""
+        return [history for history in self._histories.values() if history.entries]
 
     async def open_all(self) -> bool:
         """Read the files that have not been read yet, and return whether none is left."""
@@ -175,18 +169,18 @@ class StatelessHistorySet:
             try:
                 await history.read_file()
             except CollaError as error:
-                log.warning("cannot read the restore points of %s: %s", short_id(service), error)
+                log.warning("cannot read the snapshots of %s: %s", short_id(service), error)
                 self._unread.add(service)
             else:
                 self._unread.discard(service)
                 self._histories[service] = history
-                self.programs.update(retention.choose_programs(history.points, history.definition))
+                self.programs.update(retention.choose_programs(history.entries, history.definition))
         return not self._unread
 
     def update(self) -> None:
-        """Take and expire the restore points that are due. Call `open_all` first."""
+        """Take and expire the snapshots that are due. Call `open_all` first."""
         core = self._core()
-        # A node whose owner has withdrawn the space lets its restore points expire.
+        # A node whose owner has withdrawn the space lets its snapshots expire.
         has_room = max(1, core.holdings.bytes_given()) <= core.contribution.disk_bytes
         current = {}
         for service in core.catalog.services() if has_room else ():
@@ -203,7 +197,7 @@ class StatelessHistorySet:
         self.programs = {
             program
             for history in self.list_histories()
-            for program in retention.choose_programs(history.points, history.definition)
+            for program in retention.choose_programs(history.entries, history.definition)
             if core.holdings.holds(program)
         }
 
@@ -214,15 +208,15 @@ class StatelessHistorySet:
             try:
                 await history.save(with_clock=with_clock)
             except CollaError as error:
-                log.warning("cannot store the restore points of %s: %s", short_id(history.service), error)
+                log.warning("cannot store the snapshots of %s: %s", short_id(history.service), error)
                 is_complete = False
             else:
-                if not history.points:
+                if not history.entries:
                     self._histories.pop(history.service, None)
         return is_complete
 
     async def run(self) -> None:
-        """Keep updating and storing the restore points. Never returns."""
+        """Keep updating and storing the snapshots. Never returns."""
         while True:
             self.update()
             await asyncio.sleep(CHECK_INTERVAL_S if await self.save() else SAVE_RETRY_S)

@@ -1,4 +1,4 @@
-"""The retention rules that snapshots and backups share (decision 0073).
+"""The retention rules of backups (decision 0073).
 
 Each function takes the Unix times of a history in the order of its sequence numbers, newest first. None reads
 the clock, so only a new entry can make an old one expire.
@@ -10,9 +10,8 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Final
 
-HOUR_S: Final = 3600
-DAY_S: Final = 24 * HOUR_S
-WEEK_S: Final = 7 * DAY_S
+from colla.node.volumes.snapshots.retention import HOUR_S, WEEK_S
+
 NEWEST_KEPT: Final = 5
 """This many of the newest entries are retained, whatever their dates."""
 JUMP_BACK_S = HOUR_S

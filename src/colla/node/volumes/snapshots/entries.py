@@ -1,0 +1,120 @@
+"""The entries in a node's list of a service's snapshots, and their IDs."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.api.snapshots import SnapshotReason
+from colla.core.objects.names import ObjectNameBody
+from colla.model.encrypted_variables import as_secret
+from colla.model.ids import MemberId, ServiceId, digest
+from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
+from colla.model.volume import VolumeBranch
+from colla.node.volumes.store import VolumeVersion
+
+
+class KeyValueState(msgspec.Struct, frozen=True, array_like=True):
+    """The key-value store that a service uses through the workload API, without the values themselves.
+
+    Attributes:
+        entries: The keys with the objects of their values. The paths lack the service's directory.
+        service_key_ids: The service keys that encrypt them.
+        omitted_count: How many further keys exceeded the limit of a snapshot.
+    """
+
+    entries: tuple[ObjectNameBody, ...] = ()
+    service_key_ids: tuple[bytes, ...] = ()
+    omitted_count: int = 0
+
+
+class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True, dict=True):
+    """What it takes to run a service again, apart from its volume and the object with its files.
+
+    Attributes:
+        keys: The key for each of `key_ids` that is known. It is sealed for the node that holds this value.
+    """
+
+    specification: SignedSpecification
+    owner: MemberId
+    origins: SettingOrigins
+    secrets: tuple[EncryptedSecret, ...]
+    keys: dict[bytes, bytes]
+    replicas: int = 1
+    delegates: tuple[MemberId, ...] = ()
+    key_values: KeyValueState = KeyValueState()
+
+    @property
+    def key_ids(self) -> list[bytes]:
+        """The IDs of the keys that decrypt `encrypted_values` and `key_values`."""
+        return [*(secret.id for secret in self.encrypted_values), *self.key_values.service_key_ids]
+
+    @property
+    def encrypted_values(self) -> list[EncryptedSecret]:
+        """The secrets, and the values of the variables in the same form."""
+        return [*self.secrets, *map(as_secret, self.specification.encrypted_variables)]
+
+    @cached_property
+    def fingerprint(self) -> bytes:
+        """A 32-byte hash that is the same on every node, because it leaves out `keys`."""
+        return digest(msgspec.msgpack.encode(replace(self, keys={}), order="deterministic"))
+
+    @cached_property
+    def encoded_bytes(self) -> int:
+        """The size that this adds to a stored list of snapshots."""
+        return len(msgspec.msgpack.encode(self))
+
+
+class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
+    """A state of a service that this node retains by its own decision, and one reason for that.
+
+    Attributes:
+        id: The result of `compute_snapshot_id`. Entries of the same state share it, on all nodes.
+        is_protected: Whether it stays even if a write needs its space, or another node asks to delete it.
+        at_s: When it was taken (Unix time). This never decides when a protected one expires.
+        clock_s: The same moment by the history's own clock; see `retention.py`.
+        name: What a person has called a manual snapshot, if anything.
+        branch: What the core knows of a snapshot with the reason `diverged`.
+    """
+
+    id: str
+    reason: SnapshotReason
+    is_protected: bool
+    at_s: float
+    clock_s: float
+    version: VolumeVersion
+    definition: ServiceDefinition
+    name: str = ""
+    branch: VolumeBranch | None = None
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether it is neither a manual snapshot nor a branch."""
+        return self.reason not in ("manual", "diverged")
+
+    @property
+    def has_unmerged_writes(self) -> bool:
+        """Whether it is a branch with acknowledged or unsent writes, which the core gives no expiry."""
+        return self.branch is not None and not self.branch.until_ms
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether it never expires."""
+        return self.reason == "manual" or self.has_unmerged_writes
+
+
+class HistoryRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A service's snapshots on one node, oldest first, and the definition that the next one will get."""
+
+    entries: tuple[SnapshotEntry, ...] = ()
+    definition: ServiceDefinition | None = None
+
+
+def compute_snapshot_id(
+    service: ServiceId, position_number: int, content_digest: bytes, definition: ServiceDefinition
+) -> str:
+    """Return the hash of a state of a service, as 64 hexadecimal digits."""
+    state = (service, position_number, content_digest, definition.fingerprint)
+    return digest(msgspec.msgpack.encode(state)).hex()
