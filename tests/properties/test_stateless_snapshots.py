@@ -24,7 +24,7 @@ SPECIFICATION = SignedSpecification(
 
 
 class StoringNode:
-    """Real restore points on real files, on a node that deletes every object that they do not need."""
+    """Real snapshots on real files, on a node that deletes every object that they do not need."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -40,8 +40,8 @@ class StoringNode:
         return [Service(BLOG, self.definition.specification, True, 1)] if self.definition else []
 
     @property
-    def points(self) -> list[SnapshotEntry]:
-        return [point for history in self.kept.list_histories() for point in history.points]
+    def entries(self) -> list[SnapshotEntry]:
+        return [entry for history in self.kept.list_histories() for entry in history.entries]
 
     async def start(self) -> bool:
         booted_s = self.running_s
@@ -88,13 +88,14 @@ async def test_every_change_of_the_last_week_can_be_undone(tmp_path: Path, seed:
         if node.definition and not node.definition.specification.volume:
             history.append((node.running_s, node.definition))
         await node.wait(rng.choice((HOUR_S, DAY_S)))
-        held = {point.definition.specification.object for point in node.points} & node.kept.programs
+        held = {entry.definition.specification.object for entry in node.entries} & node.kept.programs
         latest_held_s = -WEEK_S * 2
         for at_s, definition in history:
             if definition.specification.object in held:
                 latest_held_s = at_s
             assert node.running_s - at_s >= WEEK_S or at_s - latest_held_s <= 8 * DAY_S
-        assert len(node.points) <= retention.PROTECTED_POINTS_MAX + retention.UNPROTECTED_POINTS_MAX + 3
+        events = [entry for entry in node.entries if entry.reason != "hourly"]
+        assert len(events) <= retention.PROTECTED_SNAPSHOTS_MAX + retention.EVENT_SNAPSHOTS_MAX + 3
     node.definition = None
     await node.wait(WEEK_S)
     assert not (tmp_path / BLOG.hex()).exists() and not node.kept.programs

@@ -1,382 +1,245 @@
-"""Snapshots as retained versions: creation, backfill, replacement of volume replicas, pruning, collection."""
+"""Snapshots in real stores: who takes them, what they cost, and when their space is free."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
+from typing import NamedTuple
 
 import pytest
-from volume_replicas import SERVICE, FakeSidecar, Tree, VolumeHost, apply_changes, file, three_hosts
-from waiting import eventually
+from msgspec.structs import replace
+from volume_replicas import DEFINITION, SERVICE, SPECIFICATION, FakeSidecar, VolumeHost, file, three_hosts
 
-from colla.capture.protocol import DIRECTORY, FileEntry, PageWrite, PathDeletion
-from colla.core.contract.effects import DropVolumeReplica, FenceVolume
-from colla.core.contract.events import VolumeReplicaFailed
+from colla.api.snapshots import SnapshotReason
+from colla.capture.protocol import FileChange, PageWrite, PathDeletion
+from colla.core.contract.effects import DropVolumeReplica, SaveBranch
+from colla.core.contract.events import VolumeOperationFailed
 from colla.model.errors import CollaError
-from colla.model.volume import NO_POSITION, VolumeReplicaStatus, VolumeStatus
-from colla.node.volumes import retained_snapshots, volume_replica
 from colla.node.volumes.chunks import ChunkTable
-from colla.node.volumes.snapshots import placement
+from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.history import STANDBY_DELAY_S, VolumeHistory, release_history
+from colla.node.volumes.snapshots.retention import HOUR_S, WEEK_S
 from colla.node.volumes.store import VolumeStore
-from colla.node.volumes.volume_replica import StorageRole
+from colla.node.volumes.volume_replica import run_until_first_completes
 
-PHOTOS = [Random(number).randbytes(1_000_000) for number in range(5)]
+PHOTO_BYTES = 500_000
+PHOTOS = [Random(number).randbytes(PHOTO_BYTES) for number in range(5)]
 
 
-class SnapshotGroup:
-    """Volume replicas, with the lists of members and of named snapshots that the core would have."""
+class SnapshotGroup(NamedTuple):
+    """A primary and a standby, whose first snapshots protect the first photo."""
 
+    primary: VolumeHost
+    standby: VolumeHost
     program: FakeSidecar
 
-    def __init__(self, hosts: list[VolumeHost]) -> None:
-        self.hosts = hosts
-        self.current = list(hosts)
-        self.offline = []
-        self.named: dict[bytes, Tree] = {}
-
-    @property
-    def status(self) -> VolumeStatus:
-        replicas = tuple(
-            VolumeReplicaStatus(
-                host.node,
-                "voter" if host in self.current else "former",
-                None if host in self.offline else host.volume_replica.contents,
-            )
-            for host in self.hosts
-        )
-        return VolumeStatus(SERVICE, "consistent", self.current[0].node, NO_POSITION, replicas)
-
-    def add_host(self, name: str) -> VolumeHost:
-        self.hosts.append(VolumeHost(self.hosts[0].directory.with_name(name), self.hosts[0].hosts))
-        return self.hosts[-1]
-
-    async def set_replicas(self, *hosts: VolumeHost) -> None:
-        """Make these the volume replicas, with the first one as primary, and wait until they are in sync."""
-        for host in self.hosts:
-            await host.do(FenceVolume, b"")
-        self.current = list(hosts)
-        await hosts[0].become_primary(*hosts[1:])
-        await hosts[0].wait_replicated_to(*hosts)
-        self.program = await hosts[0].launch()
-
-    async def commit(self, *batch) -> None:
+    async def commit(self, *batch: FileChange) -> None:
         await self.program.commit(*batch)
-        await self.current[0].wait_replicated_to(*(node for node in self.current if node not in self.offline))
+        await self.primary.wait_replicated_to(self.primary, self.standby)
 
-    async def take_snapshot(self) -> bytes:
-        """Return the digest of the new snapshot."""
-        primary = self.current[0]
-        tree = self.program.tree
-        async with primary.data.read_view(SERVICE) as view:
-            await placement.retain_on_replicas(snapshots_of(primary), view.version, self.status)
-        self.named[view.version.totals.digest] = tree
-        return view.version.totals.digest
+    async def take(self, reason: SnapshotReason = "manual") -> str:
+        entry = await get_history(self.primary).retain(reason)
+        await get_history(self.standby).retain_recent(
+            reason, entry.version.position, entry.version.totals.digest
+        )
+        return entry.id
 
-    async def reconcile(self, awake_s: float = 0.0, rounds: int = 2) -> None:
-        allowed = [host.node for host in self.hosts]
-        for host in self.hosts * rounds:
-            if host not in self.offline and host.volume_replica.exists:
-                await placement.reconcile(snapshots_of(host), set(self.named), self.status, allowed, awake_s)
-
-    async def forget_old_versions(self) -> None:
-        for host in self.hosts:
-            if host.volume_replica.exists:
-                host.volume_replica._recent.clear()
-                host.volume_replica.mark_committed(host.volume_replica.head.position)
-                await host.volume_replica.collect_garbage(including_staged=True)
-
-    async def check(self, *hosts: VolumeHost) -> None:
-        for host in hosts:
-            for digest, tree in self.named.items():
-                assert await read_snapshot(host, digest) == tree
-
-    async def miss_snapshots(self) -> VolumeHost:
-        """Take two snapshots while the third volume replica is offline, and return it after it caught up."""
-        a, b, c = self.current
-        self.offline = [c]
-        await a.feed(b)
-        await self.commit(*file(b"small", b"first"), *file(b"gone", PHOTOS[1][:200_000]))
-        assert await self.take_snapshot()
-        await self.commit(PathDeletion(b"gone"), PageWrite(b"db", 3, b"x" * 4096), FileEntry(b"d", DIRECTORY))
-        assert await self.take_snapshot()
-        await self.commit(*file(b"small", b"third"), *file(b"d", b"now a file"))
-        self.offline = []
-        await a.feed(b, c)
-        await a.wait_replicated_to(c)
-        await self.forget_old_versions()
-        return c
+    async def keep_photo(self, number: int, reason: SnapshotReason = "manual") -> str:
+        """Return the ID of a new snapshot with a photo that is then deleted."""
+        await self.commit(*file(b"extra", PHOTOS[number]))
+        snapshot_id = await self.take(reason)
+        await self.commit(PathDeletion(b"extra"))
+        return snapshot_id
 
 
-def snapshots_of(host: VolumeHost) -> retained_snapshots.RetainedSnapshots:
-    return host.data.get_snapshots(SERVICE)
+def get_history(host: VolumeHost) -> VolumeHistory:
+    return host.data.get_history(SERVICE)
 
 
-async def read_snapshot(host: VolumeHost, digest: bytes) -> Tree:
-    async with host.data.read_snapshot(SERVICE, digest) as view:
-        return apply_changes({}, [change async for change in view.changes()])
+def list_ids(host: VolumeHost, reason: SnapshotReason) -> list[str]:
+    return [entry.id for entry in get_history(host).entries if entry.reason == reason]
+
+
+async def wait(host: VolumeHost, seconds: float) -> None:
+    host.boot_offset_s += seconds
+    await host.data.update_history(SERVICE)
 
 
 @pytest.fixture
-async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SnapshotGroup]:
-    monkeypatch.setattr(retained_snapshots, "BACKFILL_SHARE", 1.0)
-    monkeypatch.setattr(placement, "FURTHER_COPIES_WAIT_S", None)
-    monkeypatch.setattr(placement, "QUERY_TIMEOUT_S", None)
-    defects: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
-    async with three_hosts(tmp_path) as hosts:
-        made = SnapshotGroup(hosts)
-        await made.set_replicas(*hosts)
-        await made.commit(*file(b"photo", PHOTOS[0]), *file(b"db", PHOTOS[4][:300_000]))
-        await made.commit(
-            *(PageWrite(b"db", page, PHOTOS[3][page : page + 4096]) for page in range(0, 70, 8))
-        )
+async def group(tmp_path: Path) -> AsyncIterator[SnapshotGroup]:
+    async with three_hosts(tmp_path) as (primary, standby, _):
+        await primary.become_primary(standby)
+        made = SnapshotGroup(primary, standby, await primary.launch())
+        await made.commit(*file(b"photo", PHOTOS[0]), *file(b"db", PHOTOS[4]))
+        for host in (primary, standby):
+            host.definition = DEFINITION
+            await wait(host, 0)
         yield made
-    assert not defects
 
 
-async def test_snapshot_costs_no_content_and_survives_collection_and_a_restart(group: SnapshotGroup) -> None:
-    a, b, _ = group.hosts
-    sent_bytes = a.sent_bytes
-    disk_bytes = b.volume_replica.disk_bytes
-    assert await group.take_snapshot()
-    assert a.sent_bytes - sent_bytes < 1000 and b.volume_replica.disk_bytes - disk_bytes <= 8192
-    await group.commit(PathDeletion(b"photo"), *file(b"db", b"new"))
-    await group.forget_old_versions()
-    for host in group.hosts:
-        await host.data.close()
-        host.start()
-    await group.check(*group.hosts)
+async def test_a_manual_snapshot_stays_on_a_former_node_until_the_purge(group: SnapshotGroup) -> None:
+    standby = group.standby
+    snapshot_id = await group.keep_photo(1)
+    await standby.do(DropVolumeReplica, False)
+    await wait(standby, 100 * WEEK_S)
+    await standby.data.close()
+    standby.start()
+    await standby.data.open_all()
+    await standby.volume_replica.collect_garbage()
+    assert [entry.id for entry in get_history(standby).entries] == [snapshot_id]
+    assert await standby.tree(snapshot_id) == await group.primary.tree(snapshot_id)
+    await standby.do(DropVolumeReplica, True)
+    assert not standby.volume_replica.directory.exists()
 
 
-async def test_snapshot_without_a_standby_is_retained_and_sent_later(group: SnapshotGroup) -> None:
-    a, b, c = group.hosts
-    group.offline = [b, c]
-    digest = await group.take_snapshot()
-    assert [snapshots_of(host).digests for host in group.hosts] == [(digest,), (), ()]
-    group.offline = []
-    await group.reconcile()
-    await group.check(a, b, c)
-
-
-@pytest.mark.extended
-async def test_snapshot_of_a_standby_outlives_the_next_primary(group: SnapshotGroup) -> None:
-    a, b, c = group.hosts
-    await b.do(FenceVolume, b"")
-    async with b.data.read_view(SERVICE) as view:
-        await placement.retain_on_replicas(snapshots_of(b), view.version, group.status)
-    group.named[view.version.totals.digest] = group.program.tree
-    await group.set_replicas(c, a, b)
-    await group.commit(PathDeletion(b"photo"))
-    await group.forget_old_versions()
-    await group.reconcile()
-    await group.check(a, b, c)
-
-
-async def test_returning_standby_receives_only_differences(group: SnapshotGroup) -> None:
-    c = await group.miss_snapshots()
-    holders = await placement.find_holders(snapshots_of(c), group.status)
-    assert [len(holders.get_nodes(digest)) for digest in group.named] == [2, 2]
-    sent_bytes = sum(host.sent_bytes for host in group.hosts)
-    head = c.volume_replica.head
-    await group.reconcile()
-    assert sum(host.sent_bytes for host in group.hosts) - sent_bytes < 200_000 + 2 * 65536 + 20_000
-    assert c.volume_replica.head == head
-    await group.commit(PathDeletion(b"photo"), PageWrite(b"db", 3, b"y" * 4096))
-    await group.forget_old_versions()
-    assert await c.tree() == group.program.tree
-    await c.data.close()
-    c.start()
-    await group.check(c)
-
-
-@pytest.mark.extended
-async def test_snapshots_survive_the_replacement_of_every_volume_replica(group: SnapshotGroup) -> None:
-    for number in range(3):
-        await group.commit(*file(b"photo", PHOTOS[number][:150_000]), *file(b"%d" % number, b"note"))
-        assert await group.take_snapshot()
-        await group.commit(PathDeletion(b"photo"))
-        lost, *others = group.current
-        await group.set_replicas(*others, group.add_host(f"new{number}"))
-        group.offline.append(lost)
-        await group.forget_old_versions()
-        await group.reconcile()
-    await group.forget_old_versions()
-    await group.check(*group.hosts[3:])
-
-
-@pytest.mark.extended
-async def test_former_volume_replica_keeps_snapshots_until_it_has_handed_them_over(
-    group: SnapshotGroup,
+@pytest.mark.parametrize("is_asked", [True, False])
+async def test_a_standby_takes_its_own_hourly_snapshot_unless_it_is_asked(
+    group: SnapshotGroup, is_asked: bool
 ) -> None:
-    a, b, c = group.hosts
-    assert await group.take_snapshot()
-    await group.commit(*file(b"photo", b"replaced"))
-    await group.set_replicas(b, d := group.add_host("d"))
-    await group.set_replicas(d, e := group.add_host("e"))
-    group.offline = [a, b]
-    await c.do(DropVolumeReplica, False)
-    await group.forget_old_versions()
-    await group.reconcile(rounds=3)
-    await group.check(d, e)
-    assert not snapshots_of(c).digests
+    primary, standby, _ = group
+    taken = []
+    primary.data.on_snapshot_taken = lambda service, entry: taken.append(entry)
+    await group.commit(*file(b"note", b"first"))
+    await wait(primary, HOUR_S)
+    await group.commit(*file(b"note", b"second"))
+    await wait(standby, HOUR_S)
+    (entry,) = taken
+    if is_asked:
+        await get_history(standby).retain_recent(
+            "hourly", entry.version.position, entry.version.totals.digest
+        )
+    await wait(standby, STANDBY_DELAY_S)
+    (own,) = list_ids(standby, "hourly")
+    assert (own == entry.id) == is_asked
 
 
-@pytest.mark.extended
-async def test_interrupted_backfill_is_not_listed_and_resumes(group: SnapshotGroup, monkeypatch) -> None:
-    c = await group.miss_snapshots()
-    apply_part = snapshots_of(c)._apply_part
+async def test_a_standby_retains_only_a_state_that_it_had(group: SnapshotGroup) -> None:
+    with pytest.raises(CollaError, match="does not have that state"):
+        await get_history(group.standby).retain_recent(
+            "manual", group.primary.volume_replica.head.position, bytes(16)
+        )
 
-    async def apply_and_disconnect(sender, part) -> None:
-        await apply_part(sender, part)
-        raise ConnectionError
+
+async def test_a_request_gives_a_former_owner_no_later_state(group: SnapshotGroup) -> None:
+    history = get_history(group.standby)
+    group.standby.definition = replace(DEFINITION, specification=replace(SPECIFICATION, version=2))
+    assert (await history.retain("update", service_version=1)).definition == DEFINITION
+    group.standby.definition = replace(group.standby.definition, owner=b"i" * 32)
+    with pytest.raises(CollaError, match="has not seen version 1"):
+        await history.retain("update", service_version=1)
+
+
+async def test_a_flood_of_requests_displaces_only_its_own(
+    group: SnapshotGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "EVENT_SNAPSHOTS_MAX", 3)
+    await wait(group.standby, 600)
+    flood = []
+    for number in range(6):
+        await group.commit(*file(b"note", b"%d" % number))
+        flood.append(await group.take("update"))
+    first, _, last = list_ids(group.standby, "update")
+    assert (first, last) == (flood[0], flood[-1])
+
+
+async def test_deleting_frees_the_space_at_once_and_spares_protected_entries(group: SnapshotGroup) -> None:
+    primary = group.primary
+    ids = [await group.take(), await group.keep_photo(1)]
+    before_bytes = primary.volume_replica.disk_bytes
+    await primary.data.delete_snapshots(SERVICE, ids)
+    assert before_bytes - primary.volume_replica.disk_bytes > 0.95 * PHOTO_BYTES
+    assert [(entry.id, entry.is_protected) for entry in get_history(primary).entries] == [(ids[0], True)]
+
+
+@pytest.mark.parametrize("file_bytes", [300, 4096, 5000, 100_000])
+async def test_the_measured_space_is_what_a_deletion_frees(group: SnapshotGroup, file_bytes: int) -> None:
+    rng = Random(9)
+    paths = [b"file-%d" % number for number in range(400_000 // (file_bytes + 1000))]
+    await group.commit(*(change for path in paths for change in file(path, rng.randbytes(file_bytes))))
+    ids = [await group.take()]
+    await group.commit(*map(PathDeletion, paths))
+    history = get_history(group.primary)
+    measured_bytes = await history.measure_freed_bytes(ids)
+    before_bytes = history.volume_replica.disk_bytes
+    await history.delete(ids)
+    assert measured_bytes == pytest.approx(before_bytes - history.volume_replica.disk_bytes, rel=0.15)
+
+
+async def test_only_what_helps_gives_way_and_a_manual_snapshot_goes_last(group: SnapshotGroup) -> None:
+    primary = group.primary
+    history = get_history(primary)
+    manual = await group.keep_photo(1)
+    await group.keep_photo(2, "update")
+    await group.keep_photo(2, "update")
+    free_of_charge = await group.keep_photo(4, "update")
+    await group.commit(*file(b"photo", PHOTOS[3]))
+    await primary.do(SaveBranch, "it lost", 1, 0)
+    await group.commit(PathDeletion(b"photo"))
+    assert [round(part / PHOTO_BYTES) for part in await history.measure_space()] == [1, 1, 1, 2]
+    entries = history.entries
+    assert not await release_history([history], 3 * PHOTO_BYTES)
+    assert history.entries == entries
+    assert await release_history([history], PHOTO_BYTES // 2)
+    assert list_ids(primary, "update") == [free_of_charge]
+    with primary.data.read_version(SERVICE, history.find(manual).version):
+        assert not await release_history([history], PHOTO_BYTES // 2)
+    assert "snapshot_pruned" not in primary.notices
+    assert await release_history([history], PHOTO_BYTES // 2)
+    assert "snapshot_pruned" in primary.notices
+    assert [round(part / PHOTO_BYTES) for part in await history.measure_space()] == [1, 1, 1, 0]
+
+
+async def test_a_branch_is_reported_only_once_it_is_synced(
+    group: SnapshotGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reported = []
+
+    def fail_to_sync(store: VolumeStore) -> None:
+        reported.extend(group.standby.volume_replica.contents.branches)
+        raise OSError("the disk failed")
 
     with monkeypatch.context() as patch:
-        patch.setattr(snapshots_of(c), "_apply_part", apply_and_disconnect)
-        await group.reconcile()
-    assert not snapshots_of(c).digests and c.volume_replica.role is StorageRole.STANDBY
-    await group.commit(*file(b"small", b"fourth"))
-    await group.reconcile()
-    await group.check(c)
-
-
-@pytest.mark.extended
-async def test_offers_from_strangers_and_with_wrong_content_are_refused(group: SnapshotGroup) -> None:
-    c = await group.miss_snapshots()
-    b = group.hosts[1]
-    first, second = b.volume_replica.snapshots
-    snapshots_of(c).named = set(group.named)
-    assert not await snapshots_of(b).offer(c.node, first)
-    snapshots_of(c).allowed_nodes = [b.node]
-    send = snapshots_of(b)._send
-    snapshots_of(b)._send = lambda channel, receiver, _: send(channel, receiver, second)
-    assert not await snapshots_of(b).offer(c.node, first)
-    assert not snapshots_of(c).digests
-    snapshots_of(b)._send = send
-    assert await snapshots_of(b).offer(c.node, first)
-
-
-async def test_snapshot_is_lost_only_if_every_volume_replica_denies_it(group: SnapshotGroup) -> None:
-    a, b, c = group.hosts
-    digest = await group.take_snapshot()
-    for host in (a, b):
-        await snapshots_of(host).release([digest])
-    group.offline = [c]
-    holders = await placement.find_holders(snapshots_of(a), group.status)
-    assert not holders.get_nodes(digest) and not holders.is_lost(digest)
-    group.offline = []
-    await snapshots_of(c).release([digest])
-    assert (await placement.find_holders(snapshots_of(a), group.status)).is_lost(digest)
-
-
-@pytest.mark.extended
-async def test_space_is_freed_an_hour_after_a_snapshot_loses_its_name(group: SnapshotGroup) -> None:
-    await group.miss_snapshots()
-    await group.reconcile()
-    await group.commit(PathDeletion(b"photo"), PathDeletion(b"db"))
-    group.named.clear()
-    for awake_s, count in ((10, 2), (3000, 2), (3610, 0)):
-        await group.reconcile(awake_s)
-        assert [len(snapshots_of(host).digests) for host in group.hosts] == [count] * 3
-    await group.forget_old_versions()
-    assert all(host.volume_replica.disk_bytes < 100_000 for host in group.hosts)
-
-
-@pytest.mark.extended
-async def test_full_node_prunes_its_oldest_snapshot_before_it_fails_a_write(group: SnapshotGroup) -> None:
-    a, b, _ = group.hosts
-    oldest = await group.take_snapshot()
-    await group.commit(*file(b"photo", PHOTOS[1]))
-    newer = await group.take_snapshot()
-    await group.forget_old_versions()
-    for host in (a, b):
-        host.contributed_bytes = host.volume_replica.disk_bytes + 500_000
-    await group.commit(*file(b"photo", PHOTOS[2]))
-    await group.reconcile()
-    assert [snapshots_of(host).digests for host in group.hosts] == [(newer,), (newer,), (oldest, newer)]
-    assert "snapshot_pruned" in b.notices and await read_snapshot(b, newer) == group.named[newer]
-
-
-@pytest.mark.extended
-async def test_full_node_keeps_snapshots_that_take_no_space(group: SnapshotGroup) -> None:
-    a = group.hosts[0]
-    digest = await group.take_snapshot()
-    await group.commit(*file(b"another", PHOTOS[1]))
-    await group.forget_old_versions()
-    a.contributed_bytes = a.volume_replica.disk_bytes
-    held = await group.program.answer(*file(b"too much", PHOTOS[2][:70_000]))
-    await eventually(lambda: a.events_of(VolumeReplicaFailed))
-    held.cancel()
-    assert snapshots_of(a).digests == (digest,)
-
-
-@pytest.mark.extended
-async def test_backfill_without_space_does_not_disturb_replication(group: SnapshotGroup) -> None:
-    c = await group.miss_snapshots()
-    c.contributed_bytes = c.volume_replica.disk_bytes + 100_000
-    await group.reconcile()
-    assert not snapshots_of(c).digests and c.volume_replica.role is StorageRole.STANDBY
-    await group.commit(*file(b"small", b"fourth"))
-
-
-@pytest.mark.extended
-async def test_snapshots_beyond_twice_the_size_limit_are_pruned(group: SnapshotGroup) -> None:
-    for photo in PHOTOS[1:4]:
-        assert await group.take_snapshot()
-        await group.commit(*file(b"photo", photo))
-    group.hosts[1].bytes_max = 1_400_000
-    await group.reconcile()
-    assert [len(snapshots_of(host).digests) for host in group.hosts] == [3, 2, 3]
-
-
-async def race_collection(group: SnapshotGroup) -> None:
-    """Collect garbage without pause during writes, staging, snapshots, branches and backfills."""
-    c = await group.miss_snapshots()
-    a = group.hosts[0]
-    rng = Random(1)
-    branches = {}
-
-    async def collect_forever() -> None:
-        while True:
-            for host in group.hosts:
-                host.volume_replica._recent.clear()
-                await host.volume_replica.collect_garbage(including_staged=True)
-
-    async def work() -> None:
-        for _ in range(4):
-            content = rng.choice(PHOTOS)[: rng.choice([70_000, 400_000])]
-            await a.data.get_chunk_transfer(SERVICE).precopy(content)
-            await group.commit(
-                *file(b"photo", content), PageWrite(b"db", rng.randrange(60), rng.randbytes(4096))
-            )
-            if rng.random() < 0.5:
-                branches[await c.volume_replica.save_branch("test")] = group.program.tree
-            else:
-                assert await group.take_snapshot()
-            await group.commit(PathDeletion(b"photo"))
-
-    await volume_replica.run_until_first_completes(
-        collect_forever(), volume_replica.run_all(work(), group.reconcile())
-    )
-    await group.reconcile()
-    await group.forget_old_versions()
-    await group.check(*group.hosts)
-    assert branches and {name: await c.tree(name) for name in branches} == branches
+        patch.setattr(VolumeStore, "sync", fail_to_sync)
+        assert isinstance(await group.standby.do(SaveBranch, "it lost", 1, 0), VolumeOperationFailed)
+    assert not reported and not group.standby.volume_replica.contents.branches
+    assert len((await group.standby.do(SaveBranch, "it lost", 1, 0)).contents.branches) == 1
 
 
 @pytest.mark.extended
 async def test_collection_races_with_snapshots_branches_and_staging(group: SnapshotGroup) -> None:
-    await race_collection(group)
+    primary = group.primary
+    rng = Random(1)
+    trees = {}
+
+    async def collect_forever() -> None:
+        while True:
+            for host in (primary, group.standby):
+                await host.volume_replica.drop_recent_versions()
+                await host.volume_replica.collect_garbage(including_staged=True)
+
+    async def work() -> None:
+        for number in range(4):
+            content = rng.choice(PHOTOS)[: rng.choice([70_000, 400_000])]
+            await primary.data.get_chunk_transfer(SERVICE).precopy(content)
+            await group.commit(*file(b"photo", content), PageWrite(b"db", number, rng.randbytes(4096)))
+            if number % 2:
+                saved = await group.standby.do(SaveBranch, "it lost", 1, 0)
+                trees[saved.contents.branches[-1].name] = group.program.tree
+            else:
+                trees[await group.take()] = group.program.tree
+            await group.commit(PathDeletion(b"photo"))
+
+    await run_until_first_completes(collect_forever(), work())
+    assert {snapshot_id: await group.standby.tree(snapshot_id) for snapshot_id in trees} == trees
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("mutation", ["chunk in use", "snapshot's rows"])
 async def test_collecting_what_a_snapshot_uses_is_detected(
-    group: SnapshotGroup, monkeypatch, mutation
+    group: SnapshotGroup, monkeypatch: pytest.MonkeyPatch, mutation: str
 ) -> None:
-    assert await group.take_snapshot()
-    await group.commit(PathDeletion(b"photo"))
+    snapshot_id = await group.keep_photo(1)
     collect = VolumeStore.collect_garbage
 
     def delete_chunks_outside_the_head(self: ChunkTable, *_: object) -> bool:
@@ -385,28 +248,13 @@ async def test_collecting_what_a_snapshot_uses_is_detected(
         )
         return False
 
-    def ignore_snapshots(self: VolumeStore, wanted, **options) -> bool:
-        with monkeypatch.context() as patch:
-            patch.setattr(self, "snapshots", ())
-            return collect(self, {self.metadata.head.number}, **options)
+    def ignore_snapshots(self: VolumeStore, wanted: object, **options: bool) -> bool:
+        return collect(self, {self.metadata.head.number}, **options)
 
     if mutation == "chunk in use":
         monkeypatch.setattr(ChunkTable, "delete_unreferenced", delete_chunks_outside_the_head)
     else:
         monkeypatch.setattr(VolumeStore, "collect_garbage", ignore_snapshots)
-    await group.forget_old_versions()
+    await group.standby.volume_replica.drop_recent_versions()
     with pytest.raises(CollaError, match="corrupt"):
-        await group.check(group.hosts[2])
-
-
-async def test_a_node_that_may_not_store_the_volume_cannot_list_its_snapshots(
-    group: SnapshotGroup,
-) -> None:
-    await group.commit(*file(b"diary", b"dear diary"))
-    digest = await group.take_snapshot()
-    primary, standby, _ = group.hosts
-    guest = group.add_host("guest")
-    primary.disallowed_nodes.append(guest.node)
-    assert await snapshots_of(standby).query(primary.node) == (digest,)
-    with pytest.raises(OSError):
-        await snapshots_of(guest).query(primary.node)
+        await group.standby.tree(snapshot_id)
