@@ -8,6 +8,9 @@ what happens to the things that depend on it:
 - `spawn` calls `on_failure`, and `spawn_linked` cancels the task that started the work;
 - `spawn_awaited` passes the exception to the code that awaits the task.
 
+Tasks that belong to one operation start in a `TaskScope`, and end with its block. `run_all` and `race` are
+its two common uses.
+
 Reports go to the event loop's exception handler and to `threading.excepthook`. A long-running process
 installs a `TaskFailureLog` in both places, which thereby also sees failed callbacks.
 """
@@ -20,7 +23,7 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar, overload
 from weakref import WeakValueDictionary
 
 from colla.model.errors import CollaError
@@ -29,6 +32,8 @@ log = logging.getLogger(__name__)
 loop_log = logging.getLogger("asyncio")
 
 T = TypeVar("T")
+U = TypeVar("U")
+V = TypeVar("V")
 FailureHandler = Callable[[BaseException], object]
 
 RESTART_PAUSE_FIRST_S = 0.5
@@ -341,3 +346,100 @@ class BackgroundTasks:
         for task in self._active:
             if task is not asyncio.current_task():
                 task.cancel()
+
+
+class TaskScope(BackgroundTasks):
+    """The tasks of one operation. Leaving the `async with` block cancels them and waits until they end.
+
+    A cancellation that arrives during that wait is passed on to the tasks, and raised once they have ended.
+    Work that may never react to a cancellation therefore does not belong in a scope. An async generator may
+    yield inside the block if its consumer closes it, as with `contextlib.aclosing`.
+
+    This is not built on `asyncio.TaskGroup`, which in Python 3.11 and 3.12 drops a cancellation that
+    coincides with a task's failure, and can leave `Task.cancelling` set although nobody canceled the caller.
+
+    Source:
+        Structured concurrency, as in Java's `StructuredTaskScope` (JEP 453).
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._closers: dict[asyncio.Task[Any], Callable[[Any], object]] = {}
+        self._kept: list[asyncio.Task[Any]] = []
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        is_canceled = False
+        while running := [task for task in self._active if not task.done()]:
+            self.cancel()
+            try:
+                await asyncio.wait(running)
+            except asyncio.CancelledError:
+                is_canceled = True
+        if is_canceled or error_type is not None:
+            self._kept.clear()
+        for task, close in self._closers.items():
+            if task not in self._kept and _has_result(task):
+                close(task.result())
+        if is_canceled:
+            raise asyncio.CancelledError
+
+    def spawn_awaited(
+        self, work: Awaitable[T], close: Callable[[T], object] | None = None
+    ) -> asyncio.Task[T]:
+        """Start a task whose outcome the block reads if it needs it. An exception in `BUGS` is also reported.
+
+        Args:
+            close: Releases the task's result, such as a connection, at the end of the block. See `keep`.
+        """
+        task = self._add(spawn_awaited(work))
+        task.add_done_callback(_has_result)  # asyncio would log the error of a task that lost a race.
+        if close is not None:
+            self._closers[task] = close
+        return task
+
+    def spawn_linked(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Start a task like `spawn`, and cancel the calling task if the new one raises an exception."""
+        return self._add(spawn_linked(work))
+
+    def keep(self, task: asyncio.Task[T]) -> T:
+        """Return a finished task's result, which stays open unless the block fails or is canceled."""
+        self._kept.append(task)
+        return task.result()
+
+
+def _has_result(task: asyncio.Task[Any]) -> bool:
+    return not task.cancelled() and task.exception() is None
+
+
+@overload
+async def run_all(first: Awaitable[T], second: Awaitable[U], /) -> tuple[T, U]: ...
+@overload
+async def run_all(first: Awaitable[T], second: Awaitable[U], third: Awaitable[V], /) -> tuple[T, U, V]: ...
+@overload
+async def run_all(*awaitables: Awaitable[T]) -> tuple[T, ...]: ...
+async def run_all(*awaitables: Awaitable[Any]) -> tuple[Any, ...]:
+    """Run the awaitables in a `TaskScope`, and return their results in order.
+
+    Unlike with `asyncio.gather`, the first exception ends the others before it is raised.
+    """
+    if not awaitables:
+        return ()
+    return await _run_until(asyncio.FIRST_EXCEPTION, awaitables)
+
+
+async def race(*awaitables: Awaitable[T]) -> T:
+    """Run the awaitables in a `TaskScope` until one ends, and return its result or raise its exception.
+
+    If several end together, an exception takes precedence, and otherwise the earliest argument.
+    """
+    return (await _run_until(asyncio.FIRST_COMPLETED, awaitables))[0]
+
+
+async def _run_until(return_when: str, awaitables: tuple[Awaitable[T], ...]) -> tuple[T, ...]:
+    async with TaskScope() as scope:
+        tasks = [scope.spawn_awaited(work) for work in awaitables]
+        done, _ = await asyncio.wait(tasks, return_when=return_when)
+        return tuple(task.result() for task in tasks if task in done)

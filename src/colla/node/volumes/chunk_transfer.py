@@ -28,7 +28,8 @@ from colla.model.ids import NodeId, short_id
 from colla.node.volumes import wire
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.store import ZERO_PAGE_HASH, VolumeStore
-from colla.node.volumes.volume_replica import StorageRole, VolumeReplica, run_all, run_until_first_completes
+from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
+from colla.tasks import race, run_all
 
 log = logging.getLogger(__name__)
 
@@ -220,7 +221,7 @@ class ChunkTransfer:
         async with volume_replica.connect(node, request) as channel:
             self._queues[node] = queue
             try:
-                await run_until_first_completes(self._send_notices(queue, channel), receive_acks())
+                await race(self._send_notices(queue, channel), receive_acks())
             finally:
                 if self._queues.get(node) is queue:
                     del self._queues[node]
@@ -292,7 +293,7 @@ class ChunkTransfer:
                         await channel.send(wire.PrecopyAck(len(names)))
 
         try:
-            await run_until_first_completes(receive(), *(stage() for _ in range(PARALLEL_REQUESTS)))
+            await race(receive(), *(stage() for _ in range(PARALLEL_REQUESTS)))
         finally:
             self._cascade = wire.CascadeNotice(NO_NODE, ())
 

@@ -51,13 +51,9 @@ from colla.node.volumes.size_limit import send_size_limits
 from colla.node.volumes.spools import Spool
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
-from colla.node.volumes.volume_replica import (
-    SESSION_ERRORS,
-    StorageRole,
-    VolumeReplica,
-    run_until_first_completes,
-)
+from colla.node.volumes.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
 from colla.node.watchdog import ROUND_S
+from colla.tasks import race
 
 log = logging.getLogger(__name__)
 
@@ -576,7 +572,7 @@ class ChangeIngest:
             new_corruption = volume_replica.wait_until(
                 lambda: volume_replica.unrepaired != unrepaired and set(corrupt) - listed
             )
-            await run_until_first_completes(
+            await race(
                 self._listen(connection, ballot),
                 self._send_barriers(connection),
                 self._precopy_background(connection),

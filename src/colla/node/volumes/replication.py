@@ -30,13 +30,9 @@ from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.progress_meter import ByteCounter, ProgressMeter
 from colla.node.volumes.store import PageSpan, VolumeVersion, diff_inventories
-from colla.node.volumes.volume_replica import (
-    SESSION_ERRORS,
-    StorageRole,
-    VolumeReplica,
-    run_until_first_completes,
-)
+from colla.node.volumes.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
 from colla.node.volumes.wire import ReplicationChannel, SegmentChange
+from colla.tasks import race
 
 log = logging.getLogger(__name__)
 
@@ -150,9 +146,7 @@ class ReplicationSender:
             await caught_up.wait()
             await self._transfer.announce_to(self._node)
 
-        await run_until_first_completes(
-            self._receive_acks(channel, caught_up), self._send(channel), precopy()
-        )
+        await race(self._receive_acks(channel, caught_up), self._send(channel), precopy())
 
     async def _send(self, channel: ReplicationChannel) -> None:
         volume_replica = self._volume_replica
@@ -357,7 +351,7 @@ async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChan
             await channel.send(wire.SegmentAck(next_position.number - 1))
 
     await _send_local_state(transfer, channel, meter.advance)
-    await run_until_first_completes(receive(), acknowledge())
+    await race(receive(), acknowledge())
 
 
 async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePosition) -> None:

@@ -31,7 +31,8 @@ from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.restore_points.local import LocalRestorePoints
 from colla.node.volumes.store import ChunkWrite, PageSpan, PlannedChange, VolumeVersion
-from colla.node.volumes.volume_replica import StorageRole, run_until_first_completes
+from colla.node.volumes.volume_replica import StorageRole
+from colla.tasks import race
 
 log = logging.getLogger(__name__)
 
@@ -286,7 +287,7 @@ class RetainedSnapshots:
             return
         interruptions = self._interruptions
         try:
-            await run_until_first_completes(
+            await race(
                 self._backfill(sender, offer, channel),
                 volume_replica.wait_until(lambda: self._interruptions != interruptions),
             )

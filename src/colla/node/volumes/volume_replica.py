@@ -783,26 +783,3 @@ class VolumeReplica:
 async def pace_scrub(began_s: float) -> None:
     """Pause after a step that began at `began_s` (`time.monotonic()`), to stay within `VERIFY_SHARE`."""
     await asyncio.sleep(min(1.0, (time.monotonic() - began_s) * (1 / VERIFY_SHARE - 1)))
-
-
-async def run_until_first_completes(*awaitables: Awaitable[object]) -> None:
-    """Run the awaitables concurrently until one finishes, cancel the rest, and propagate its exception."""
-    await _run_together(awaitables, asyncio.FIRST_COMPLETED)
-
-
-async def run_all(*awaitables: Awaitable[object]) -> None:
-    """Run the awaitables concurrently to their end. The first exception cancels the rest and is raised."""
-    await _run_together(awaitables, asyncio.FIRST_EXCEPTION)
-
-
-async def _run_together(awaitables: tuple[Awaitable[object], ...], return_when: str) -> None:
-    running = [spawn_awaited(work) for work in awaitables]
-    try:
-        done, _ = await asyncio.wait(running, return_when=return_when)
-    finally:
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
-    for task in running:
-        if task in done:
-            task.result()

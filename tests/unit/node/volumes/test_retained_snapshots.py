@@ -16,11 +16,12 @@ from colla.core.contract.effects import DropVolumeReplica, FenceVolume
 from colla.core.contract.events import VolumeReplicaFailed
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, VolumeReplicaStatus, VolumeStatus
-from colla.node.volumes import retained_snapshots, volume_replica
+from colla.node.volumes import retained_snapshots
 from colla.node.volumes.chunks import ChunkTable
 from colla.node.volumes.snapshots import placement
 from colla.node.volumes.store import VolumeStore
 from colla.node.volumes.volume_replica import StorageRole
+from colla.tasks import race, run_all
 
 PHOTOS = [Random(number).randbytes(1_000_000) for number in range(5)]
 
@@ -356,9 +357,7 @@ async def race_collection(group: SnapshotGroup) -> None:
                 assert await group.take_snapshot()
             await group.commit(PathDeletion(b"photo"))
 
-    await volume_replica.run_until_first_completes(
-        collect_forever(), volume_replica.run_all(work(), group.reconcile())
-    )
+    await race(collect_forever(), run_all(work(), group.reconcile()))
     await group.reconcile()
     await group.forget_old_versions()
     await group.check(*group.hosts)
