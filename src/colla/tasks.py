@@ -353,7 +353,8 @@ class TaskScope(BackgroundTasks):
 
     A cancellation that arrives during that wait is passed on to the tasks, and raised once they have ended.
     Work that may never react to a cancellation therefore does not belong in a scope. An async generator may
-    yield inside the block if its consumer closes it, as with `contextlib.aclosing`.
+    yield inside the block if its consumer closes it, as with `contextlib.aclosing`. A task that loops should
+    use `asyncio.timeout`, because `asyncio.wait_for` can swallow a cancellation in Python 3.11.
 
     This is not built on `asyncio.TaskGroup`, which in Python 3.11 and 3.12 drops a cancellation that
     coincides with a task's failure, and can leave `Task.cancelling` set although nobody canceled the caller.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, closing
 
 import pytest
 
+from colla.environments.container.network import relay_streams
 from colla.tasks import TaskScope, race, run_all
 
 
@@ -101,3 +103,12 @@ async def test_generator_can_be_closed_by_another_task() -> None:
         child = await asyncio.ensure_future(anext(values))
         assert not child.done()
     assert child.cancelled()
+
+
+async def test_reset_of_one_direction_of_a_relay_ends_the_other() -> None:
+    client, upstream = [await asyncio.open_connection(sock=end) for end in socket.socketpair()]
+    client[0].set_exception(ConnectionResetError())
+    before = asyncio.all_tasks()
+    with closing(client[1]), pytest.raises(ConnectionResetError):
+        await relay_streams(client, upstream)
+    assert asyncio.all_tasks() == before

@@ -47,7 +47,7 @@ from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 from colla.model.service_settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
 from colla.model.single_sign_on import OIDC_CLIENT_ID, OIDC_CLIENT_SECRET, OIDC_PORT, OIDC_URL_VARIABLE
-from colla.tasks import spawn
+from colla.tasks import TaskScope
 
 if TYPE_CHECKING:
     from colla.project.compose.context import ComposeInputs
@@ -490,11 +490,9 @@ async def _upload_files(
                         )
                         progress.update_transfer(f"{name}: {step}", report.done_bytes, report.total_bytes)
 
-    polling = spawn(follow_transfer())
-    try:
+    async with TaskScope() as scope:
+        scope.spawn(follow_transfer())
         return await client.put_object(directory, transfer=transfer)
-    finally:
-        polling.cancel()
 
 
 async def _wait_for_rollout(

@@ -16,6 +16,7 @@ from colla.client.client import Client
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
+from colla.tasks import run_all
 
 FAILURE_QUERIES_MAX = 32
 """`status` queries at most this many services for failures."""
@@ -36,7 +37,7 @@ async def status(context: CommandContext) -> None:
     """
     async with context.open_client() as client:
         report = await client.get_status()
-        failures, health = await asyncio.gather(_find_recent_failures(client, report), client.get_health())
+        failures, health = await run_all(_find_recent_failures(client, report), client.get_health())
     health = msgspec.structs.replace(health, causes=(*health.causes, *failures))
     down = [service.service for service in health.services if service.state.phase == "down"]
     if context.out.json:
@@ -80,7 +81,7 @@ async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> 
         and item.locations
         and item.specification.environment != "static"
     ]
-    return list(filter(None, await asyncio.gather(*map(describe_failure, own[:FAILURE_QUERIES_MAX]))))
+    return list(filter(None, await run_all(*map(describe_failure, own[:FAILURE_QUERIES_MAX]))))
 
 
 def _show_status(context: CommandContext, report: GroupStatusResponse, health: HealthResponse) -> None:

@@ -30,7 +30,7 @@ from colla.model.errors import CollaError
 from colla.model.processes import JOB_LOG_PREFIX
 from colla.model.service import SECONDS_MAX
 from colla.platforms import console
-from colla.tasks import spawn_linked, start_thread
+from colla.tasks import TaskScope, start_thread
 
 RESIZE_POLL_S: Final = 0.5
 TERMINAL_SIZE_MAX: Final = 1000
@@ -263,13 +263,12 @@ async def run_once(
     )
     code = None
     sender = None
-    async with context.open_client() as client, contextlib.AsyncExitStack() as cleanup:
+    async with context.open_client() as client, contextlib.AsyncExitStack() as cleanup, TaskScope() as scope:
         async for output in client.run_once(service, request):
             if sender is None and stdin != "none" and not output.error:
                 if stdin == "terminal":
                     cleanup.enter_context(console.pass_keys_through())
-                sender = spawn_linked(_send_input(client, service, request))
-                cleanup.callback(sender.cancel)
+                sender = scope.spawn_linked(_send_input(client, service, request))
             if context.out.json:
                 context.out.print_json(output)
             elif stdin == "terminal":  # A program on a terminal needs its control characters.

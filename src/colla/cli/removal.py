@@ -36,7 +36,7 @@ from colla.model.manifest import STAGING_NAME
 from colla.platforms import IS_WINDOWS
 from colla.platforms.processes import delete_after_exit
 from colla.platforms.windows_account import set_on_user_path
-from colla.tasks import spawn
+from colla.tasks import TaskScope
 
 NowOption = Annotated[
     bool, typer.Option("--now", help="Do not wait for replicas and volumes to move to other nodes.")
@@ -146,11 +146,9 @@ async def _depart(context: CommandContext, now: bool, force: bool) -> None:
             async with context.open_client() as client:
                 process = identify_node(directory, (await client.get_node()).pid)
                 nodes = await client.list_nodes()
-                following = spawn(_follow_departure(context, client, progress))
-                try:
+                async with TaskScope() as scope:
+                    scope.spawn(_follow_departure(context, client, progress))
                     await client.leave(skip_drain=now, force=force)
-                finally:
-                    following.cancel()
             statuses = [node.status for node in nodes if not node.me]
             # A node that the group has removed is not among its nodes.
             name = next((node.name for node in nodes if node.me), None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from pathlib import Path
 from typing import Annotated
@@ -25,6 +24,7 @@ from colla.cli.snapshots import (
 from colla.model.errors import CollaError
 from colla.model.service import VOLUME_REPLICAS_MAX
 from colla.model.text import ELSEWHERE
+from colla.tasks import run_all
 
 CONSISTENCY_MODES = {
     "consistent": "consistent (responses wait until a quorum has stored the writes)",
@@ -40,7 +40,7 @@ VOTING_ROLES = {"voter": "voter", "non_voter": "non-voter", "witness": "witness"
 async def _list_volumes(context: CommandContext) -> None:
     async with context.open_client() as client:
         stateful = [service for service in await client.list_services() if service.specification.volume]
-        reports = await asyncio.gather(*(client.get_volume(service.name) for service in stateful))
+        reports = await run_all(*(client.get_volume(service.name) for service in stateful))
     columns = ("SERVICE", "PRIMARY", "REPLICAS", "CONSISTENCY", "SIZE", "SNAPSHOTS", "PATHS")
     context.out.print_rows(reports, columns, _format_volume_row)
 

@@ -97,7 +97,7 @@ from colla.platforms.files import lock_exclusively, open_descriptor
 from colla.platforms.local_http import LocalSocketSite
 from colla.platforms.local_sockets import open_local_connection
 from colla.platforms.processes import handle_signal
-from colla.tasks import TaskFailureLog, describe_failure, spawn, spawn_awaited, spawn_restarting
+from colla.tasks import TaskFailureLog, TaskScope, describe_failure, spawn, spawn_awaited
 
 # -- interfaces that each kind of environment implements --
 
@@ -551,17 +551,11 @@ class ManagedReplica:
     # --- monitoring ---
 
     async def _monitor(self, running: RunningReplica) -> None:
-        watches = [
-            spawn(self._watch_health(running), self._on_monitoring_failed),
-            spawn_restarting(partial(self._watch_scratch, running)),
-            spawn_restarting(partial(self._watch_pod, running)),
-        ]
-        try:
+        async with TaskScope() as scope:
+            scope.spawn(self._watch_health(running), self._on_monitoring_failed)
+            scope.spawn_restarting(partial(self._watch_scratch, running))
+            scope.spawn_restarting(partial(self._watch_pod, running))
             exit = await running.wait_for_exit()
-        finally:
-            for watch in watches:
-                watch.cancel()
-            await asyncio.wait(watches)
         await self._on_exit(exit)
 
     def _on_monitoring_failed(self, error: BaseException) -> None:
@@ -652,17 +646,14 @@ class ManagedReplica:
         """Return True once the replica is ready, or stop it and return False when its time is up."""
         measure = running.measure_work if isinstance(running, SupportsWorkCounters) else WorkCounters
         report = partial(self._emit, ReplicaStartingEvent)
-        period = spawn_awaited(wait_out_start_period(check.start_period_s, measure, report))
-        checking = spawn_awaited(self._check_until_ready(running, check))
-        try:
+        async with TaskScope() as scope:
+            period = scope.spawn_awaited(wait_out_start_period(check.start_period_s, measure, report))
+            checking = scope.spawn_awaited(self._check_until_ready(running, check))
             await asyncio.wait([period, checking], return_when=asyncio.FIRST_COMPLETED)
             if checking.done():
                 checking.result()
                 return True
             busy_s = period.result()
-        finally:
-            period.cancel()
-            checking.cancel()
         reason, cause = self._start_problem or running.explain_not_listening()
         busy = f", plus {busy_s:.0f} s in which it was busy" if busy_s else ""
         message = f"It was not ready within {check.start_period_s:g} s{busy}: {reason}."
@@ -1255,19 +1246,18 @@ async def _with_keepalives(lines: AsyncIterator[LineType]) -> AsyncIterator[Line
     async def next_line() -> LineType | None:
         return await anext(lines, None)
 
-    pending = spawn_awaited(next_line())
     try:
-        while True:
-            if not (await asyncio.wait({pending}, timeout=KEEPALIVE_S))[0]:
-                yield None
-                continue
-            if (line := pending.result()) is None:
-                return
-            pending = spawn_awaited(next_line())
-            yield line
+        async with TaskScope() as scope:
+            pending = scope.spawn_awaited(next_line())
+            while True:
+                if not (await asyncio.wait({pending}, timeout=KEEPALIVE_S))[0]:
+                    yield None
+                    continue
+                if (line := pending.result()) is None:
+                    return
+                pending = scope.spawn_awaited(next_line())
+                yield line
     finally:
-        pending.cancel()
-        await asyncio.gather(pending, return_exceptions=True)
         if isinstance(lines, AsyncGenerator):
             await lines.aclose()
 

@@ -22,7 +22,7 @@ import msgspec
 from colla.environments.protocol import ReplicaExecOutput, TerminalInput, TerminalRequest
 from colla.environments.runtime import make_error
 from colla.environments.shim.terminal import GREETING, PIECE_BYTES
-from colla.tasks import spawn_linked
+from colla.tasks import TaskScope
 
 TRAILER_BYTES_MAX: Final = 16
 
@@ -45,8 +45,8 @@ async def run_terminal(
             "logged": bool(request.log_label),
         }
         await _connect(control, control_socket, {**wanted, "terminal": (request.rows, request.columns)})
-        writer = spawn_linked(_write_inputs(control, inputs))
-        try:
+        async with TaskScope() as scope:
+            scope.spawn_linked(_write_inputs(control, inputs))
             yield ReplicaExecOutput()
             decoder = codecs.getincrementaldecoder("utf-8")("replace")
             trailer = b""
@@ -59,9 +59,6 @@ async def run_terminal(
             if len(trailer) > TRAILER_BYTES_MAX or not code.removeprefix(b"-").isdigit():
                 raise make_error("exec_failed", "The replica has stopped.", "Try again when it runs.")
             yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=int(code))
-        finally:
-            writer.cancel()
-            await asyncio.wait({writer})  # It must stop watching the socket before that is closed.
 
 
 async def _connect(control: socket.socket, path: Path, request: dict[str, object]) -> None:
@@ -120,15 +117,12 @@ async def run_with_input(
     """
     with socket.socket(socket.AF_UNIX) as stream:
         await _connect(stream, control_socket, {"input": input_id})
-        writer = spawn_linked(_write_stream(stream, inputs))
-        try:
+        async with TaskScope() as scope:
+            scope.spawn_linked(_write_stream(stream, inputs))
             async with aclosing(outputs):
                 yield ReplicaExecOutput()
                 async for output in outputs:
                     yield output
-        finally:
-            writer.cancel()
-            await asyncio.wait({writer})
 
 
 async def _write_stream(stream: socket.socket, inputs: asyncio.Queue[TerminalInput]) -> None:

@@ -58,7 +58,7 @@ from colla.model.lan import preferred_port
 from colla.model.service import ContainerPort
 from colla.platforms import get_user_id
 from colla.platforms.local_sockets import has_peer_closed
-from colla.tasks import spawn, spawn_awaited
+from colla.tasks import TaskScope, spawn
 
 log = logging.getLogger(__name__)
 
@@ -511,7 +511,7 @@ class PortForwardManager:
         next_after_s = STICKY_HEDGE_DELAY_S if located.sticky else HEDGE_DELAY_S
         attempts: dict[asyncio.Task[ByteStream], UpstreamLocation] = {}
         last = TunnelError("timed_out")
-        try:
+        async with TaskScope() as scope:
             while waiting or attempts:
                 if waiting:
                     location = waiting.pop(0)
@@ -520,14 +520,15 @@ class PortForwardManager:
                     opening = self._tunnels.open(
                         location.node, located.service, location.replica, caller, port
                     )
-                    attempts[spawn_awaited(opening)] = location
+                    attempt = scope.spawn_awaited(opening, close=lambda stream: spawn(stream.abort()))
+                    attempts[attempt] = location
                 left_s = deadline - loop.time()
                 timeout_s = min(next_after_s, left_s) if waiting else left_s
                 done, _ = await asyncio.wait(attempts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 for finished in [attempt for attempt in list(attempts) if attempt in done]:
                     location = attempts.pop(finished)
                     try:
-                        return finished.result()
+                        return scope.keep(finished)
                     except TunnelError as error:
                         last = error
                         if error.code != "refused":
@@ -536,20 +537,7 @@ class PortForwardManager:
                 if not done and loop.time() >= deadline:
                     break
             raise last
-        finally:
-            await _cancel_attempts(list(attempts))
 
 
 def _has_left(client: SocketStream) -> bool:
     return client.reader.at_eof() or has_peer_closed(client.writer.transport)
-
-
-async def _cancel_attempts(openings: list[asyncio.Task[ByteStream]]) -> None:
-    """Cancel the attempts that lost, and abort any stream that they have already opened."""
-    for opening in openings:
-        opening.cancel()
-    if openings:
-        await asyncio.wait(openings)
-    for opening in openings:
-        if not opening.cancelled() and opening.exception() is None:
-            await opening.result().abort()

@@ -16,7 +16,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from typing import assert_never
@@ -37,7 +36,7 @@ from colla.model.ids import ReplicaId, ServiceId
 from colla.platforms import IS_WINDOWS
 from colla.platforms.local_sockets import fits_socket_address, open_local_connection
 from colla.platforms.unix_stream import connect_unix
-from colla.tasks import spawn_awaited
+from colla.tasks import run_all
 
 log = logging.getLogger(__name__)
 
@@ -225,15 +224,10 @@ async def pump(
                 on_bytes(len(data))
         await sink.finish()
 
-    both = [spawn_awaited(copy_stream(stream, other, "in")), spawn_awaited(copy_stream(other, stream, "out"))]
     try:
-        await asyncio.gather(*both)
+        await run_all(copy_stream(stream, other, "in"), copy_stream(other, stream, "out"))
     finally:
-        for direction in both:
-            direction.cancel()
         await asyncio.gather(stream.abort(), other.abort(), return_exceptions=True)
-        with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.gather(*both, return_exceptions=True)
 
 
 HEADER_BYTES_MAX = 1024

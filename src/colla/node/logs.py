@@ -227,7 +227,8 @@ class NodeEventLog:
     async def wait_for_event(self, wait_s: float) -> None:
         """Wait until the next event is added, or for at most `wait_s` seconds."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._event_added.wait(), wait_s)
+            async with asyncio.timeout(wait_s):
+                await self._event_added.wait()
 
     def close(self) -> None:
         """End the streams of all subscribers."""

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from colla.model.errors import CollaError
-from colla.tasks import spawn_awaited
+from colla.tasks import TaskScope
 
 OPERATIONS_MAX: Final = 4096
 """How many recent operations a client can still ask about."""
@@ -53,14 +53,12 @@ class ApiOperation:
 
     async def wait_unless_canceled(self, work: Awaitable[object]) -> None:
         """Await `work`, but cancel it and raise like `check` if the request is canceled meanwhile."""
-        task = spawn_awaited(work)
-        try:
+        async with TaskScope() as scope:
+            task = scope.spawn_awaited(work)
             while not task.done():
                 await asyncio.wait([task], timeout=CANCEL_POLL_S)
                 self.check()
             task.result()
-        finally:
-            task.cancel()
 
 
 class OperationRegistry:

@@ -54,7 +54,7 @@ from colla.environments.protocol import (
 )
 from colla.model.ids import ReplicaId
 from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
-from colla.tasks import spawn_awaited
+from colla.tasks import run_all, spawn_awaited
 
 CheckFunction = Callable[[EnvironmentUnderTest], Awaitable[None]]
 
@@ -337,7 +337,7 @@ async def replica_lifecycle(subject: EnvironmentUnderTest) -> None:
 async def idempotent_start(subject: EnvironmentUnderTest) -> None:
     """Starting the same replica again, concurrently or after its exit, returns the same single replica."""
     spec = subject.make_spec()
-    first, second = await asyncio.gather(subject.client.start(spec), subject.client.start(spec))
+    first, second = await run_all(subject.client.start(spec), subject.client.start(spec))
     expect(second, first, "the second response")
     await subject.start_until_ready(spec)
     await subject.client.stop(spec.replica_id, 1.0)
@@ -515,7 +515,7 @@ async def change_capture(subject: EnvironmentUnderTest) -> None:
         node.contents[note][:] = b"lost"
         with closing(node):
             await asyncio.to_thread(node.connect, socket)
-            await asyncio.gather(
+            await run_all(
                 asyncio.to_thread(node.receive_until, WorkloadExited),
                 subject.client.stop(spec.replica_id, 5.0),
             )

@@ -28,7 +28,7 @@ from colla.environments.shim.direct_egress import DirectEgress
 from colla.environments.shim.interception import ACK, RESOLVER
 from colla.environments.shim.interception import encode_attribute as _attribute
 from colla.model.service import ContainerSpec
-from colla.tasks import spawn_awaited
+from colla.tasks import run_all
 
 PREFIX: Final = "172.29"
 """The address prefix. It lies in Docker's range, which the configurations of many images trust."""
@@ -408,34 +408,32 @@ class PodConnectionLimiter:
         complete.
         """
         loop = asyncio.get_running_loop()
+        ended: list[socket.socket] = []
 
         async def copy(source: socket.socket, sink: socket.socket) -> None:
             while data := await loop.sock_recv(source, BLOCK_BYTES):
                 await loop.sock_sendall(sink, data)
-            if source is upstream and not copies[0].done():
+            if source is upstream and client not in ended:
                 upstream.send(b"")  # This fails after an abort, but not after a half-close.
             sink.shutdown(socket.SHUT_WR)
+            ended.append(source)
 
         with client, upstream:
             if self.count_free() <= 0:
                 return
             self.open += 1
-            copies = [spawn_awaited(copy(client, upstream)), spawn_awaited(copy(upstream, client))]
             try:
-                await asyncio.gather(*copies)
+                await run_all(copy(client, upstream), copy(upstream, client))
             except OSError:
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             finally:
                 self.open -= 1
-                for copy_task in copies:
-                    copy_task.cancel()
-                await asyncio.gather(*copies, return_exceptions=True)  # They must let go of the sockets.
 
 
 async def relay_streams(client: StreamPair, upstream: StreamPair) -> None:
     """Copy data in both directions until both sides have reached end of file."""
     with closing(upstream[1]):
-        await asyncio.gather(_pump(client[0], upstream[1]), _pump(upstream[0], client[1]))
+        await run_all(_pump(client[0], upstream[1]), _pump(upstream[0], client[1]))
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

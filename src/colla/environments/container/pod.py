@@ -79,7 +79,7 @@ from colla.model.service import (
 from colla.model.volume import add_reserve
 from colla.platforms.local_sockets import listen_on
 from colla.platforms.process_identity import ProcessIdentity
-from colla.tasks import describe_failure, format_traceback, spawn
+from colla.tasks import describe_failure, format_traceback, run_all, spawn
 
 LISTENER: Final = 3
 """The descriptor of the inherited listening socket (systemd's LISTEN_FDS)."""
@@ -660,7 +660,7 @@ class Pod:
             task.cancel()
         for container in self.containers.values():
             container.send_signal(signal.SIGKILL)
-        await asyncio.gather(
+        await run_all(
             *(
                 wait_for_process_exit(container.init_process)
                 for container in self.containers.values()

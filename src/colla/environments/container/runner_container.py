@@ -35,7 +35,7 @@ from colla.environments.container.engine import (
 )
 from colla.environments.container.plan import CONFIG_VARIABLE, PodPlan
 from colla.platforms.local_sockets import listen_on
-from colla.tasks import spawn_awaited
+from colla.tasks import TaskScope, race
 
 CHANNEL_VARIABLE: Final = "COLLA_RUNNER_CHANNEL"
 """The environment variable with the socket's path. It is set only in the runner's container."""
@@ -92,21 +92,18 @@ async def run_in_container(
         )
         with closing(writer):
             await asyncio.to_thread(engine.call, "POST", f"/containers/{name}/start")
-            accepting = spawn_awaited(loop.sock_accept(server))
-            ending = spawn_awaited(_copy_errors(reader))
-            await asyncio.wait([accepting, ending], return_when=asyncio.FIRST_COMPLETED)
-            ending.cancel()
-            if accepting.cancel():
-                return os.EX_UNAVAILABLE
-    with accepting.result()[0] as channel:
+            accepted = await race(loop.sock_accept(server), _copy_errors(reader))
+    if accepted is None:
+        return os.EX_UNAVAILABLE
+    with accepted[0] as channel:
         socket.send_fds(channel, [b"."], [sys.stdout.fileno(), sys.stderr.fileno(), *listeners])
         for descriptor in listeners:
             os.close(descriptor)  # Otherwise clients would wait in the backlog of a runner that has exited.
-        forwarding = spawn_awaited(_forward_signals(pending, channel))
         code = b""
-        with suppress(ConnectionError):  # The runner was killed before it read all signals.
-            code = await loop.sock_recv(channel, 1)
-        forwarding.cancel()
+        async with TaskScope() as scope:
+            scope.spawn_awaited(_forward_signals(pending, channel))
+            with suppress(ConnectionError):  # The runner was killed before it read all signals.
+                code = await loop.sock_recv(channel, 1)
     return code[0] if code else 128 + signal.SIGKILL
 
 

@@ -26,7 +26,7 @@ from colla.environments.protocol import (
     TerminalInput,
     TerminalRequest,
 )
-from colla.tasks import spawn_linked
+from colla.tasks import TaskScope
 
 RETRY_S = 3.0
 """For how long a call is repeated while the container is paused or the command is starting."""
@@ -46,23 +46,23 @@ async def run_terminal(
     """
     deadline_s = asyncio.get_running_loop().time() + request.timeout_s
     exec_id, reader, writer = await _start(engine, container, request)
-    typist = spawn_linked(_write_inputs(engine, exec_id, request, writer, inputs))
     code = None
     try:
-        yield ReplicaExecOutput()
-        decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        with suppress(TimeoutError):
-            async with aclosing(read_stream_chunks(reader, multiplexed=not request.tty)) as chunks:
-                while code is None:
-                    async with asyncio.timeout_at(deadline_s):
-                        chunk = await anext(chunks, None)
-                    if chunk is None:
-                        code = await wait_for_exit_code(engine, exec_id)
-                    elif text := decoder.decode(chunk[1]):
-                        yield ReplicaExecOutput(text=text)
+        async with TaskScope() as scope:
+            scope.spawn_linked(_write_inputs(engine, exec_id, request, writer, inputs))
+            yield ReplicaExecOutput()
+            decoder = codecs.getincrementaldecoder("utf-8")("replace")
+            with suppress(TimeoutError):
+                async with aclosing(read_stream_chunks(reader, multiplexed=not request.tty)) as chunks:
+                    while code is None:
+                        async with asyncio.timeout_at(deadline_s):
+                            chunk = await anext(chunks, None)
+                        if chunk is None:
+                            code = await wait_for_exit_code(engine, exec_id)
+                        elif text := decoder.decode(chunk[1]):
+                            yield ReplicaExecOutput(text=text)
         yield ReplicaExecOutput(exit_code=KILLED if code is None else code)
     finally:
-        typist.cancel()
         with closing(writer):
             if code is None:
                 await kill_exec(engine, container, exec_id)

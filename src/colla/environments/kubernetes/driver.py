@@ -57,7 +57,7 @@ from colla.files.atomic_file import write_atomically
 from colla.model.contribution import HOST_ROOT_ISOLATION
 from colla.model.kubernetes import KUBERNETES, find_kubernetes_obstacle
 from colla.model.service import ContainerSpec, HealthCheck, LimitName, Specification
-from colla.tasks import spawn, spawn_restarting
+from colla.tasks import TaskScope, spawn_restarting
 
 RETRY_S: Final = 1.0
 WATCH_S: Final = 60
@@ -202,7 +202,8 @@ class KubernetesReplica:
         del self._connections[writer]
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        return await asyncio.wait_for(asyncio.open_connection(self._address, self._port), CONNECT_TIMEOUT_S)
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            return await asyncio.open_connection(self._address, self._port)
 
     async def wait_until_created(self) -> None:
         """Wait until the container runs, so that the image's download does not use up the start period."""
@@ -223,15 +224,13 @@ class KubernetesReplica:
         return HealthProblem(text.rstrip("."))
 
     async def wait_for_exit(self) -> ReplicaExit:
-        following = spawn_restarting(self._follow_log)
-        try:
+        async with TaskScope() as scope:
+            scope.spawn_restarting(self._follow_log)
             exit = await self._watch()
             self._address = ""  # Another pod may get it next.
             self._server.close()
             for writer in list(self._connections):
                 writer.transport.abort()
-        finally:
-            following.cancel()
         if exit.reason in ("exited", "out_of_memory"):
             with suppress(EnvironmentCallError, TimeoutError):  # The exit is reported without the last lines.
                 await asyncio.wait_for(self._read_log(), LAST_LINES_TIMEOUT_S)
@@ -322,21 +321,24 @@ class KubernetesReplica:
     async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
         """Run a command in the pod. Kubernetes cannot kill it, so a timeout only closes its output."""
         output: asyncio.Queue[ExecMessage] = asyncio.Queue(16)
-        running = spawn(self._cluster.exec(self.handle, request.command, output))
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         deadline_s = time.monotonic() + request.timeout_s
-        try:
-            while isinstance(
-                piece := await asyncio.wait_for(output.get(), deadline_s - time.monotonic()), bytes
-            ):
-                if text := decoder.decode(piece):
-                    yield ReplicaExecOutput(text=text)
-        except TimeoutError:
-            text = f"The command did not end within {request.timeout_s:g} s, and may still be running.\n"
-            yield ReplicaExecOutput(text=text, exit_code=1)
-            return
-        finally:
-            running.cancel()
+        async with TaskScope() as scope:
+            scope.spawn(self._cluster.exec(self.handle, request.command, output))
+            try:
+                while True:
+                    if (left_s := deadline_s - time.monotonic()) <= 0:
+                        raise TimeoutError  # The timeout below cannot expire while output is queued.
+                    async with asyncio.timeout(left_s):
+                        piece = await output.get()
+                    if not isinstance(piece, bytes):
+                        break
+                    if text := decoder.decode(piece):
+                        yield ReplicaExecOutput(text=text)
+            except TimeoutError:
+                text = f"The command did not end within {request.timeout_s:g} s, and may still be running.\n"
+                yield ReplicaExecOutput(text=text, exit_code=1)
+                return
         if isinstance(piece, EnvironmentCallError):
             raise piece
         yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=piece)

@@ -25,7 +25,7 @@ from colla.gateway.request_counts import GatewayStats
 from colla.gateway.stages.forward import ReplicaResponse
 from colla.gateway.upstream_attempt import AttemptPhase, UpstreamAttempt
 from colla.gateway.url_rewrite import UrlRewriter
-from colla.tasks import spawn_linked
+from colla.tasks import TaskScope
 
 CLIENT_WRITE_TIMEOUT_S = 120.0
 """How long a client may stop reading a streamed response before it is disconnected."""
@@ -157,21 +157,19 @@ async def _relay_websocket(
     head = attempt.head
     assert head is not None
     stream, buffered = attempt.take_stream()
-    sending: asyncio.Task[None] | None = None
     response = _UpgradeResponse(status=101, reason=head.reason, headers=headers)
     try:
         await response.prepare(request)
         from_client = _UpgradedClientReader(request)
         request.protocol.set_parser(cast(Any, from_client))
-        sending = spawn_linked(_relay_to_replica(from_client, stream))
-        while buffered or (buffered := await stream.read(CHUNK_BYTES)):
-            await _write(request, response, buffered)
-            buffered = b""
+        async with TaskScope() as scope:
+            scope.spawn_linked(_relay_to_replica(from_client, stream))
+            while buffered or (buffered := await stream.read(CHUNK_BYTES)):
+                await _write(request, response, buffered)
+                buffered = b""
     except ConnectionError:
         _abort_client(request, response)
     finally:
-        if sending is not None:
-            sending.cancel()
         await stream.abort()
     response.force_close()
     return response

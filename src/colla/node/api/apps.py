@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from colla.api.apps import AppCheckRequest, AppCheckResponse, AppNodeCheck
 from colla.api.services import NodePlacementInfo
 from colla.model.contribution import PolicyRefusal
@@ -16,6 +14,7 @@ from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.services import find_refusal, parse_runs_on, poll_executors
 from colla.node.api.volume_size import list_contributed_disks
 from colla.project.diagnosis import suggest_node_change
+from colla.tasks import run_all
 
 routes = RouteTable()
 
@@ -39,7 +38,7 @@ async def _check_app(call: ApiCall[AppCheckRequest]) -> AppCheckResponse:
     nodes: list[AppNodeCheck] = []
     async for executors in poll_executors(call):
         by_name = sorted(executors, key=call.core.node_name)
-        nodes = await asyncio.gather(*(_check_node(call, service, node) for node in by_name))
+        nodes = list(await run_all(*(_check_node(call, service, node) for node in by_name)))
         if any(node.can_run for node in nodes):
             break
     warnings = []

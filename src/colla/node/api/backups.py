@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -63,6 +62,7 @@ from colla.node.objects.service import PutOptions
 from colla.node.runner import now
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
 from colla.node.volumes.snapshots.tree_stream import TreeStream
+from colla.tasks import run_all
 
 ID_CHARS_MIN = 8
 DEFAULT_INTERVAL_S = 86400.0
@@ -105,7 +105,7 @@ async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
         for service in call.core.catalog.services()
         if service.owner == me and service.specification.volume and not service.trashed_ms
     ]
-    checked = await asyncio.gather(*(_check_backup_site(call, service) for service in services))
+    checked = await run_all(*(_check_backup_site(call, service) for service in services))
     return [warning for warnings in checked for warning in warnings]
 
 

@@ -7,7 +7,6 @@ function before its change is submitted, because afterward the volume's other no
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
@@ -22,6 +21,7 @@ from colla.model.ids import MemberId, NodeId
 from colla.model.service import AllowedNodes, Service
 from colla.model.volume import VolumeStatus
 from colla.node.api.routes import ApiContext
+from colla.tasks import run_all
 
 IF_REMOVED = "The group never receives such writes from a removed node."
 IF_DISALLOWED = (
@@ -81,7 +81,7 @@ async def _warn_about_writers(
         if service.specification.volume is not None
         and any(quorum.is_eligible_voter(core.context, service.id, node) for node in excluded)
     ]
-    statuses: list[VolumeStatus] = await asyncio.gather(
+    statuses: tuple[VolumeStatus, ...] = await run_all(
         *(call.submit(DescribeVolume(service.id)) for service in affected)
     )
     findings = []

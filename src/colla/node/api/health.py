@@ -6,7 +6,6 @@ service or the finding does not change how safe the service is.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -24,6 +23,7 @@ from colla.node.api.services import list_services
 from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
+from colla.tasks import run_all
 
 URGENCY: Final = ("problem", "warning", "waiting", "ok")
 CAUSE_CODES: Final = ("secrets_missing", "owner_left")
@@ -74,10 +74,8 @@ routes = RouteTable()
 async def _get_health(call: ApiCall[None]) -> HealthResponse:
     """Get what needs attention, grouped by cause, and how safe each service is."""
     core = call.core
-    services, observed = await asyncio.gather(list_services(call), observe_group(call.node))
-    own, reports = await asyncio.gather(
-        list_findings(call, services), describe_fault_tolerance(call.node, observed)
-    )
+    services, observed = await run_all(list_services(call), observe_group(call.node))
+    own, reports = await run_all(list_findings(call, services), describe_fault_tolerance(call.node, observed))
     findings = [*own, *(finding for report in reports for finding in report.findings)]
     explained = [finding.service for finding in findings if finding.code in CAUSE_CODES]
     risks = {risk.name: risk for risk in list_risks(core, observed, reports).values()}

@@ -5,7 +5,6 @@ Invariant: the route that deletes a restore point acts only on this node, and no
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator
 from pathlib import PurePosixPath
@@ -64,6 +63,7 @@ from colla.node.volumes.restore_points.service import (
 from colla.node.volumes.retained_snapshots import PRUNE_BYTES_MIN
 from colla.node.volumes.store import ServiceDefinition
 from colla.platforms.clock import boot_s
+from colla.tasks import run_all
 
 WARNING_S: Final = 3600.0
 """How long the status reports that a write has failed because of protected restore points."""
@@ -282,7 +282,7 @@ async def _restore_key_values(
             except CollaError as error:
                 errors[entry.path] = error
 
-    await asyncio.gather(*(write_remaining() for _ in range(KEY_WRITERS)))
+    await run_all(*(write_remaining() for _ in range(KEY_WRITERS)))
     findings = []
     if failed := sorted(errors):
         text = f"These keys were not restored: {_format_keys(failed)}. {errors[failed[0]].message}"

@@ -79,7 +79,7 @@ from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.restore_points.service import RestorePointService
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.local_http import LocalSocketSite
-from colla.tasks import NamedLocks, TaskFailureLog, describe_error, format_traceback, spawn_awaited
+from colla.tasks import NamedLocks, TaskFailureLog, TaskScope, describe_error, format_traceback
 
 log = logging.getLogger(__name__)
 
@@ -499,8 +499,8 @@ async def _stream_response(request: web.BaseRequest, values: AsyncGenerator[Any,
     """
     response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
     headers_sent = asyncio.Event()
-    writer_task = spawn_awaited(_write_stream(response, values, headers_sent))
-    try:
+    async with TaskScope() as scope:
+        writer_task = scope.spawn_awaited(_write_stream(response, values, headers_sent))
         await asyncio.wait({writer_task}, timeout=EARLY_ERROR_WAIT_S)
         if writer_task.done():
             # Raise an early failure now. After the headers are sent, a failure only ends the stream.
@@ -514,8 +514,6 @@ async def _stream_response(request: web.BaseRequest, values: AsyncGenerator[Any,
         with contextlib.suppress(CollaError, ConnectionError):
             writer_task.result()
         return response
-    finally:
-        writer_task.cancel()
 
 
 async def _write_stream(

@@ -128,6 +128,7 @@ from colla.node.volumes.capture_report import check_capture, fetch_capture_repor
 from colla.node.volumes.snapshots.service import purge_at_s
 from colla.project.diagnosis import NO_OUTPUT, diagnose_failure, no_capacity_error
 from colla.project.home_page import has_home_page
+from colla.tasks import run_all
 
 STATIC_ENVIRONMENT: Final = "static"
 """The environment kind that only serves files and therefore cannot use secrets."""
@@ -160,7 +161,8 @@ async def _refresh_volume_status(call: ApiContext, service: Service) -> None:
         return
     if call.core.volume_status.get_status(service, now(), ask=False) is None:
         with contextlib.suppress(CollaError, TimeoutError):  # The master's word about the service remains.
-            await asyncio.wait_for(call.submit(DescribeVolume(service.id)), VOLUME_STATUS_WAIT_S)
+            async with asyncio.timeout(VOLUME_STATUS_WAIT_S):
+                await call.submit(DescribeVolume(service.id))
 
 
 @routes.get("services")
@@ -180,7 +182,7 @@ async def list_services(call: ApiContext) -> tuple[ServiceInfo, ...]:
         # Look up the locations of services that this node does not watch yet.
         if service.active and not core.user.is_watching(service.id):
             await _refresh_locations(call, service)
-    await asyncio.gather(*(_refresh_volume_status(call, service) for service in core.catalog.services()))
+    await run_all(*(_refresh_volume_status(call, service) for service in core.catalog.services()))
     reports = [
         _describe_service(call.node, service) for service in core.catalog.services() if not service.trashed_ms
     ]
@@ -464,7 +466,7 @@ async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None
     async for nodes in poll_executors(call):
         if len(nodes) > PLACEMENT_CHECK_NODES_MAX or (context.me in nodes and not await reason(context.me)):
             return
-        reasons = await asyncio.gather(*map(reason, nodes))
+        reasons = await run_all(*map(reason, nodes))
         refusals = [
             NodePlacementInfo(core.node_name(node), "ineligible", why.reason, 0.0, why.code, why.needed)
             for node, why in zip(nodes, reasons, strict=True)

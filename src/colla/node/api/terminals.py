@@ -41,7 +41,7 @@ from colla.model.service import SECONDS_MAX
 from colla.node.api.routes import NodeComponents
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.replicas.rpc import EXEC_COMMAND, check_exec_permission
-from colla.tasks import spawn_awaited
+from colla.tasks import TaskScope
 
 SHELL: Final = ("sh", "-c", "export HISTFILE=/dev/null; command -v bash >/dev/null && exec bash; exec sh")
 """A history file would store typed passwords in the volume, or be reported as a write outside it."""
@@ -183,20 +183,14 @@ async def _run(
     The session is a separate task, so that it still checks the permission while the caller reads nothing.
     """
     frames: asyncio.Queue[TerminalFrame] = asyncio.Queue(1)
-    session = spawn_awaited(_run_session(node, caller, opening, inputs, frames))
-    try:
+    async with TaskScope() as scope:
+        session = scope.spawn_awaited(_run_session(node, caller, opening, inputs, frames))
         while not (session.done() and frames.empty()):
-            getter = spawn_awaited(frames.get())
-            try:
-                await asyncio.wait({getter, session}, return_when=asyncio.FIRST_COMPLETED)
-                if getter.done():
-                    yield getter.result()
-            finally:
-                getter.cancel()
+            getter = scope.spawn_awaited(frames.get())
+            await asyncio.wait({getter, session}, return_when=asyncio.FIRST_COMPLETED)
+            if getter.done() or not frames.empty():
+                yield await getter
         session.result()
-    finally:
-        session.cancel()
-        await asyncio.gather(session, return_exceptions=True)
 
 
 async def _run_session(
@@ -242,13 +236,9 @@ async def _run_session(
                 await frames.put(TerminalFrame())  # Only sending can reveal that the caller has gone.
 
     await node.core_client.submit(AuditExec(caller, opening.service, opening.command or ("sh", "-i")))
-    tasks = [spawn_awaited(forward_output()), spawn_awaited(forward_input())]
-    try:
+    async with TaskScope() as scope:
+        tasks = [scope.spawn_awaited(forward_output()), scope.spawn_awaited(forward_input())]
         while not any(task.done() for task in tasks):
             await asyncio.wait(tasks, timeout=RECHECK_S, return_when=asyncio.FIRST_COMPLETED)
             await _check_permission(node, caller, opening)
         next(task for task in tasks if task.done()).result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)

@@ -73,6 +73,7 @@ from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapsh
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, authorize_request
 from colla.node.volumes.snapshots.service import purge_at_s
 from colla.node.volumes.snapshots.tree_stream import TreeStream
+from colla.tasks import run_all
 
 PRIMARY_WAIT_S: Final = 60.0
 PRIMARY_POLL_S: Final = 0.2
@@ -231,7 +232,7 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
         if service.owner == owner and service.specification.volume is not None
         for at in core.user.locations(service.id)[:1]
     ]
-    reports = await asyncio.gather(
+    reports = await run_all(
         *(fetch_capture_report(call.node.snapshot_service, service.id, node) for service, node in running)
     )
     return [

@@ -17,7 +17,7 @@ from colla.environments.protocol import TerminalInput, TerminalSize
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.node.api.routes import ApiContext, NodeComponents
 from colla.node.api.terminals import TerminalFrame, TerminalOpening, open_terminal
-from colla.tasks import spawn_linked
+from colla.tasks import TaskScope
 
 MESSAGE_BYTES_MAX: Final = 128 << 10
 QUEUED_INPUTS_MAX: Final = 16
@@ -54,8 +54,8 @@ async def serve_websocket(node: NodeComponents, request: web.BaseRequest) -> web
         # An error ends the call at once, without waiting for the other node to confirm the end.
         raise CollaError("canceled", "The terminal was closed.")
 
-    receiver = spawn_linked(receive())
-    try:
+    async with TaskScope() as scope:
+        scope.spawn_linked(receive())
         with contextlib.suppress(ConnectionError):  # The browser has gone.
             try:
                 call = ApiContext(node)
@@ -68,8 +68,5 @@ async def serve_websocket(node: NodeComponents, request: web.BaseRequest) -> web
                         await socket.send_str(msgspec.json.encode(frame).decode())
             except CollaError as error:
                 await socket.send_str(msgspec.json.encode(TerminalFrame(error=error.message)).decode())
-    finally:
-        receiver.cancel()
-        await asyncio.wait({receiver})
     await socket.close()
     return socket

@@ -32,6 +32,7 @@ from colla.node.domains.probes import CHALLENGE_PATH, HTTP_PORT, probe
 from colla.node.links.addresses import host_names, is_public_ip, resolve
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.storage.durable_files import remove_tree, translate_disk_errors
+from colla.tasks import run_all
 
 CHALLENGES_PER_NODE_MAX = 16
 SHARE_TIMEOUT_S = 5.0
@@ -95,7 +96,7 @@ class ChallengeBoard:
                 return False
             return True
 
-        acknowledged = await asyncio.gather(*(send(node, is_withdrawn=False) for node in nodes))
+        acknowledged = await run_all(*(send(node, is_withdrawn=False) for node in nodes))
         reached = [node for node, is_reached in zip(nodes, acknowledged, strict=True) if is_reached]
         try:
             yield reached
@@ -202,7 +203,7 @@ class HttpSolver:
             return (await probe(address, HTTP_PORT, name, CHALLENGE_PATH + trial.token)).body == trial.value
 
         async with self.present(domain, trial):
-            if any(await asyncio.gather(*map(delivers, addresses))):
+            if any(await run_all(*map(delivers, addresses))):
                 return ""
         return f"port 80 of {', '.join(addresses)}, where {name} points, does not lead to a gateway"
 

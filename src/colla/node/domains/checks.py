@@ -32,6 +32,7 @@ from colla.node.domains.published_ports import PublishedPortManager
 from colla.node.domains.reverse_tunnel import ReverseTunnelPort, format_tunnel_url
 from colla.node.domains.tunnel_checks import check_tunnel, choose_edge_address, send_probes
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
+from colla.tasks import run_all
 
 if TYPE_CHECKING:
     import ssl
@@ -97,10 +98,10 @@ class DomainChecker:
         registry = self._core().domains
         gateways = registry.list_gateways(domain)
         hosts = registry.list_certified_hosts(domain)
-        delegation, resolved, reports = await asyncio.gather(
+        delegation, resolved, reports = await run_all(
             self._check_delegation(domain),
             _resolve_hosts(hosts),
-            asyncio.gather(*(self._ask_gateway(domain, gateway) for gateway in gateways)),
+            run_all(*(self._ask_gateway(domain, gateway) for gateway in gateways)),
         )
         found = [*delegation, *(check for report in reports for check in report)]
         if not gateways:
@@ -222,7 +223,7 @@ class DomainChecker:
             is_optional = port != HTTPS_PORT and domain.settings.dns == DNS_OWN_ZONE
             return Finding("warning" if is_optional else "problem", "ports", text, ports.suggest_fix(port))
 
-        found += await asyncio.gather(
+        found += await run_all(
             *(check_port(address, port) for address in addresses for port in ports.mappers)
         )
         found += service.published_ports.check(domain) + service.dns.check(domain)
@@ -351,7 +352,7 @@ class DomainChecker:
             async with limit:
                 return await _fetch_first_page(host, core.display_name(hosts[host]), addresses, roots)
 
-        return [check for found in await asyncio.gather(*map(check_host, hosts)) for check in found]
+        return [check for found in await run_all(*map(check_host, hosts)) for check in found]
 
     def _list_unapproved(self, domain: GroupDomain) -> list[Finding]:
         core = self._core()
@@ -418,7 +419,7 @@ async def _fetch_first_page(
 ) -> list[Finding]:
     found = []
     url = f"https://{host}/"
-    results = await asyncio.gather(*(probe(address, HTTPS_PORT, host, roots=roots) for address in addresses))
+    results = await run_all(*(probe(address, HTTPS_PORT, host, roots=roots) for address in addresses))
     for address, result in zip(addresses, results, strict=True):
         text = f"{url} cannot be opened at {address} from this computer: {result.describe_failure()}."
         if result.outcome == "no_route":
@@ -480,4 +481,4 @@ async def _resolve_hosts(hosts: Sequence[str]) -> dict[str, list[str] | None]:
             return None
         return sorted(answers.addresses())
 
-    return dict(zip(hosts, await asyncio.gather(*map(resolve, hosts)), strict=True))
+    return dict(zip(hosts, await run_all(*map(resolve, hosts)), strict=True))

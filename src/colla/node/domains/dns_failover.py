@@ -32,6 +32,7 @@ from colla.node.domains.own_zone import NameServerProcess, build_zone
 from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.witnesses import PortWitnesses
 from colla.platforms import IS_LINUX
+from colla.tasks import run_all
 
 if TYPE_CHECKING:
     import ssl
@@ -131,7 +132,7 @@ class DnsFailover:
             self._probe_due_s = {key: at_s for key, at_s in self._probe_due_s.items() if key in known}
             if known and self._roots is None:
                 self._roots = await asyncio.to_thread(load_trusted_roots)
-            await asyncio.gather(*(self._probe(address, host) for address, host in due.items()))
+            await run_all(*(self._probe(address, host) for address, host in due.items()))
             await asyncio.sleep(POLL_S)
 
     async def _probe(self, address: str, host: str) -> None:
@@ -173,9 +174,7 @@ class DnsFailover:
                 tested = ()
             elif addresses != tested or due_s <= time.monotonic():
                 ask = self._service.witnesses.probe_from_outside
-                results = await asyncio.gather(
-                    *(ask(address, HTTPS_PORT, caddy.nonce) for address in addresses)
-                )
+                results = await run_all(*(ask(address, HTTPS_PORT, caddy.nonce) for address in addresses))
                 before = self._witness_failures
                 tested = addresses
                 # Without a node in another network, an address counts on its owner's word.
@@ -200,9 +199,7 @@ class DnsFailover:
                 for domain, provider in providers
                 if provider is not None
             }
-            await asyncio.gather(
-                *(self._update(domain) for domain, provider in providers if provider is not None)
-            )
+            await run_all(*(self._update(domain) for domain, provider in providers if provider is not None))
             await asyncio.sleep(POLL_S)
 
     async def _update(self, domain: GroupDomain) -> None:

@@ -22,6 +22,7 @@ from colla.model.findings import Finding
 from colla.model.ids import NodeId
 from colla.node.domains.probes import HTTPS_PORT, ProbeResult, probe
 from colla.node.domains.reverse_tunnel import format_tunnel_url, make_probe_proof
+from colla.tasks import run_all
 
 if TYPE_CHECKING:
     import ssl
@@ -62,7 +63,7 @@ async def send_probes(
         async with limit:
             return await _send_probe(core, domain, host, address, roots, {})
 
-    return await asyncio.gather(
+    results = await run_all(
         *(
             send(host, address)
             for host, addresses in resolved.items()
@@ -70,6 +71,7 @@ async def send_probes(
             for _ in range(PROBES_PER_CHECK if host == domain.login_host else 1)
         )
     )
+    return list(results)
 
 
 async def _send_probe(

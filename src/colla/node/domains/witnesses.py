@@ -8,7 +8,6 @@ Invariant: a node probes only for a gateway of a domain, and only the addresses 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 import msgspec
@@ -20,6 +19,7 @@ from colla.node.domains.probes import PROBE_HOST, PROBE_TIMEOUT_S, ProbeResult, 
 from colla.node.links import Links
 from colla.node.links.addresses import host_names, is_public_ip
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
+from colla.tasks import run_all
 
 WITNESSES_MAX = 3
 
@@ -58,7 +58,7 @@ class PortWitnesses:
                 return None
             return None if result.outcome == "no_route" else result
 
-        results = await asyncio.gather(*map(ask, self._list_outside_nodes(address)[:WITNESSES_MAX]))
+        results = await run_all(*map(ask, self._list_outside_nodes(address)[:WITNESSES_MAX]))
         return max(filter(None, results), key=lambda result: result.body == nonce, default=None)
 
     def _list_outside_nodes(self, address: str) -> list[NodeId]:

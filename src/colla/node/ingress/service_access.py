@@ -148,7 +148,8 @@ class NodeResolver:
             return None
         if service.active:
             with contextlib.suppress(CollaError, TimeoutError):
-                await asyncio.wait_for(asyncio.shield(self._start_lookup(service.id, timeout_s)), timeout_s)
+                async with asyncio.timeout(timeout_s):
+                    await asyncio.shield(self._start_lookup(service.id, timeout_s))
         return self._describe_location(service)
 
     def _start_lookup(self, service: ServiceId, timeout_s: float) -> asyncio.Future[object]:

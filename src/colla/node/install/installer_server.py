@@ -49,7 +49,7 @@ from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relay_policy import find_public_relays
 from colla.node.storage.settings import SettingsStore
-from colla.tasks import BackgroundTasks
+from colla.tasks import BackgroundTasks, run_all
 
 log = logging.getLogger(__name__)
 
@@ -194,7 +194,7 @@ class InstallerServer:
         """
         await self._refresh()
         offered = self._installers
-        (installers, warnings), found = await asyncio.gather(
+        (installers, warnings), found = await run_all(
             self._fetch_for_invite([installer for installer in offered if is_shell_script(installer)]),
             self._find_published(),
         )
@@ -208,7 +208,7 @@ class InstallerServer:
             script = build_download_script(installers)
             path = derive_download_path(script, SecretKey(decode_join_token(join_token).seed).public)
             query = InstallerQuery(hash_script(script), path)
-            own, others = await asyncio.gather(self._get_public_address(), self._find_peer_addresses(query))
+            own, others = await run_all(self._get_public_address(), self._find_peer_addresses(query))
             public = list(filter(None, (own, *others)))
             addresses = list(dict.fromkeys((*public, *self._list_local_addresses())))
         if isinstance(found, Finding) and not public:
@@ -260,7 +260,7 @@ class InstallerServer:
         """Return the public addresses of other nodes that serve the installer."""
         me = self._core().identity.node
         peers = [node for node in self._list_reachable_nodes()[: 2 * ADDRESSES_MAX + 1] if node != me]
-        found = await asyncio.gather(*(self._query_peer(node, query) for node in peers))
+        found = await run_all(*(self._query_peer(node, query) for node in peers))
         return [address for address in found if address][:ADDRESSES_MAX]
 
     def _list_local_addresses(self) -> list[str]:

@@ -17,7 +17,7 @@ from colla.model.ids import NodeId
 from colla.node.links import LinkError
 from colla.node.links.addresses import ADDRESSES_MAX, resolve
 from colla.node.links.endpoint import describe_error
-from colla.tasks import spawn_awaited
+from colla.tasks import TaskScope, run_all
 
 ABANDONED = 3
 """The close code of a connection that is not needed. `link.py` and `iroh_links.py` have the others."""
@@ -78,19 +78,12 @@ async def connect_known(
     """
     while True:
         address_added.clear()
-        attempt = spawn_awaited(connect_any(endpoint, peer, make_plan(), alpn))
-        more = spawn_awaited(address_added.wait())
-        try:
+        async with TaskScope() as scope:
+            attempt = scope.spawn_awaited(connect_any(endpoint, peer, make_plan(), alpn), close=_abandon)
+            more = scope.spawn_awaited(address_added.wait())
             await asyncio.wait((attempt, more), return_when=asyncio.FIRST_COMPLETED)
             if attempt.done():
-                return attempt.result()
-        except asyncio.CancelledError:
-            attempt.add_done_callback(_abandon)
-            raise
-        finally:
-            more.cancel()
-            attempt.cancel()
-        attempt.add_done_callback(_abandon)
+                return scope.keep(attempt)
 
 
 async def _connect(
@@ -109,7 +102,7 @@ async def _connect_by_relay(
 async def _connect_by_name(
     endpoint: iroh.Endpoint, peer: NodeId, names: Iterable[tuple[str, int]], alpn: bytes
 ) -> iroh.Connection:
-    found = await asyncio.gather(*(resolve(host, port) for host, port in names))
+    found = await run_all(*(resolve(host, port) for host, port in names))
     numeric = tuple(address for addresses in found for address in addresses)[:ADDRESSES_MAX]
     if not numeric:
         raise LinkError("none of the peer's DNS names could be resolved")
@@ -117,38 +110,19 @@ async def _connect_by_name(
 
 
 async def _first_success(attempts: Iterable[Coroutine[Any, Any, iroh.Connection]]) -> iroh.Connection:
-    waiting = {spawn_awaited(attempt): None for attempt in attempts}
-    tasks = list(waiting)
     failures: list[str] = []
-    chosen: iroh.Connection | None = None
-    try:
-        while waiting and chosen is None:
-            done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            for task in tasks:
-                if task in done and waiting.pop(task, 0) is None:
-                    chosen = _collect_attempt(task, chosen, failures)
-    finally:
-        for task in waiting:
-            task.cancel()
-            task.add_done_callback(_abandon)
-    if chosen is None:
-        raise LinkError("; ".join(dict.fromkeys(failures)))
-    return chosen
+    async with TaskScope() as scope:
+        waiting = [scope.spawn_awaited(attempt, close=_abandon) for attempt in attempts]
+        while waiting:
+            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+            for task in [task for task in waiting if task.done()]:
+                waiting.remove(task)
+                error = task.exception()
+                if not isinstance(error, iroh.IrohError | LinkError):
+                    return scope.keep(task)
+                failures.append(describe_error(error))
+    raise LinkError("; ".join(dict.fromkeys(failures)))
 
 
-def _collect_attempt(
-    task: asyncio.Future[iroh.Connection], chosen: iroh.Connection | None, failures: list[str]
-) -> iroh.Connection | None:
-    error = task.exception()
-    if isinstance(error, (iroh.IrohError, LinkError)):
-        failures.append(describe_error(error))
-        return chosen
-    if chosen is None:
-        return task.result()
-    _abandon(task)
-    return chosen
-
-
-def _abandon(task: asyncio.Future[iroh.Connection]) -> None:
-    if not task.cancelled() and task.exception() is None:
-        task.result().close(ABANDONED, b"another path was faster")
+def _abandon(connection: iroh.Connection) -> None:
+    connection.close(ABANDONED, b"another path was faster")

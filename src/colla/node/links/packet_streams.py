@@ -26,7 +26,7 @@ from colla.model.ids import KEY_BYTES, NodeId
 from colla.node.links import LinkCounters, LinkError, LinkStream
 from colla.node.links.framing import FrameError
 from colla.node.links.link import FrameSplitter, FrameTooLongError, encode_frames
-from colla.tasks import spawn_awaited
+from colla.tasks import race
 
 PAYLOAD_BYTES_MAX = 64 * 1024 - 64
 """A payload and its header must fit into one message of iroh's relay protocol."""
@@ -196,16 +196,7 @@ class PacketSender:
 
     async def run(self, stream: LinkStream) -> None:
         """Write packets to `stream` until it has been idle or `admit` refuses. Raises `LinkError`."""
-        tasks = (spawn_awaited(self._write(stream)), spawn_awaited(self._read_answers(stream)))
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in tasks:
-                task.cancel()
-            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-        for outcome in outcomes:
-            if isinstance(outcome, Exception):
-                raise outcome
+        await race(self._write(stream), self._read_answers(stream))
 
     async def _write(self, stream: LinkStream) -> None:
         unmarked_bytes = 0

@@ -35,7 +35,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId
 from colla.node.links import LinkError, Links, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, encode_frame
-from colla.tasks import spawn_linked
+from colla.tasks import TaskScope
 
 RPC_STREAM_PREFIX: Final = "rpc/"
 PENDING_CALLS_MAX: Final = 128
@@ -216,14 +216,13 @@ class PeerRpc:
                 channel = _RpcChannel(stream, idle_timeout_s=None)
                 await channel.send("data", request)
                 _require_kind(await channel.receive(method.response_bytes_max), "accepted")
-            sender = spawn_linked(channel.send_inputs(inputs)) if method.inputs else None
             try:
-                async for response in channel.receive_all(method.response, method.response_bytes_max):
-                    yield response
+                async with TaskScope() as scope:
+                    if method.inputs:
+                        scope.spawn_linked(channel.send_inputs(inputs))
+                    async for response in channel.receive_all(method.response, method.response_bytes_max):
+                        yield response
             finally:
-                if sender is not None:
-                    sender.cancel()
-                    await asyncio.wait({sender})
                 if channel.inputs_error is not None:
                     raise channel.inputs_error
 
@@ -265,18 +264,15 @@ class PeerRpc:
                 await handler.authorize(peer, request)
             with self._hold_slot(self._get_pool(method, peer), peer, interrupt):
                 await channel.send("accepted")
-                watcher = None if method.inputs else spawn_linked(channel.call_on_disconnect(interrupt))
-                try:
+                async with TaskScope() as scope:
+                    if not method.inputs:
+                        scope.spawn_linked(channel.call_on_disconnect(interrupt))
                     responses = _run_handler(handler, peer, request, read_inputs())
                     async with contextlib.aclosing(responses):
                         async for response in responses:
                             if method.authorizes_each_response:
                                 await handler.authorize(peer, request)
                             await channel.send("data", response)
-                finally:
-                    if watcher is not None:
-                        watcher.cancel()
-                        await asyncio.wait({watcher})
 
     @contextlib.asynccontextmanager
     async def _interruptible(self) -> AsyncIterator[Callable[[], None]]:

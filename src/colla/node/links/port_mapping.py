@@ -31,7 +31,7 @@ import msgspec
 
 from colla.model.ids import digest
 from colla.node.links.addresses import format_address, is_public_ip
-from colla.tasks import BackgroundTasks
+from colla.tasks import BackgroundTasks, TaskScope, run_all
 
 logger = logging.getLogger("colla.router")
 T = TypeVar("T")
@@ -178,7 +178,7 @@ class PortMapper:
             routes = default_routes()
             self._is_doubted = False
             self._pause_s = RETRY_DELAYS_S[-1]
-            mapping, address6 = await asyncio.gather(self._map_ipv4(routes[0]), self._map_ipv6(routes[1]))
+            mapping, address6 = await run_all(self._map_ipv4(routes[0]), self._map_ipv6(routes[1]))
             mapping = msgspec.structs.replace(mapping, address6=address6)
             if mapping != self.mapping:
                 self.mapping = mapping
@@ -200,9 +200,9 @@ class PortMapper:
         if not route.local_ip or is_public_ip(route.local_ip):
             return PortMapping()
         # Run the read-only queries concurrently, so that a silent router causes only one timeout.
-        pmp_query = self._background.spawn(_try_request(_pmp_external_ip, route))
-        upnp_search = self._background.spawn(_try_request(_find_upnp, route))
-        try:
+        async with TaskScope() as scope:
+            pmp_query = scope.spawn(_try_request(_pmp_external_ip, route))
+            upnp_search = scope.spawn(_try_request(_find_upnp, route))
             method = "PCP"
             found = await self._try_mapping(4, partial(self._pcp, route))
             reported_ip = None
@@ -213,9 +213,6 @@ class PortMapper:
                 reported_ip = control.external_ip
                 method = "UPnP"
                 found = await self._try_mapping(4, partial(self._upnp, route, control))
-        finally:
-            pmp_query.cancel()
-            upnp_search.cancel()
         ip, self._external_port = found or (reported_ip or "", self._external_port)
         if not is_public_ip(ip):
             return PortMapping(double_nat_ip="" if ip == "0.0.0.0" else ip)

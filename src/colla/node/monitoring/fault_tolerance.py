@@ -47,6 +47,7 @@ from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.service import SnapshotService
+from colla.tasks import run_all
 
 NODES_ASKED_MAX: Final = 32
 """In a larger group, the other nodes count as silent, so no service is assumed to move there."""
@@ -109,7 +110,7 @@ async def describe_fault_tolerance(
         await asyncio.sleep(0)  # A large group must not stall the node.
     fragile = forecast_without_unstable_nodes(core.context, observed)
     services = [service for service in core.catalog.services() if service.id in by_service]
-    reports = await asyncio.gather(
+    reports = await run_all(
         *(
             _describe_tolerance(local, observed, service, by_service[service.id], fragile.get(service.id, ""))
             for service in services
@@ -272,7 +273,7 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
             return status
         return None
 
-    await asyncio.gather(*(locate(service) for service in active if not core.user.is_watching(service.id)))
+    await run_all(*(locate(service) for service in active if not core.user.is_watching(service.id)))
     locations = {service.id: tuple(at.node for at in core.user.locations(service.id)) for service in active}
     preferred = [
         *(node for nodes in locations.values() for node in nodes),
@@ -288,9 +289,9 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
     ]
     others = core.presence.present() if active else ()
     asked = list(dict.fromkeys((core.identity.node, *preferred, *relayed, *others)))[:NODES_ASKED_MAX]
-    reports, volumes = await asyncio.gather(
-        asyncio.gather(*map(local.replica_rpc.fetch_readiness, asked)),
-        asyncio.gather(*(describe(service) for service in active if service.volume_replicas)),
+    reports, volumes = await run_all(
+        run_all(*map(local.replica_rpc.fetch_readiness, asked)),
+        run_all(*(describe(service) for service in active if service.volume_replicas)),
     )
     statuses = {volume.service: volume for volume in volumes if volume is not None}
     return GroupObservation(

@@ -48,6 +48,7 @@ from colla.model.ids import NodeId, ServiceId, digest
 from colla.model.service import Service
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
+from colla.tasks import run_all
 
 log = logging.getLogger(__name__)
 
@@ -225,9 +226,7 @@ class AvailabilityHistory:
         spans = [(service, span) for service, timeline in unpushed.items() for span in timeline]
         for first in range(0, len(spans), PUSH_SPANS_MAX):
             request = TimelinePush(spans[first : first + PUSH_SPANS_MAX])
-            await asyncio.gather(
-                *(self._push_to(node, request) for node in self._core().context.online_peers())
-            )
+            await run_all(*(self._push_to(node, request) for node in self._core().context.online_peers()))
 
     async def _push_to(self, node: NodeId, request: TimelinePush) -> None:
         try:
@@ -280,7 +279,7 @@ class AvailabilityHistory:
         peers = sorted(
             filter(self._may_contribute, core.context.online_peers()), key=lambda peer: peer != master
         )
-        results = await asyncio.gather(*(self._pull_from(peer, service) for peer in peers[:PEERS_ASKED_MAX]))
+        results = await run_all(*(self._pull_from(peer, service) for peer in peers[:PEERS_ASKED_MAX]))
         return [node for node, has_responded in zip(peers, results, strict=False) if not has_responded]
 
     async def _pull_from(self, peer: NodeId, service: ServiceId) -> bool:

@@ -34,7 +34,7 @@ from colla.node.monitoring.usage import READ_USAGE, SERVICES_MAX, UsageSampler
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.runner import CoreClient, now
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
-from colla.tasks import BackgroundTasks
+from colla.tasks import BackgroundTasks, run_all
 
 if TYPE_CHECKING:
     from colla.node.monitoring.metrics_listener import MetricsListener
@@ -118,7 +118,7 @@ class MonitoringService:
         from colla.node.monitoring.exporter import NodeMetricsCollector
 
         active = [service.id for service in self._core().catalog.services() if service.active][:SERVICES_MAX]
-        await asyncio.gather(self.sampler.refresh(), *map(self._locate, active))
+        await run_all(self.sampler.refresh(), *map(self._locate, active))
         return NodeMetricsCollector(
             self._core(), self.sampler, self.requests, self.history, now().wall_ms
         ).render()

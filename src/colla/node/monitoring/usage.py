@@ -34,6 +34,7 @@ from colla.model.service import Service
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
+from colla.tasks import run_all
 
 log = logging.getLogger(__name__)
 
@@ -196,7 +197,7 @@ class UsageSampler:
             if self._clock().boot_s - self._sampled_s < FRESH_S:
                 return
             services = self._core().catalog.services()
-            found = await asyncio.gather(*map(self._read_replica, services))
+            found = await run_all(*map(self._read_replica, services))
             readings = {
                 service.id: reading for service, reading in zip(services, found, strict=True) if reading
             }

@@ -5,7 +5,6 @@ Invariant: a sum is None unless some node measured a part of it, and the nodes t
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from itertools import zip_longest
@@ -34,6 +33,7 @@ from colla.node.monitoring.usage import (
     NodeUsageReport,
     Sample,
 )
+from colla.tasks import run_all
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ async def collect_usage(
     asked = [core.identity.node, *core.context.online_peers()][:NODES_ASKED_MAX]
     reports = {
         core.node_name(node): report
-        for node, report in zip(asked, await asyncio.gather(*map(ask, asked)), strict=True)
+        for node, report in zip(asked, await run_all(*map(ask, asked)), strict=True)
         if report
     }
     nodes: list[NodeUsageInfo] = []

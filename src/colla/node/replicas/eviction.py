@@ -25,6 +25,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ReplicaId, short_id
 from colla.model.service import SignedSpecification
 from colla.node.replicas.manager import ReplicaManager, TrackedReplica, may_burst
+from colla.tasks import run_all
 
 if TYPE_CHECKING:
     from colla.core.node import Core
@@ -126,7 +127,7 @@ async def _measure_replicas(manager: ReplicaManager, core: Core) -> list[Replica
     ]
     if not any(may_burst(specification, kind) for _, kind, specification in running):
         return []
-    return await asyncio.gather(*(measure(*entry) for entry in running))
+    return list(await run_all(*(measure(*entry) for entry in running)))
 
 
 def _find_specification(

@@ -66,7 +66,7 @@ from colla.node.replicas.hangs import HUNG_REASON, kill_hung_servers, wait_for_h
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.ingest import ChangeIngest
 from colla.node.volumes.trial import VolumeTrial
-from colla.tasks import report_failure, spawn_restarting
+from colla.tasks import TaskScope, report_failure, spawn_restarting
 
 log = logging.getLogger(__name__)
 
@@ -974,13 +974,10 @@ class ReplicaManager:
 
     async def _supervise_environment(self, kind: str) -> None:
         """Keep an environment running, and replace its server if that hangs."""
-        watchdog = spawn_restarting(partial(kill_hung_servers, kind, self.runtime_directory(kind)))
-        crash_logger = spawn_restarting(partial(log_crashes, self.runtime_directory(kind)))
-        try:
+        async with TaskScope() as scope:
+            scope.spawn_restarting(partial(kill_hung_servers, kind, self.runtime_directory(kind)))
+            scope.spawn_restarting(partial(log_crashes, self.runtime_directory(kind)))
             await self._follow_environment(kind)
-        finally:
-            crash_logger.cancel()
-            watchdog.cancel()
 
     async def _follow_environment(self, kind: str) -> None:
         """Start an environment, process its events, and restart it with backoff when it exits."""

@@ -50,7 +50,7 @@ from colla.node.volumes import VolumeManager
 from colla.node.volumes.ingest import wait_at_gate
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
-from colla.tasks import BackgroundTasks, spawn_linked
+from colla.tasks import BackgroundTasks, TaskScope
 
 log = logging.getLogger(__name__)
 
@@ -192,19 +192,18 @@ class ReleasePhaseRunner:
 
     async def _launch_on_trial(self, effect: LaunchReplica, release_id: int) -> CoreEvent:
         volume_replica = self._volumes.get_volume_replica(effect.service)
-        progress = spawn_linked(self._report_progress(effect))
-        try:
-            await self._report(effect.service, release_id, "pending")
-            is_running = await self._run_trial(effect, release_id)
-        except ReleaseFailedError as error:
-            if (await read_marker(volume_replica)).release_id == release_id:
-                # The program passed its health check, and exited while its changes were being stored.
-                await self._report_committed(effect.service, release_id)
-            else:
-                await self._report(effect.service, release_id, "failed", str(error), error.code)
-            return LaunchFailed(effect.id, effect.replica, str(error), code=error.code)
-        finally:
-            progress.cancel()
+        async with TaskScope() as scope:
+            scope.spawn_linked(self._report_progress(effect))
+            try:
+                await self._report(effect.service, release_id, "pending")
+                is_running = await self._run_trial(effect, release_id)
+            except ReleaseFailedError as error:
+                if (await read_marker(volume_replica)).release_id == release_id:
+                    # The program passed its health check, and exited while its changes were being stored.
+                    await self._report_committed(effect.service, release_id)
+                else:
+                    await self._report(effect.service, release_id, "failed", str(error), error.code)
+                return LaunchFailed(effect.id, effect.replica, str(error), code=error.code)
         return (
             ReplicaLaunched(effect.id, effect.replica) if is_running else await self._replicas.start(effect)
         )

@@ -42,7 +42,7 @@ from colla.node.links import Links, NatKind, RelayState, UdpState
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.replicas.manager import ReplicaFailureRecord, ReplicaManager
 from colla.node.runner import now
-from colla.tasks import spawn_linked
+from colla.tasks import TaskScope, run_all
 
 COMMAND_BYTES_MAX: Final = 64 << 10
 LINES_MAX: Final = 1000
@@ -219,8 +219,8 @@ class ReplicaRpc:
         queue: _LogQueue = asyncio.Queue(QUEUE_LINES)
         request = LogsRequest(service, min(lines, LINES_MAX), follow)
         readers: dict[NodeId, asyncio.Task[None]] = {}
-        try:
-            self._query_new_nodes(request, readers, queue, unready)
+        async with TaskScope() as scope:
+            self._query_new_nodes(scope, request, readers, queue, unready)
             backlog = await self._collect_backlog(readers, queue)
             for node, failures in (await self.fetch_failures(service, failed)).items():
                 backlog += [
@@ -234,18 +234,17 @@ class ReplicaRpc:
                 yield entry
             while follow:
                 with contextlib.suppress(TimeoutError):
-                    node, line = await asyncio.wait_for(queue.get(), REPLICA_POLL_S)
+                    async with asyncio.timeout(REPLICA_POLL_S):
+                        node, line = await queue.get()
                     if line == "ended":
                         readers.pop(node)
                     elif isinstance(line, ServiceLogLine):
                         yield line
                 for entry in await release_lines():
                     yield entry
-                self._query_new_nodes(msgspec.structs.replace(request, lines=LINES_MAX), readers, queue)
-        finally:
-            for reading in readers.values():
-                reading.cancel()
-            await asyncio.gather(*readers.values(), return_exceptions=True)
+                self._query_new_nodes(
+                    scope, msgspec.structs.replace(request, lines=LINES_MAX), readers, queue
+                )
 
     async def fetch_release_output(self, service: Service, after: int) -> list[ServiceLogLine]:
         """Return the lines of the service's latest release phase whose number is greater than `after`.
@@ -302,7 +301,7 @@ class ReplicaRpc:
                 ]
             return []
 
-        return dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
+        return dict(zip(nodes, await run_all(*map(ask, nodes)), strict=True))
 
     async def fetch_capacity(self, service: ServiceId, node: NodeId) -> ExecutorCapacity | None:
         """Ask `node` which resources it has free to run a new version of the service.
@@ -345,7 +344,7 @@ class ReplicaRpc:
                 return await self._rpc.call(node, READ_STATS, ReplicaRequest(service), RESPONSE_TIMEOUT_S)
             return []
 
-        found = await asyncio.gather(*map(one, self._list_replica_nodes(service)))
+        found = await run_all(*map(one, self._list_replica_nodes(service)))
         return tuple(report for reports in found for report in reports)
 
     async def exec_command(
@@ -427,6 +426,7 @@ class ReplicaRpc:
 
     def _query_new_nodes(
         self,
+        scope: TaskScope,
         request: LogsRequest,
         readers: dict[NodeId, asyncio.Task[None]],
         queue: _LogQueue,
@@ -434,7 +434,7 @@ class ReplicaRpc:
     ) -> None:
         for node in (*self._list_replica_nodes(request.service), *more):
             if node not in readers:
-                readers[node] = spawn_linked(self._read_into_queue(node, request, queue))
+                readers[node] = scope.spawn_linked(self._read_into_queue(node, request, queue))
 
     async def _read_into_queue(self, node: NodeId, request: LogsRequest, queue: _LogQueue) -> None:
         try:

@@ -42,7 +42,7 @@ from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, CoreRunner, now
 from colla.node.volumes import VolumeManager
-from colla.tasks import BackgroundTasks, spawn_awaited
+from colla.tasks import BackgroundTasks, TaskScope
 
 log = logging.getLogger(__name__)
 
@@ -293,17 +293,14 @@ class JobRunner:
         self, service: ServiceId, name: str, job: JobSpec, run: JobRun
     ) -> tuple[int | None, str]:
         """Run `_execute`, and kill the command if the run was declared lost, because the next may start."""
-        command = spawn_awaited(self._execute(service, name, job, run))
-        try:
+        async with TaskScope() as scope:
+            command = scope.spawn_awaited(self._execute(service, name, job, run))
             while not command.done():
                 known = self._get_history(service, name).find(run.token)
                 if known is not None and known.state == "lost":
                     return None, GIVEN_UP_DETAIL
                 await asyncio.wait([command], timeout=POLL_S)
             return command.result()
-        finally:
-            command.cancel()
-            await asyncio.wait([command])
 
     async def _execute(
         self, service: ServiceId, name: str, job: JobSpec, run: JobRun
