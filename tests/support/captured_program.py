@@ -133,8 +133,14 @@ class CapturedProgram:
                 asyncio.to_thread(self.node.receive_until, WorkloadExited),
             )
 
+        self._unbind_from_loop()
         asyncio.run(both())
         self.wait_for_exit()
+
+    def _unbind_from_loop(self) -> None:
+        """Let a new event loop wait for the replica. An event belongs to the first loop that waits for it."""
+        if not self.replica._abandoned.is_set():
+            self.replica._abandoned = asyncio.Event()
 
     def die(self) -> None:
         """Kill the program and delete its volume directories, as if the machine were destroyed."""
@@ -145,6 +151,7 @@ class CapturedProgram:
 
     def wait_for_exit(self) -> ReplicaExit:
         self._runs = False
+        self._unbind_from_loop()
         ended = asyncio.run(self.replica.wait_for_exit())
         self.node.close()
         self._line.close()
