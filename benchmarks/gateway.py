@@ -75,8 +75,8 @@ class OneService:
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
         return LOCATED
 
-    def explain_denial(self, service: ServiceId, port: int | None) -> str:
-        return ""
+    def find_denial(self, service: ServiceId, port: int | None) -> Exception | None:
+        return None
 
     def expects_replica(self, service: ServiceId) -> bool:
         return False

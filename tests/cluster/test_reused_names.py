@@ -80,7 +80,7 @@ class RenamingGateway:
 
     async def start(self, *, public: bool = False) -> None:
         node: Any = SimpleNamespace(locate=self.locate, locate_domain=self.locate, open=self.connect)
-        node.explain_denial = lambda service, port: ""
+        node.find_denial = lambda service, port: None
         self.gateway = Gateway(node, node, Random(0), origins=load_origin_history(self.directory))
         self.port = await self.gateway.listen(ListenerConfig(port=self.port, public_only=public))
 

@@ -33,7 +33,7 @@ def main() -> int:
     from colla.node.__main__ import main as run
     from colla.node.ingress.service_access import NodeResolver
 
-    NodeResolver.explain_denial = lambda *_: ""  # type: ignore[method-assign]
+    NodeResolver.find_denial = lambda *_: None  # type: ignore[method-assign]
     return run()
 
 

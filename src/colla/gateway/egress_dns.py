@@ -32,7 +32,7 @@ from dns.rdatatype import RdataType
 from dns.rdtypes.ANY.TXT import TXT
 
 from colla.gateway.dns_query import find_question_end
-from colla.gateway.egress_proxy import NOT_PUBLIC, describe_block
+from colla.gateway.egress_proxy import NOT_PUBLIC, EgressBlock, describe_block
 from colla.http.destinations import DestinationGuard, may_be_public_name
 
 QUERY_BYTES_MAX: Final = 4096
@@ -55,14 +55,14 @@ async def serve_dns(
     writer: asyncio.StreamWriter,
     own_hosts: Callable[[], Sequence[str]],
     threads: Executor | None,
-    find_block: Callable[[], str],
+    find_block: Callable[[], EgressBlock | None],
 ) -> None:
     """Answer a replica's queries, each with a two-byte length before it, until it is idle or sends nonsense.
 
     Args:
         own_hosts: Returns the public IP addresses or host names of this machine.
         threads: The threads for lookups, which a slow name server can block.
-        find_block: Returns why the replica may not use the Internet now, or "" if it may.
+        find_block: Returns why the replica may not use the Internet now, or None if it may.
     Raises:
         ConnectionError: The connection failed.
     """
@@ -93,7 +93,7 @@ async def serve_dns(
         await asyncio.sleep(0)  # Neither reading nor writing yields while the buffers allow it.
 
 
-def _block(response: dns.message.Message, reason: str) -> None:
+def _block(response: dns.message.Message, reason: EgressBlock) -> None:
     """Answer that the name does not exist, and add the reason as a TXT record for the replica's log."""
     name = response.question[0].name
     text = describe_block(name.to_text(omit_final_dot=True)[:100], reason)

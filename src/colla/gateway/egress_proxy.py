@@ -15,7 +15,7 @@ import asyncio
 import socket
 from collections.abc import Collection, Sequence
 from concurrent.futures import Executor
-from typing import Final
+from typing import Final, Literal
 from urllib.parse import urlsplit
 
 import msgspec
@@ -36,11 +36,12 @@ HEAD_S_MAX: Final = 10.0
 CONNECT_S_MAX: Final = 10.0
 ADDRESSES_MAX: Final = 4
 """The most addresses of one host name that are tried, one after another."""
-NOT_PUBLIC = "private"
-NOT_REQUESTED = "not_requested"
-NOT_ALLOWED = "no_egress"
-PORT_CLOSED = "port_25"
-BLOCK_REASONS: Final = {
+EgressBlock = Literal["private", "not_requested", "no_egress", "port_25"]
+NOT_PUBLIC: Final = "private"
+NOT_REQUESTED: Final = "not_requested"
+NOT_ALLOWED: Final = "no_egress"
+PORT_CLOSED: Final = "port_25"
+BLOCK_REASONS: Final[dict[EgressBlock, str]] = {
     NOT_PUBLIC: "it is not a public Internet address outside this node's networks",
     NOT_REQUESTED: "the service was deployed without Internet access",
     NOT_ALLOWED: "the owner of this node does not allow Internet access",
@@ -67,10 +68,10 @@ class EgressRejectedError(Exception):
         self.headers = headers
 
 
-def describe_block(destination: str, reason: str) -> str:
+def describe_block(destination: str, reason: EgressBlock) -> str:
     """Return the log line that says why a host name or address was blocked.
 
-    `reason` is a key of `BLOCK_REASONS`. Programs read only the tag at the start of the line.
+    Programs read only the tag at the start of the line.
     """
     return f"[colla:{reason} {destination}] Blocked the connection, because {BLOCK_REASONS[reason]}."
 
@@ -86,8 +87,8 @@ class EgressTarget(msgspec.Struct, frozen=True):
     port: int
     initial_bytes: bytes
 
-    def make_block_error(self, reason: str) -> EgressRejectedError:
-        """Return the error that refuses this destination, for one of the reasons at the top of the module."""
+    def make_block_error(self, reason: EgressBlock) -> EgressRejectedError:
+        """Return the error that refuses this destination."""
         host = f"[{self.host_name}]" if ":" in self.host_name else self.host_name
         return EgressRejectedError("403 Forbidden", describe_block(f"{host}:{self.port}", reason))
 
@@ -99,7 +100,7 @@ async def serve_egress(
     resolver_threads: Executor | None = None,
     slot: PoolSlot | None = None,
     ports_refused: Collection[int] = PORTS_REFUSED,
-    block_reason: str = "",
+    block_reason: EgressBlock | None = None,
 ) -> None:
     """Serve one proxy connection from a replica until it ends. The caller then closes `writer`.
 
@@ -112,7 +113,7 @@ async def serve_egress(
         resolver_threads: The threads that look up the destination, which a slow DNS server can block.
         slot: The connection's place in a pool, which evicts it if too many are idle or stalled.
         ports_refused: The destination ports that the node's owner keeps closed.
-        block_reason: Why the replica may not use the Internet at all, as a key of `BLOCK_REASONS`, or "".
+        block_reason: Why the replica may not use the Internet at all, or None.
     Raises:
         ConnectionError: The connection to either side failed.
     """

@@ -214,8 +214,8 @@ class Resolver(Protocol):
         """
         ...
 
-    def explain_denial(self, service: ServiceId, port: int | None) -> str:
-        """Return why this node's member may not use a port of the service, or "" if they may.
+    def find_denial(self, service: ServiceId, port: int | None) -> Exception | None:
+        """Return the error that denies this node's member a port of the service, or None.
 
         This only spares the user a vague error. The replica's node decides.
 

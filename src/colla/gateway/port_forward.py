@@ -386,8 +386,10 @@ class PortForwardManager:
         what = f"the port forward to {host_name}"
         target_port = find_port(located, to) if to else None
         index = None if target_port is None else located.ports.index(target_port)
-        if reason := self.resolver.explain_denial(located.service, index):
-            raise CollaError("not_allowed", reason, f"Run `colla inspect {host_name}` to see who may use it.")
+        if denial := self.resolver.find_denial(located.service, index):
+            raise CollaError(
+                "not_allowed", str(denial), f"Run `colla inspect {host_name}` to see who may use it."
+            )
         kind = PortForward
         if target_port is not None and target_port.protocol == "udp":
             listeners = [bind_udp(address, port or 0, what)]

@@ -17,7 +17,7 @@ import socket
 from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
 from colla.http.local_networks import Address, Network, list_local_networks, widen_to_site
@@ -42,6 +42,20 @@ _own_addresses: dict[str, list[str]] = {}
 """The addresses of each host name that the node's owner has configured, as of its last successful lookup."""
 
 
+class DestinationRefusal(NamedTuple):
+    """The rule that a destination breaks. `str` gives a clause that does not quote the address."""
+
+    code: Literal["not_public", "closed_port", "not_tcp"]
+    port: int = 0
+
+    def __str__(self) -> str:
+        return {
+            "not_public": "the address is not on the public Internet",
+            "closed_port": f"the egress rules block port {self.port}",
+            "not_tcp": "the egress rules allow only TCP",
+        }[self.code]
+
+
 class DestinationRefusedError(PermissionError):
     """The guard has refused a connection. The message is a clause that does not quote the destination."""
 
@@ -51,14 +65,14 @@ class DestinationGuard:
 
     Attributes:
         is_exempt: Whether `check` allows everything, because the node's owner has entered the destination.
-        refusal: Why `check` last refused, or "". Libraries often replace the exception with their own.
+        refusal: Why `check` last refused, or None. Libraries often replace the exception with their own.
     """
 
     def __init__(self, site: Sequence[Network], closed_ports: Collection[int] = PORTS_REFUSED) -> None:
         self._site = site
         self._closed_ports = closed_ports
         self.is_exempt = False
-        self.refusal = ""
+        self.refusal: DestinationRefusal | None = None
 
     @classmethod
     async def load(
@@ -83,15 +97,15 @@ class DestinationGuard:
         """Raise `DestinationRefusedError` unless a socket of type `kind` may use this socket address."""
         if not self.is_exempt and (refusal := self.find_refusal(destination, kind)):
             self.refusal = refusal
-            raise DestinationRefusedError(refusal)
+            raise DestinationRefusedError(str(refusal))
 
-    def find_refusal(self, destination: object, kind: int) -> str:
-        """Return why `check` refuses this socket address unless the guard is exempt, as a clause, or ""."""
+    def find_refusal(self, destination: object, kind: int) -> DestinationRefusal | None:
+        """Return why `check` refuses this socket address unless the guard is exempt, or None."""
         if not isinstance(destination, tuple) or not self.is_external(str(destination[0])):
-            return "the address is not on the public Internet"
+            return DestinationRefusal("not_public")
         if destination[1] in self._closed_ports:
-            return f"the egress rules block port {destination[1]}"
-        return "" if kind == socket.SOCK_STREAM else "the egress rules allow only TCP"
+            return DestinationRefusal("closed_port", destination[1])
+        return None if kind == socket.SOCK_STREAM else DestinationRefusal("not_tcp")
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Check each socket of a child process, whichever library opens it. This is an audit hook."""

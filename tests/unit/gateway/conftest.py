@@ -257,8 +257,8 @@ class FakeGroup:
             self.located = self.fresh
         return self.locate(host_name)
 
-    def explain_denial(self, service: ServiceId, port: int | None) -> str:
-        return ""
+    def find_denial(self, service: ServiceId, port: int | None) -> Exception | None:
+        return None
 
     def expects_replica(self, service: ServiceId) -> bool:
         return self.is_replica_expected

@@ -30,7 +30,7 @@ class ResolverUnderTest:
 
     def __init__(self) -> None:
         self.port = 0
-        self.block_reason = ""
+        self.block_reason: egress_proxy.EgressBlock | None = None
         self.lookups: list[str] = []
 
     def look_up(self, name: object, *_: object) -> list[str] | None:

@@ -61,8 +61,8 @@ class FakeResolver:
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
         return self.locate(host_name)
 
-    def explain_denial(self, service: ServiceId, port: int | None) -> str:
-        return ""
+    def find_denial(self, service: ServiceId, port: int | None) -> Exception | None:
+        return None
 
     def expects_replica(self, service: ServiceId) -> bool:
         return False

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 
@@ -67,6 +67,11 @@ REPORTED_MAX = 256
 """The most quarantined items that are reported to the user."""
 
 T = TypeVar("T")
+
+RecordFault = Literal[
+    "other_topic", "too_many_logs", "bad_signature", "over_quota", "invalid_body", "unknown_author"
+]
+"""Why a received record is not stored."""
 
 
 class RecordSet:
@@ -500,7 +505,7 @@ class RecordSet:
         if self._is_known_or_superseded(record):
             return None
         fault = self._rejection_reason(record, topics)
-        if fault == "":
+        if fault is None:
             return record
         if fault == "over_quota":
             # The author is at fault, not the node that forwarded the record.
@@ -521,8 +526,8 @@ class RecordSet:
             return held is not None and record.digest in held
         return record.digest in held or (record.number <= held.frontier and held.is_superseded(record))
 
-    def _rejection_reason(self, record: Record, topics: Sequence[str] | None) -> str:
-        """Return the code of the reason why the record cannot be stored, or "" if it can."""
+    def _rejection_reason(self, record: Record, topics: Sequence[str] | None) -> RecordFault | None:
+        """Return why the record cannot be stored, or None if it can."""
         topic = self._topics.get(record.log.topic)
         node = record.log.node
         if topic is None or (topics is not None and record.log.topic not in topics):
@@ -533,17 +538,17 @@ class RecordSet:
             return "bad_signature"
         if record.number > topic.quota.numbers_max or len(record.body) > topic.quota.body_bytes_max:
             return "over_quota"
-        validity = self.quarantine.try_read(
-            "the record", record.digest, lambda: _validity(topic, record), "invalid_body"
+        is_valid = self.quarantine.try_read(
+            "the record", record.digest, lambda: _is_valid(topic, record), False
         )
-        if validity:
-            return validity
+        if not is_valid:
+            return "invalid_body"
         if topic.is_family_tombstone(record.log, record.key):
             self.recheck_quotas()
         elif not self._byte_quotas.has_capacity(node, record.size, topic):
             self._over_quota[node, topic.name] = None
             return "over_quota"
-        return "" if self._byte_quotas.charge_unknown_author(record) else "unknown_author"
+        return None if self._byte_quotas.charge_unknown_author(record) else "unknown_author"
 
     def _reject(self, reason: str, merge: _PendingChanges) -> None:
         merge.rejected += 1
@@ -822,12 +827,12 @@ class _PendingChanges:
         self.frontiers.setdefault(held.log, (held, held.frontier))
 
 
-def _validity(topic: TopicRecords, record: Record) -> str:
+def _is_valid(topic: TopicRecords, record: Record) -> bool:
     try:
         topic.validate(record)
     except (ValueError, RecursionError):
-        return "invalid_body"
-    return ""
+        return False
+    return True
 
 
 def is_log_position_entry(entry_name: str) -> bool:

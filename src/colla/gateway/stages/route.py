@@ -144,8 +144,10 @@ class RequestRouter:
                 return make_denial_response(incoming, denial)
             suggestions = self._resolver.list_services() if is_member else []
             raise GatewayRejectionError(unknown_service_page(host, suggestions))
-        if is_member and (reason := self._resolver.explain_denial(located.service, located.port)):
-            raise GatewayRejectionError(GatewayErrorPage(403, "not_allowed", "Access denied", reason, ""))
+        if is_member and (refusal := self._resolver.find_denial(located.service, located.port)):
+            raise GatewayRejectionError(
+                GatewayErrorPage(403, "not_allowed", "Access denied", str(refusal), "")
+            )
         if not located.active:
             raise GatewayRejectionError(inactive_service_page(located, show_details=is_member))
         headers = await self._check_browser(incoming, located, public=incoming.listener.public_only)

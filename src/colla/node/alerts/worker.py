@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import io
 import logging
 import mimetypes
@@ -38,7 +39,7 @@ import requests
 from urllib3.connection import HTTPConnection
 
 from colla.crashes import print_traceback
-from colla.http.destinations import SEND_EVENTS, DestinationGuard, DestinationRefusedError
+from colla.http.destinations import SEND_EVENTS, DestinationGuard, DestinationRefusal
 from colla.node.alerts.delivery import DELIVERY_TIMEOUT_S, DeliveryJob, DeliveryResult
 from colla.platforms.processes import limit_own_resources
 
@@ -47,7 +48,6 @@ MEMORY_BYTES_MAX: Final = 1 << 30
 """A server can respond without end, and Apprise reads the whole response."""
 TEXT_CHARS_MAX: Final = 4000
 """A longer message loses its explanations. ntfy's server accepts less than Apprise assumes."""
-FILE_REFUSAL: Final = "the URL refers to a file, which alerts must not use"
 LOCAL_PLUGINS: Final = ("blink1", "cups", "dbus", "deltachat", "glib", "gnome", "macosx", "syslog", "windows")
 """The modules of Apprise that act on the computer itself, partly through libraries that no hook sees."""
 FILE_PARAMETERS: Final = ("keyfile", "subfile", "pgpkey", "pgppub", "pgpprv")
@@ -73,6 +73,21 @@ ERROR_TEXTS: Final[tuple[tuple[type[BaseException], str], ...]] = (
 """The first that matches any exception of a failed delivery describes it."""
 
 
+class ForbiddenAction(enum.Enum):
+    """What a URL must not make this process do. The values are clauses for users."""
+
+    LOCAL_FILE = "the URL refers to a file, which alerts must not use"
+    REMOTE_FILE = "the URL refers to a file on a server, which alerts must not use"
+    LOCAL_EFFECT = "the URL would act on the sending computer"
+    INTERNAL_REDIRECT = "the server redirected to an address that is not on the public Internet"
+
+
+def _describe_refusal(refusal: ForbiddenAction | DestinationRefusal) -> str:
+    if isinstance(refusal, ForbiddenAction):
+        return refusal.value
+    return f"{refusal}, so only your own nodes may use it" if refusal.code == "not_public" else str(refusal)
+
+
 class DeliveryGuard(logging.Handler):
     """Confines this process, and collects what explains a failure.
 
@@ -82,7 +97,8 @@ class DeliveryGuard(logging.Handler):
 
     def __init__(self, job: DeliveryJob, destinations: DestinationGuard) -> None:
         super().__init__()
-        self.refusal = self.restriction = ""
+        self.refusal: ForbiddenAction | DestinationRefusal | None = None
+        self.restriction: DestinationRefusal | None = None
         self.has_reached_server = False
         self._may_connect = not job.is_probe
         self._is_testing_password = False
@@ -180,14 +196,14 @@ class DeliveryGuard(logging.Handler):
     def explain_failure(self) -> str:
         """Return why the delivery failed, as a clause."""
         if self.refusal:
-            return self.refusal
+            return _describe_refusal(self.refusal)
         if self._status >= 300:
             return f"the server responded with HTTP status {self._status}"
         texts = (text for kind, text in ERROR_TEXTS if any(isinstance(error, kind) for error in self._errors))
         return next(texts, "the service did not accept the message")
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        refusal = ""
+        refusal = None
         if event in SEND_EVENTS and arguments[1] is not None:
             refusal = self._check_address(arguments[1], arguments[0].type)
             if self._job.is_probe and not refusal:
@@ -195,12 +211,12 @@ class DeliveryGuard(logging.Handler):
         elif event == "open" and not isinstance(arguments[0], int):
             path = Path(os.fsdecode(arguments[0])).resolve()
             if arguments[2] & WRITE_FLAGS or not any(map(path.is_relative_to, self._readable)):
-                refusal = FILE_REFUSAL
+                refusal = ForbiddenAction.LOCAL_FILE
         elif event.startswith(REFUSED_EVENTS):
-            refusal = "the URL would act on the sending computer"
+            refusal = ForbiddenAction.LOCAL_EFFECT
         if refusal:
             self.refusal = refusal
-            raise PermissionError(refusal)
+            raise PermissionError(_describe_refusal(refusal))
 
     def _check_probe_connection(self, original: socket.socket, address: tuple[Any, ...]) -> None:
         """Let HTTP and SMTP connect. Try any other connection with another socket, and raise `OSError`."""
@@ -215,20 +231,16 @@ class DeliveryGuard(logging.Handler):
         self.has_reached_server = True
         raise ConnectionAbortedError
 
-    def _check_address(self, address: object, kind: int) -> str:
+    def _check_address(self, address: object, kind: int) -> ForbiddenAction | DestinationRefusal | None:
         if not isinstance(address, tuple):
-            return "the URL would act on the sending computer"
+            return ForbiddenAction.LOCAL_EFFECT
         if self._job.is_dry_run:
-            return "the URL refers to a file on a server, which alerts must not use"
+            return ForbiddenAction.REMOTE_FILE
         # A host name counts as internal, because the address that it resolves to could not be checked.
         self._is_peer_external = self._destinations.is_external(str(address[0]))
         if self._is_redirected and not self._is_peer_external:
-            return "the server redirected to an address that is not on the public Internet"
-        try:
-            self._destinations.check(address, kind)
-        except DestinationRefusedError as error:
-            return str(error) if self._is_peer_external else f"{error}, so only your own nodes may use it"
-        return ""
+            return ForbiddenAction.INTERNAL_REDIRECT
+        return None if self._destinations.is_exempt else self._destinations.find_refusal(address, kind)
 
 
 def _to_head_request(request: requests.PreparedRequest) -> requests.PreparedRequest:
@@ -285,7 +297,7 @@ def _prepare(job: DeliveryJob, guard: DeliveryGuard) -> tuple[str, Callable[[], 
 
     def refuse_attachment(*arguments: object, **options: object) -> bool:
         # Apprise would look for the file before it opens it, and so reveal whether it exists.
-        guard.refusal = FILE_REFUSAL
+        guard.refusal = ForbiddenAction.LOCAL_FILE
         return False
 
     apprise.AppriseAttachment.add = refuse_attachment  # type: ignore[method-assign]
@@ -319,7 +331,7 @@ def run(job: DeliveryJob) -> DeliveryResult:
     guard.install()
     result = _attempt(job, guard)
     error = "" if guard.has_reached_server else result.error
-    return DeliveryResult(error, result.kind, guard.restriction)
+    return DeliveryResult(error, result.kind, str(guard.restriction or ""))
 
 
 def _load_plugins() -> None:
@@ -333,10 +345,10 @@ def _attempt(job: DeliveryJob, guard: DeliveryGuard) -> DeliveryResult:
     try:
         kind, send = _prepare(job, guard)
         if guard.refusal:
-            return DeliveryResult(guard.refusal)
+            return DeliveryResult(guard.explain_failure())
         return DeliveryResult("" if job.is_dry_run or send() else guard.explain_failure(), kind)
     except DeliveryUrlError as error:
-        return DeliveryResult(guard.refusal or str(error))
+        return DeliveryResult(guard.explain_failure() if guard.refusal else str(error))
     except (OSError, ValueError) as error:
         guard.note_error(error)
         return DeliveryResult(guard.explain_failure())

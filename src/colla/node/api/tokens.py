@@ -32,7 +32,7 @@ from colla.node.api.domains import require_domain
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.ingress.lan_gateway import build_lan_links
 from colla.node.ingress.single_sign_on import describe_token_user
-from colla.node.ingress.token_lookup import can_use, explain_shared_domain
+from colla.node.ingress.token_lookup import can_use, find_exposure
 from colla.node.runner import now
 
 ID_CHARS_MIN = 6
@@ -96,7 +96,8 @@ def _resolve_operator_domain(call: ApiCall[TokenCreateRequest]) -> GroupDomain |
     if not call.body.operator_domain:
         return None
     domain = require_domain(call.core, call.body.operator_domain)
-    if reason := explain_shared_domain(call.core, domain, call.core.context.require_member()):
+    if exposure := find_exposure(call.core, domain, call.core.context.require_member()):
+        reason = exposure.describe(call.core)
         hint = "Use a domain that only your own nodes have served, or create a read-only token."
         raise CollaError("bad_token", f"Someone else could copy this token, because {reason}.", hint)
     return domain

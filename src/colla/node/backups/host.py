@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import enum
 import hashlib
 import logging
 import os
@@ -98,13 +99,24 @@ WRITE_FILE: Final = RpcMethod(
 DELETE_FILE: Final = RpcMethod("delete-backup-file", HostedFile, bool, concurrent_max=CALLS_MAX)
 
 
-def find_refusal(offer: Contribution, member: MemberInfo) -> str:
-    """Return why a node with this contribution takes no backups of another member now, or ""."""
+class HostingRefusal(enum.Enum):
+    """Why a node takes no backups of somebody. The values are sentences for that person."""
+
+    NOT_A_MEMBER = "You are not a member."
+    GUEST = "Guests cannot store backups."
+    NOT_CONTRIBUTED = "Its owner does not contribute storage to you."
+    WITHDRAWN = "It is paused or draining."
+
+
+def find_refusal(offer: Contribution, member: MemberInfo | None) -> HostingRefusal | None:
+    """Return why a node with this contribution takes no backups of another member now, or None."""
+    if member is None:
+        return HostingRefusal.NOT_A_MEMBER
     if not member.has_permission(Permission.OFFER):
-        return "Guests cannot store backups."
+        return HostingRefusal.GUEST
     if not offer.has_agent(AgentKind.REPOSITORY) or not offer.allows_member(member.id.hex(), member.name):
-        return "Its owner does not contribute storage to you."
-    return "It is paused or draining." if offer.paused or offer.draining else ""
+        return HostingRefusal.NOT_CONTRIBUTED
+    return HostingRefusal.WITHDRAWN if offer.paused or offer.draining else None
 
 
 class BackupHost:
@@ -195,8 +207,8 @@ class BackupHost:
 
     async def _authorize_change(self, caller: NodeId, request: HostedFile) -> None:
         member = self._core().membership.member(self._get_owner(caller))
-        if text := find_refusal(self._core().contribution, member) if member else "You are not a member.":
-            raise CollaError("not_allowed", text)
+        if refusal := find_refusal(self._core().contribution, member):
+            raise CollaError("not_allowed", refusal.value)
 
     async def _authorize_deletion(self, caller: NodeId, request: HostedFile) -> None:
         if request.kind == "locks":  # A backup that has just been refused must still release its lock.

@@ -68,7 +68,7 @@ class _GuardedAdapter(requests.adapters.HTTPAdapter):
     def send(self, request: requests.PreparedRequest, *arguments: Any, **options: Any) -> requests.Response:
         origin = _find_origin(request.url or "")
         self._guard.is_exempt = origin == self._entered
-        self._guard.refusal = ""
+        self._guard.refusal = None
         if origin[0] != "https" and not self._guard.is_exempt:
             raise errors.Error("the authority names a URL without HTTPS")
         try:

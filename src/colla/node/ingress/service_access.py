@@ -166,17 +166,17 @@ class NodeResolver:
         if not done.cancelled():
             done.exception()  # Mark the exception as retrieved, in case no waiter is left.
 
-    def explain_denial(self, service: ServiceId, port: int | None) -> str:
-        """Return why this node's member may not use a port of the service, or "" if they may."""
+    def find_denial(self, service: ServiceId, port: int | None) -> RequestRejectedError | TunnelError | None:
+        """Return why this node's member may not use a port of the service, or None if they may."""
         core = self._core()
         if (known := core.catalog.service(service)) is None:
-            return ""
+            return None
         header = TunnelHeader(service, ReplicaId(b""), MemberCaller(), port)
         try:
             authorize_tunnel(core, core.identity.node, header, _select_port(known, header))
         except (RequestRejectedError, TunnelError) as refusal:
-            return str(refusal)
-        return ""
+            return refusal
+        return None
 
     def expects_replica(self, service: ServiceId) -> bool:
         """Return whether the group is about to start a replica, and its volume does not prevent that."""
@@ -203,7 +203,7 @@ class NodeResolver:
         core = self._core()
         listed = []
         for service in core.catalog.services():
-            if self.explain_denial(service.id, None):
+            if self.find_denial(service.id, None):
                 continue
             name = core.display_name(service)
             owner = core.membership.member(service.owner)

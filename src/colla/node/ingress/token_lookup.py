@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
+from typing import Literal, NamedTuple
 
 import msgspec
 from blake3 import blake3
@@ -75,8 +76,25 @@ def find_sign_in_page(core: Core, service: Service) -> str:
     return next((f"https://{domain.login_host}/" for domain in domains if domain), "")
 
 
-def explain_shared_domain(core: Core, domain: GroupDomain, member: MemberId) -> str:
-    """Return why someone other than `member` could have read what browsers send to `domain`, or "".
+class DomainExposure(NamedTuple):
+    """Who else can read a domain's traffic: its owner, its tunnel's operator, or the gateway `node`."""
+
+    reader: Literal["owner", "tunnel", "gateway"]
+    domain: GroupDomain
+    node: NodeId = NodeId(b"")
+
+    def describe(self, core: Core) -> str:
+        """Return a clause for users."""
+        name = self.domain.name
+        if self.reader == "owner":
+            return f"{name} belongs to {core.member_name(self.domain.owner)}"
+        if self.reader == "tunnel":
+            return f"the operator of the tunnel of {name} can read its traffic"
+        return f"{core.node_name(self.node)} is or was a gateway of {name}, and is not one of your nodes"
+
+
+def find_exposure(core: Core, domain: GroupDomain, member: MemberId) -> DomainExposure | None:
+    """Return why someone other than `member` could have read what browsers send to `domain`, or None.
 
     Every gateway sees the sign-in page's cookie and can serve scripts on its origin. A former gateway counts
     too, because it may have kept a cookie or a certificate. So does a domain that contains the sign-in page's
@@ -85,16 +103,13 @@ def explain_shared_domain(core: Core, domain: GroupDomain, member: MemberId) -> 
     enclosing = list_parent_names(domain.login_host)
     for enclosing_domain in (listed for listed in core.domains.list_all() if listed.name in enclosing):
         if enclosing_domain.owner != member:
-            return f"{enclosing_domain.name} belongs to {core.member_name(enclosing_domain.owner)}"
+            return DomainExposure("owner", enclosing_domain)
         if enclosing_domain.is_tunneled:
-            return f"the operator of the tunnel of {enclosing_domain.name} can read its traffic"
+            return DomainExposure("tunnel", enclosing_domain)
         for node in (*enclosing_domain.settings.gateways, *enclosing_domain.settings.former_gateways):
             if core.membership.owner_of(node) != member:
-                return (
-                    f"{core.node_name(node)} is or was a gateway of {enclosing_domain.name}, "
-                    "and is not one of your nodes"
-                )
-    return ""
+                return DomainExposure("gateway", enclosing_domain, node)
+    return None
 
 
 class NodeAccessTokens:
@@ -156,7 +171,7 @@ class NodeAccessTokens:
             domain is not None
             and domain.name == grant.operator_domain
             and token.member == core.membership.owner_of(core.identity.node)
-            and not explain_shared_domain(core, domain, token.member)
+            and find_exposure(core, domain, token.member) is None
         )
         return TokenHolder(
             *(grant.name, group, grant.services, grant.expires_s, core.member_name(token.member)),

@@ -23,6 +23,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from math import inf
+from typing import Literal
 
 import iroh
 import msgspec
@@ -1128,7 +1129,9 @@ class IrohLinks:
         self._adopt(peer_state, connection, control)
         return True
 
-    def _rejection_reason(self, peer: NodeId, ip: str) -> str:
+    def _rejection_reason(
+        self, peer: NodeId, ip: str
+    ) -> Literal["too_many_untrusted", "address_busy"] | None:
         if not self.is_member(peer):
             strangers = [
                 state.ip
@@ -1140,7 +1143,7 @@ class IrohLinks:
             if len(strangers) >= UNTRUSTED_LINKS_MAX or is_relay_full or len(self._peers) >= PEERS_MAX:
                 return "too_many_untrusted"
         return (
-            "" if self._quotas.allow_link(self._name_quota(peer, ip), self._loop.time()) else "address_busy"
+            None if self._quotas.allow_link(self._name_quota(peer, ip), self._loop.time()) else "address_busy"
         )
 
     def _name_quota(self, peer: NodeId, ip: str) -> str:

@@ -43,7 +43,7 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import choose_socket_directory, make_private_directory
 from colla.fair_pool import SERVICES, FairPool, PooledConnection, PoolSlot, fit_to_file_limit
-from colla.gateway.egress_proxy import HEAD_BYTES_MAX, NOT_ALLOWED, NOT_REQUESTED, serve_egress
+from colla.gateway.egress_proxy import HEAD_BYTES_MAX, NOT_ALLOWED, NOT_REQUESTED, EgressBlock, serve_egress
 from colla.gateway.interface import ByteStream, CallerClaim, Resolver, ServiceCaller, TunnelError
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
 from colla.http.destinations import PORTS_REFUSED
@@ -530,9 +530,9 @@ class EgressServer:
             refused = () if self._core().contribution.port_25 is True else PORTS_REFUSED
             await serve_egress(*streams, self._own_hosts(), threads, slot, refused, find_block())
 
-    def _find_block_reason(self, service: ServiceId) -> str:
-        """Return the code of the reason why a service may not use the Internet on this node, or ""."""
+    def _find_block_reason(self, service: ServiceId) -> EgressBlock | None:
+        """Return why a service may not use the Internet on this node, or None."""
         core = self._core()
         if (known := core.catalog.service(service)) is None or not known.specification.needs_egress:
             return NOT_REQUESTED
-        return "" if core.contribution.allows_egress else NOT_ALLOWED
+        return None if core.contribution.allows_egress else NOT_ALLOWED

@@ -128,7 +128,7 @@ async def test_probe_checks_the_certificate_and_the_password(
 def test_egress_rules_apply_to_each_connection(address: object, is_allowed: bool) -> None:
     job = DeliveryJob(SecretText(""), "info")
     guard = DeliveryGuard(job, DestinationGuard([ipaddress.ip_network("198.41.0.0/24")]))
-    assert (guard._check_address(address, socket.SOCK_STREAM) == "") == is_allowed
+    assert (guard._check_address(address, socket.SOCK_STREAM) is None) == is_allowed
 
 
 @pytest.mark.extended
