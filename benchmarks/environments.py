@@ -37,6 +37,8 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
+from colla.environments.sandbox import find_containment
+
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
 import oci
@@ -318,7 +320,7 @@ async def rows_of(bench: BenchmarkRun) -> AsyncIterator[EnvironmentCase]:
     """Yield the rows that this machine can run, and print why others are skipped."""
     if oci.BUSYBOX.exists():
         yield EnvironmentCase("static", bench.bare_httpd, partial(bench.replica, "static", bench.site))
-    found = Bubblewrap.find(bench.directory)
+    found, _ = find_containment(bench.directory, "auto")
     how = "bubblewrap" if isinstance(found, Bubblewrap) else "no sandbox"
     for listen, name in (("port", "port"), ("fds", "LISTEN_FDS")):
         wanted = {"command": ("python3", "app.py"), "listen": listen}

@@ -123,6 +123,10 @@ print(forks)
 # -- choosing a sandbox --
 
 
+class SandboxUnavailableError(Exception):
+    """A kind of sandbox does not work on this node. The message is a clause for users."""
+
+
 def find_containment(directory: Path, wanted: str) -> tuple[Bubblewrap | Landlock | None, str]:
     """Return the sandbox in which programs will run on this node, after testing that it works.
 
@@ -142,10 +146,10 @@ def find_containment(directory: Path, wanted: str) -> tuple[Bubblewrap | Landloc
     reasons = []
     for name, kind in (("bubblewrap", Bubblewrap), ("landlock", Landlock)):
         if wanted in ("auto", name):
-            found = kind.find(directory)
-            if not isinstance(found, str):
-                return found, ""
-            reasons.append(found)
+            try:
+                return kind.find(directory), ""
+            except SandboxUnavailableError as error:
+                reasons.append(str(error))
     why_not = ", and ".join(reasons)
     if wanted != "auto":
         raise make_error("no_sandbox", f"No sandbox is available: {why_not}.", "Install bubblewrap.")
@@ -269,14 +273,14 @@ class Bubblewrap:
         """Whether the probe showed that `RLIMIT_NPROC` counts only the sandbox's processes."""
 
     @classmethod
-    def find(cls, directory: Path) -> Bubblewrap | str:
-        """Probe bubblewrap, and return the sandbox or a string that says why it is unavailable.
+    def find(cls, directory: Path) -> Bubblewrap:
+        """Probe bubblewrap, and return the sandbox. Raises `SandboxUnavailableError`.
 
         This writes the sandbox's generated /etc files below the given directory.
         """
         program = shutil.which("bwrap")
         if program is None:
-            return "bubblewrap is not installed"
+            raise SandboxUnavailableError("bubblewrap is not installed")
         etc = make_private_directory(directory / "etc")
         for name, text in ETC_GENERATED.items():
             (etc / name).write_text(text)
@@ -290,9 +294,11 @@ class Bubblewrap:
             test = [*arguments, str(interpreter()), "-I", "-S", "-c", "import socket" + COUNT_FORKS]
             tried = subprocess.run(test, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S)
         except (OSError, subprocess.TimeoutExpired) as error:
-            return f"bubblewrap does not work on this node: {error}"
+            raise SandboxUnavailableError(f"bubblewrap does not work on this node: {error}") from error
         if tried.returncode != 0:
-            return f"bubblewrap does not work on this node: {tried.stderr.strip()[-300:]}"
+            raise SandboxUnavailableError(
+                f"bubblewrap does not work on this node: {tried.stderr.strip()[-300:]}"
+            )
         found.counts_processes = tried.stdout.strip() == "2"
         return found
 
@@ -435,8 +441,8 @@ class Landlock:
         self._calls = calls
 
     @classmethod
-    def find(cls, directory: Path) -> Landlock | str:
-        """Return a `Landlock` sandbox if Landlock works on this node, or else a string that says why not.
+    def find(cls, directory: Path) -> Landlock:
+        """Return a `Landlock` sandbox if Landlock works on this node, or raise `SandboxUnavailableError`.
 
         As a test, this creates two subdirectories of `directory`, and checks that a confined child process
         can read only the permitted one.
@@ -444,11 +450,11 @@ class Landlock:
         machine = os.uname().machine
         calls = build_seccomp_filter(machine, for_landlock=True)
         if calls is None:
-            return f"colla has no seccomp filter for {machine}"
+            raise SandboxUnavailableError(f"colla has no seccomp filter for {machine}")
         abi = landlock.get_landlock_abi()
         if abi < landlock.ABI_MIN:
             had = f"version {abi}" if abi else "none"
-            return (
+            raise SandboxUnavailableError(
                 f"Landlock ABI version {landlock.ABI_MIN} (Linux 6.12) is required, but the kernel has {had}"
             )
         found = cls(calls)
@@ -465,12 +471,12 @@ class Landlock:
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            return f"Landlock does not work on this node: {error}"
-        return (
-            found
-            if test.returncode == 0
-            else f"Landlock does not work on this node: {test.stderr.strip()[-300:]}"
-        )
+            raise SandboxUnavailableError(f"Landlock does not work on this node: {error}") from error
+        if test.returncode != 0:
+            raise SandboxUnavailableError(
+                f"Landlock does not work on this node: {test.stderr.strip()[-300:]}"
+            )
+        return found
 
     def build_policy(
         self, artifact: Path, writable: Sequence[Path], packages: Path | None, connect: bool

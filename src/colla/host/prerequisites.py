@@ -182,9 +182,9 @@ def _check_sandbox() -> MissingPrerequisite | None:
     if not (problem := bubblewrap.find_problem()):
         return None
     text = f"This computer cannot run programs such as the wiki in a sandbox, because {problem}."
-    packages = () if shutil.which("bwrap") else ("bubblewrap",)
+    packages = () if problem.is_installed else ("bubblewrap",)
     is_restricted = _read_system_file(APPARMOR_RESTRICTION).strip() == "1"
-    if is_restricted or any(words in problem for words in APPARMOR_DENIALS):
+    if is_restricted or any(words in problem.output for words in APPARMOR_DENIALS):
         return MissingPrerequisite("sandbox", text, packages, APPARMOR_STEPS)
     hint = "" if packages else "Allow user namespaces on this computer."
     return MissingPrerequisite("sandbox", text, packages, hint=hint)

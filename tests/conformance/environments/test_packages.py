@@ -17,7 +17,7 @@ from wheels import make_wheel
 from colla.environments.packages import UNUSED_CACHED_MAX, VirtualenvCache
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
-from colla.environments.sandbox import Bubblewrap
+from colla.environments.sandbox import Bubblewrap, SandboxUnavailableError
 from colla.host.uv_program import find_uv
 from colla.model.wheelhouse import LockedWheel, WheelTarget, write_lock
 
@@ -158,8 +158,10 @@ async def test_a_lock_cannot_have_another_wheel_measured(tmp_path, monkeypatch, 
 
 @pytest.mark.nightly
 async def test_an_installation_that_writes_more_than_its_wheels_declare_is_ended(tmp_path, monkeypatch):
-    if isinstance(bubblewrap := Bubblewrap.find(tmp_path), str):
-        pytest.skip(bubblewrap)
+    try:
+        bubblewrap = Bubblewrap.find(tmp_path)
+    except SandboxUnavailableError as error:
+        pytest.skip(str(error))
     monkeypatch.setattr("colla.environments.packages.WRITTEN_BYTES_MAX", 2_000_000)
     code = "import time; open('/tmp/filler', 'wb').write(bytes(3_000_000)); time.sleep(200)\n"
     wheel = make_wheel(tmp_path / "app" / "wheelhouse", "sly", {"sly.pth": code, "sly.py": ""})

@@ -339,9 +339,10 @@ def test_interpreter_mounts_exclude_the_home_directory(monkeypatch, tmp_path):
 
 
 def test_an_interpreter_below_tmp_is_seen_inside(monkeypatch, tmp_path):
-    found = sandbox.Bubblewrap.find(tmp_path / "runtime")
-    if isinstance(found, str):
-        pytest.skip(found)
+    try:
+        found = sandbox.Bubblewrap.find(tmp_path / "runtime")
+    except sandbox.SandboxUnavailableError as error:
+        pytest.skip(str(error))
     with tempfile.TemporaryDirectory(dir="/tmp") as home, tempfile.TemporaryDirectory() as scratch:
         Path(home, "python").write_text("here")
         Path(scratch, "tmp").mkdir()

@@ -23,7 +23,7 @@ async def test_doctor_names_the_setting_and_the_missing_sandbox(monkeypatch: pyt
 
 async def test_doctor_tries_the_setup_in_a_real_sandbox(monkeypatch: pytest.MonkeyPatch) -> None:
     if problem := bubblewrap.find_problem():
-        pytest.skip(problem)
+        pytest.skip(str(problem))
     assert [check.status for check in await diagnose_egress(ALLOWED)] == ["ok"]
     monkeypatch.setattr(sandbox, "set_up_direct_egress", lambda channel: channel.close())
     (check,) = await diagnose_egress(ALLOWED)

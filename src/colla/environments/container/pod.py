@@ -52,7 +52,7 @@ from colla.environments.container.engine import (
     run_health_command,
 )
 from colla.environments.container.image import ContainerImage
-from colla.environments.container.pod_policy import ContainerPhase, PodPolicy
+from colla.environments.container.pod_policy import ContainerPhase, ExceededPodQuota, PodPolicy
 from colla.environments.protocol import EnvironmentCallError, ReplicaExit
 from colla.environments.runtime import (
     ReplicaPaths,
@@ -1033,11 +1033,11 @@ class Pod:
             )
             if filling or time.monotonic() - measured_s > UNMEASURED_S_MAX:
                 if violation := await asyncio.to_thread(self._check_disk_quota, directories):
-                    self.abort(violation)
+                    self.abort(str(violation))
                 free = now
                 measured_s = time.monotonic()
 
-    def _check_disk_quota(self, directories: Iterable[Path]) -> str:
+    def _check_disk_quota(self, directories: Iterable[Path]) -> ExceededPodQuota | None:
         if (
             measure_disk_usage(directories, self.written_bytes_max)
             + mounts.count_deleted_open_bytes(self.list_pids())
@@ -1048,17 +1048,14 @@ class Pod:
             )
             > self.written_bytes_max
         ):
-            return (
-                f"it wrote more than {self.plan.written_bytes_max >> 20} MiB outside its volumes; add a "
-                "volume for that data"
-            )
+            return ExceededPodQuota("scratch", self.plan.written_bytes_max)
         # The sidecar enforces the size of captured files. This check also covers excluded files.
         bytes_max = self._read_size_limit() + self.plan.written_bytes_max
         if self.spec.volume_dir and measure_disk_usage([Path(self.spec.volume_dir)], bytes_max) > bytes_max:
             with contextlib.suppress(OSError):  # A full disk must not prevent the kill.
                 os.mknod(Path(self.spec.volume_dir, OVERFULL_MARKER.decode()))
-            return f"its volumes exceed {bytes_max >> 20} MiB"
-        return ""
+            return ExceededPodQuota("volumes", bytes_max)
+        return None
 
     def _read_size_limit(self) -> int:
         """Return the volume's limit with its reserve, which a resize may have raised since the start."""

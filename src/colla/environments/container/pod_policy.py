@@ -18,7 +18,7 @@ import enum
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from colla.environments.container.plan import has_volume_subpath
 from colla.model.pod_health import CONTAINER_DOWN_S_MAX, HEALTH_TEXT_CHARS_MAX, WARNINGS_MAX, PodHealth
@@ -38,6 +38,20 @@ UPDATE_DOWN_S_MAX: Final = 30.0
 """How long a container may be down in an update, although the main container and its dependencies are up."""
 IDLE_AFTER_S: Final = 5.0
 """How long after its last work a container still counts as busy."""
+
+
+class ExceededPodQuota(NamedTuple):
+    """A disk quota that a pod has exceeded, which ends the pod. `str` gives a clause for users."""
+
+    space: Literal["scratch", "volumes"]
+    bytes_max: int
+
+    def __str__(self) -> str:
+        if self.space == "volumes":
+            return f"its volumes exceed {self.bytes_max >> 20} MiB"
+        return (
+            f"it wrote more than {self.bytes_max >> 20} MiB outside its volumes; add a volume for that data"
+        )
 
 
 class ContainerPhase(enum.Enum):

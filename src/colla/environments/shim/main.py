@@ -45,7 +45,7 @@ import stat
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from colla.capture.freezer import Freezer, is_stopped
 
@@ -67,6 +67,13 @@ DRAIN_BYTES_MAX = 1 << 20
 """How much remaining output is read from each pipe after the program has exited."""
 PR_SET_CHILD_SUBREAPER = 36
 THAW_WAIT_S = 10.0
+
+ScratchLimit = Literal["bytes", "files", "depth"]
+EXCESS_TEXTS: dict[ScratchLimit, str] = {
+    "bytes": "more than {} bytes",
+    "files": "more than {} files",
+    "depth": "directories nested deeper than {} levels",
+}
 
 
 class Shim:
@@ -443,7 +450,9 @@ class Shim:
             self.write_status(unkept=self.scratch_quota.unpersisted_dir)
         if violation and not self.over_quota:
             self.over_quota = True
-            self.write_status(overfull=f"it wrote {violation} into its scratch directory", scratch_full=True)
+            limit, value = violation
+            excess = EXCESS_TEXTS[limit].format(value)
+            self.write_status(overfull=f"it wrote {excess} into its scratch directory", scratch_full=True)
         if self.over_quota and self.program_status is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.program_pid, signal.SIGKILL)  # `shut_down` kills its descendants.
@@ -1316,7 +1325,7 @@ class DiskQuotaMonitor:
         )
         """The free bytes and inodes on each directory's file system at the last scan."""
 
-    def step(self) -> tuple[float | None, str]:
+    def step(self) -> tuple[float | None, tuple[ScratchLimit, int] | None]:
         """Check the program's directories against their disk quota, if that is worth the cost of a scan now.
 
         Checks are at least a second apart, and further apart if scans are slow. A check scans the directories
@@ -1324,15 +1333,15 @@ class DiskQuotaMonitor:
         than 15 seconds old.
 
         Returns:
-            The seconds until the next call (None if there is no quota), and a description of the exceeded
-            limit. The description is "" if no limit is exceeded or no scan was made.
+            The seconds until the next call (None if there is no quota), and the result of `measure`, or
+            None if no scan was made.
         """
         if not self.bytes_max:
-            return None, ""
+            return None, None
         now = time.monotonic()
         if now < self.due:
-            return self.due - now, ""
-        found = self.measure() if self.is_disk_filling() or now - self.measured > UNMEASURED_S_MAX else ""
+            return self.due - now, None
+        found = self.measure() if self.is_disk_filling() or now - self.measured > UNMEASURED_S_MAX else None
         took_s = time.monotonic() - now
         self.due = now + max(QUOTA_CHECK_INTERVAL_S, REST_FACTOR * took_s)
         return self.due - now, found
@@ -1356,8 +1365,8 @@ class DiskQuotaMonitor:
         self.last_free = [(max(now[0], before[0]), max(now[1], before[1])) for now, before in pairs]
         return False
 
-    def measure(self) -> str:
-        """Scan the program's directories now, and describe the limit that they exceed, or return "".
+    def measure(self) -> tuple[ScratchLimit, int] | None:
+        """Scan the program's directories now, and return the limit that they exceed and its value, or None.
 
         There are limits on bytes, on the number of files and on nesting depth. Deleted files that the program
         still has open count as bytes. A complete scan also updates `unpersisted_dir`, the place where the
@@ -1374,7 +1383,7 @@ class DiskQuotaMonitor:
                 for entry in entries:
                     files += 1
                     if files > self.files_max:
-                        return f"more than {self.files_max} files"
+                        return "files", self.files_max
                     with contextlib.suppress(OSError):
                         written += entry.stat(follow_symlinks=False).st_blocks * BLOCK_BYTES
                         if entry.is_file(follow_symlinks=False):
@@ -1384,14 +1393,14 @@ class DiskQuotaMonitor:
                             )
                         elif entry.is_dir(follow_symlinks=False) and entry.path != self.volume_home:
                             if depth == self.depth_max:
-                                return f"directories nested deeper than {self.depth_max} levels"
+                                return "depth", self.depth_max
                             pending.append((entry.path, depth + 1))
             if written > self.bytes_max:
                 break
         else:
             written += count_deleted_open_bytes(self.directories + self.mounts)
             self.detect_unpersisted_writes(bytes_by_directory)
-        return f"more than {self.bytes_max} bytes" if written > self.bytes_max else ""
+        return ("bytes", self.bytes_max) if written > self.bytes_max else None
 
     def detect_unpersisted_writes(self, bytes_by_directory: dict[str, int]) -> None:
         """Set `unpersisted_dir` if the program seems to keep data in a directory that is lost when it exits.

@@ -47,8 +47,8 @@ async def diagnose_egress(contribution: Contribution) -> list[Finding]:
         else:
             text = f"Direct connections to the Internet could not be tested, because {problem}."
         return [Finding("warning", "egress", escape_controls(text), SANDBOX_HINT)]
-    if problem := await asyncio.to_thread(find_interception_problem):
-        text = escape_controls(f"Services {ONLY_PROXY}, because {problem}.")
+    if output := await asyncio.to_thread(find_interception_problem):
+        text = escape_controls(f"Services {ONLY_PROXY}, because {output}.")
         return [Finding("warning", "egress", text, KERNEL_HINT)]
     port_25 = "open" if contribution.port_25 is True else "closed"
     text = f"Services that request the Internet get ordinary TCP connections and DNS. Port 25 is {port_25}."

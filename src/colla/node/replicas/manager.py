@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import hmac
 import logging
 import time
@@ -104,6 +105,16 @@ HIDDEN_DIRECTORY = "hidden"
 
 
 TOKEN_CONTEXT = "colla 2026-12 token of a replica"
+
+
+class LaunchObstacle(enum.Enum):
+    """Why an environment may not launch a service. The values complete "the environment ..."."""
+
+    NO_SECRETS = "does not support secrets"
+    NO_CHECK_COMMAND = "does not support health check commands"
+    NO_WORKERS = "does not support workers"
+    NO_EXEC = "cannot run commands in a replica, which jobs need"
+    INTERNAL_REGISTRY = "pulls other members' images only from registries on the public Internet"
 
 
 class TrackedReplica(msgspec.Struct, frozen=True):
@@ -444,8 +455,8 @@ class ReplicaManager:
         if client is None:
             reason = f"the environment {kind!r} is not available on this node"
             return LaunchFailed(effect.id, effect.replica, reason)
-        if reason := _missing_capability(effect, client.info) or await self._check_registry(kind, effect):
-            return LaunchFailed(effect.id, effect.replica, f"the environment {kind!r} {reason}")
+        if obstacle := _missing_capability(effect, client.info) or await self._check_registry(kind, effect):
+            return LaunchFailed(effect.id, effect.replica, f"the environment {kind!r} {obstacle.value}")
         try:
             if effect.specification.volume is not None and any((self.directory / HIDDEN_DIRECTORY).glob("*")):
                 await self._list_and_adopt(kind, client)
@@ -512,15 +523,15 @@ class ReplicaManager:
             del self._attempts[next(iter(self._attempts))]
         return attempts
 
-    async def _check_registry(self, kind: str, effect: LaunchReplica) -> str:
-        """Return why a cluster may not pull the service's image, as a predicate, or "" if it may."""
+    async def _check_registry(self, kind: str, effect: LaunchReplica) -> LaunchObstacle | None:
+        """Return why a cluster may not pull the service's image, or None if it may."""
         if kind != KUBERNETES or self._is_trusted(effect.service):
-            return ""
+            return None
         registry = effect.specification.image.partition("/")[0]
         # The cluster's machines may resolve a name that this node cannot.
         if await asyncio.to_thread(is_internal_host, registry, if_unknown=True):
-            return "pulls other members' images only from registries on the public Internet"
-        return ""
+            return LaunchObstacle.INTERNAL_REGISTRY
+        return None
 
     def _attach_volume(
         self,
@@ -1208,17 +1219,17 @@ async def _shut_down(kind: str, client: EnvironmentClient, grace_s: float) -> No
         log.warning("%sthe environment %s %s", STOPPING_LOG_PREFIX, kind, outcome)
 
 
-def _missing_capability(effect: LaunchReplica, info: protocol.EnvironmentInfo) -> str:
-    """Return a phrase that names a capability the service needs but the environment lacks, or ""."""
+def _missing_capability(effect: LaunchReplica, info: protocol.EnvironmentInfo) -> LaunchObstacle | None:
+    """Return a capability that the service needs but the environment lacks, or None."""
     if effect.secrets and "secrets" not in info.capabilities:
-        return "does not support secrets"
+        return LaunchObstacle.NO_SECRETS
     if effect.specification.healthcheck.command and "check_command" not in info.capabilities:
-        return "does not support health check commands"
+        return LaunchObstacle.NO_CHECK_COMMAND
     if effect.specification.workers and "workers" not in info.capabilities:
-        return "does not support workers"
+        return LaunchObstacle.NO_WORKERS
     if effect.specification.jobs and "exec" not in info.capabilities:
-        return "cannot run commands in a replica, which jobs need"
-    return ""
+        return LaunchObstacle.NO_EXEC
+    return None
 
 
 def _endpoint(endpoint: protocol.Endpoint) -> Endpoint:

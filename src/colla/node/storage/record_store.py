@@ -107,9 +107,8 @@ class RecordStore:
         self._queue: queue.SimpleQueue[_QueuedPersist | None] = queue.SimpleQueue()
         self._waiting = 0
         self._generation = 0
-        self._failure = "the store was not loaded"
-        self._is_disk_full = False
-        """Whether the latest commit failed for lack of space."""
+        self._failure: Exception | None = RuntimeError("the store was not loaded")
+        """The error with which every write fails until the next `load`."""
         self._closed = False
         self._thread: threading.Thread
         self._batch: list[_QueuedPersist] = []
@@ -151,8 +150,7 @@ class RecordStore:
                     raise
                 self._repair(str(error))
                 durable = self._read()
-            self._failure = ""
-            self._is_disk_full = False
+            self._failure = None
         return durable
 
     def persist(self, effect: Persist) -> asyncio.Future[PersistOutcome]:
@@ -167,7 +165,7 @@ class RecordStore:
             future.set_result(PersistFailed(effect.id, "the store is closed"))
             return future
         if self._waiting >= PERSISTS_WAITING_MAX:
-            self._failure = self._failure or "too many writes are waiting for the disk"
+            self._failure = self._failure or RuntimeError("too many writes are waiting for the disk")
         self._waiting += 1
         self._queue.put((effect, future, self._generation))
         return future
@@ -196,13 +194,11 @@ class RecordStore:
 
     def _fail_batch(self, error: BaseException) -> None:
         """Fail the writes that the thread held when it crashed, and all later ones until `load` is called."""
-        self._failure = f"internal error ({describe_failure(error)})"
+        self._failure = RuntimeError(f"internal error ({describe_failure(error)})")
         batch = self._batch
         self._batch = []
         if batch:
-            outcomes: list[PersistOutcome] = [
-                PersistFailed(pending[0].id, self._failure) for pending in batch
-            ]
+            outcomes: list[PersistOutcome] = [_build_failure(pending[0], self._failure) for pending in batch]
             batch[0][1].get_loop().call_soon_threadsafe(self._resolve_futures, batch, outcomes)
         if self._closed:
             self._queue.put(None)
@@ -257,19 +253,14 @@ class RecordStore:
                 continue
             if not self._failure:
                 self._failure = self._try_commit(effect.writes)
-            outcomes.append(
-                PersistFailed(effect.id, self._failure, self._is_disk_full)
-                if self._failure
-                else Persisted(effect.id)
-            )
+            outcomes.append(_build_failure(effect, self._failure) if self._failure else Persisted(effect.id))
         return outcomes
 
-    def _try_commit(self, writes: Sequence[DiskWrite]) -> str:
-        """Commit the writes atomically. Return the reason for a failure, or "" on success."""
+    def _try_commit(self, writes: Sequence[DiskWrite]) -> Exception | None:
+        """Commit the writes atomically. Return the error that prevented it, or None on success."""
         connection = self._connection
-        self._is_disk_full = False
         if connection is None:
-            return "the database is not open"
+            return RuntimeError("the database is not open")
         try:
             connection.execute("BEGIN IMMEDIATE")
             for write in writes:
@@ -279,11 +270,10 @@ class RecordStore:
             # A failed COMMIT may have ended the transaction already; then there is nothing to roll back.
             with contextlib.suppress(sqlite3.Error):
                 connection.execute("ROLLBACK")
-            self._is_disk_full = _code(error) == sqlite3.SQLITE_FULL
-            return str(error) or type(error).__name__
+            return error
         self.commits += 1
         self._needs_checkpoint = True
-        return ""
+        return None
 
     # -- the database ----------------------------------------------------------------------------------------
 
@@ -509,6 +499,10 @@ def _sqlite_errors(path: Path) -> Iterator[None]:
         yield
     except sqlite3.Error as error:
         raise _store_error(path, error) from error
+
+
+def _build_failure(effect: Persist, error: Exception) -> PersistFailed:
+    return PersistFailed(effect.id, str(error) or type(error).__name__, _code(error) == sqlite3.SQLITE_FULL)
 
 
 def _code(error: BaseException) -> int:

@@ -65,6 +65,10 @@ OUTPUT_TAIL_BYTES = 4096
 REASON_CHARS_MAX = 300
 
 
+class StartCheckError(Exception):
+    """A new program has failed its start check. The message is a sentence for users."""
+
+
 def choose_program(directory: Path, *, upgrade: bool) -> Path | None:
     """Decide which program runs the node of a group directory. This may take as long as a start check.
 
@@ -164,12 +168,13 @@ def _check_and_switch(
     try:
         write_program_state(directory, replace(state, pending=version, attempts=attempts + 1))
         if attempts >= ATTEMPTS_MAX:
-            failure = f"Its start check was interrupted {attempts} times."
-        else:
-            failure = run_start_check(directory, installation, version, START_CHECK_S)
+            raise StartCheckError(f"Its start check was interrupted {attempts} times.")
+        run_start_check(directory, installation, version, START_CHECK_S)
+    except StartCheckError as error:
+        failure = str(error)
     except (OSError, CollaError) as error:
         failure = f"Its start check could not be run: {str(error).rstrip('.')}."
-    if not failure:
+    else:
         # If this write fails, it may still have taken effect, so neither program may start.
         write_program_state(directory, passed := ProgramState(version, str(installation.root)))
         log.info("colla %s has passed the start check", version)
@@ -181,12 +186,11 @@ def _check_and_switch(
     return failed
 
 
-def run_start_check(directory: Path, installation: Installation, version: str, timeout_s: float) -> str:
+def run_start_check(directory: Path, installation: Installation, version: str, timeout_s: float) -> None:
     """Start an installed version on a copy of a stopped node's data.
 
-    Returns:
-        A sentence that says why the program failed, or "" if it started and opened its stores in time.
     Raises:
+        StartCheckError: The program did not start and open its stores in time.
         OSError, CollaError: The copy could not be written, or the program could not be executed.
     """
     try:
@@ -212,7 +216,7 @@ def run_start_check(directory: Path, installation: Installation, version: str, t
                 deadline_s = time.monotonic() + timeout_s
                 while (status := child.poll()) is None and not stop_signals:
                     if time.monotonic() > deadline_s:
-                        return f"It had not started after {timeout_s:.0f} s."
+                        raise StartCheckError(f"It had not started after {timeout_s:.0f} s.")
                     time.sleep(POLL_S)
             finally:
                 if child.poll() is None:
@@ -220,10 +224,9 @@ def run_start_check(directory: Path, installation: Installation, version: str, t
                     child.wait()
         if status or not (copy / PASSED_NAME).is_file():
             reason = read_last_line(directory / START_CHECK_LOG_NAME)
-            return f"It exited with status {status} while starting: {reason}."
+            raise StartCheckError(f"It exited with status {status} while starting: {reason}.")
         if (copy / PASSED_NAME).read_bytes() != version.encode():
-            return "It reports another version than its release."
-        return ""
+            raise StartCheckError("It reports another version than its release.")
     finally:
         remove_tree(directory / CHECK_DIRECTORY)
 
