@@ -34,9 +34,9 @@ from colla.model.location import NO_BALLOT, Ballot
 def skips_the_ballot_check(patch: MonkeyPatch) -> None:
     refused_order = OrderHandler._order_refusal_code
 
-    def lenient(obeying: OrderHandler, *arguments: Any) -> str:
+    def lenient(obeying: OrderHandler, *arguments: Any) -> str | None:
         code = refused_order(obeying, *arguments)
-        return "" if code == "lower_ballot" else code
+        return None if code == "lower_ballot" else code
 
     patch.setattr(OrderHandler, "_order_refusal_code", lenient)
 

@@ -7,6 +7,7 @@ of this module, so that a service is declined before placement and for the same 
 
 from __future__ import annotations
 
+import enum
 import re
 from collections.abc import Collection
 from typing import Final
@@ -19,6 +20,23 @@ PINNED_IMAGE: Final = re.compile(r"[a-z0-9][\w.:/-]{0,254}@sha256:[0-9a-f]{64}",
 """A reference to an image in a registry by its digest."""
 
 
+class KubernetesObstacle(enum.Enum):
+    """A kind of service that a cluster cannot run. `str` gives a clause for users."""
+
+    VOLUME = "services with a volume"
+    SEVERAL_CONTAINERS = "apps with several containers, which expect an address for each"
+    LOCAL_IMAGE = (
+        "images that were built locally or come from a file, because it pulls them from their registry"
+    )
+    PROJECT_MOUNT = "containers that mount the project's files"
+    PORTS = "services with several ports or a UDP port"
+    EXTRA_PROCESSES = "scheduled jobs, workers or a release command"
+    SERVICE_CALLS = "services that call other services or use OpenID Connect"
+
+    def __str__(self) -> str:
+        return f"a Kubernetes cluster cannot run {self.value}"
+
+
 def choose_environment(specification: Specification, offered: Collection[str]) -> str:
     """Return the kind of environment that would run a service on a node that offers the kinds `offered`.
 
@@ -28,28 +46,23 @@ def choose_environment(specification: Specification, offered: Collection[str]) -
     return KUBERNETES if wanted == "container" and wanted not in offered and KUBERNETES in offered else wanted
 
 
-def find_kubernetes_obstacle(specification: Specification) -> str:
-    """Return why a cluster cannot run a service, as a clause for users, or "" if it can."""
+def find_kubernetes_obstacle(specification: Specification) -> KubernetesObstacle | None:
+    """Return why a cluster cannot run a service, or None if it can."""
     containers = specification.containers
     ports = list_extra_ports(specification)
     unsupported = {
-        "services with a volume": specification.volume is not None,
-        "apps with several containers, which expect an address for each": len(containers) > 1,
-        "images that were built locally or come from a file, because it pulls them from their registry": (
-            not PINNED_IMAGE.fullmatch(specification.image)
-        ),
-        "containers that mount the project's files": any(
+        KubernetesObstacle.VOLUME: specification.volume is not None,
+        KubernetesObstacle.SEVERAL_CONTAINERS: len(containers) > 1,
+        KubernetesObstacle.LOCAL_IMAGE: (not PINNED_IMAGE.fullmatch(specification.image)),
+        KubernetesObstacle.PROJECT_MOUNT: any(
             mount.kind == "content" for container in containers for mount in container.mounts
         ),
-        "services with several ports or a UDP port": (
+        KubernetesObstacle.PORTS: (
             len(ports) > (1 if containers else 0) or any(port.protocol == "udp" for port in ports)
         ),
-        "scheduled jobs, workers or a release command": bool(
+        KubernetesObstacle.EXTRA_PROCESSES: bool(
             specification.jobs or specification.workers or specification.release_command
         ),
-        "services that call other services or use OpenID Connect": bool(
-            specification.services_used or specification.oidc_redirects
-        ),
+        KubernetesObstacle.SERVICE_CALLS: bool(specification.services_used or specification.oidc_redirects),
     }
-    found = next((what for what, applies in unsupported.items() if applies), "")
-    return found and f"a Kubernetes cluster cannot run {found}"
+    return next((obstacle for obstacle, applies in unsupported.items() if applies), None)

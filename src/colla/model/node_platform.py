@@ -56,10 +56,12 @@ class NodePlatform(msgspec.Struct, frozen=True, array_like=True, order=True):
         has_wheels = any(map(_PYTHON_ENTRY.fullmatch, platforms))
         return format_platforms([self.python_entry if has_wheels else self.name])
 
-    def find_mismatch(self, platforms: Sequence[str]) -> str:
-        """Return why a service with these `platforms` cannot run here, as a clause, or "" if it may."""
-        if not platforms or not self.name or self.is_listed(platforms):
-            return ""
+    def may_run(self, platforms: Sequence[str]) -> bool:
+        """Return whether a service with these `platforms` may run here. An unknown platform may run all."""
+        return not platforms or not self.name or self.is_listed(platforms)
+
+    def describe_mismatch(self, platforms: Sequence[str]) -> str:
+        """Return a clause for users about `platforms` for which `may_run` is false."""
         own = self.describe(platforms)
         return f"the service's files are built for {format_platforms(platforms)}, not for {own}"
 

@@ -9,8 +9,8 @@ Invariant: a range that cannot be read excludes no version.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import Annotated, Final
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Final, NamedTuple
 
 from msgspec import UNSET, Meta, UnsetType
 
@@ -77,15 +77,35 @@ def is_in_range(runtime: str, version: str, wanted: str) -> bool:
     )
 
 
-def describe_missing_runtimes(installed: InstalledRuntimes | UnsetType, required: Mapping[str, str]) -> str:
-    """Return what a node is known to lack, such as "Node.js >=20 (found 18.19.0)", or ""."""
-    versions = dict(installed or ())
-    missing = []
-    for name, wanted in required.items() if installed is not UNSET else ():
-        if name not in versions or not is_in_range(name, versions[name], wanted):
-            found = f" (found {versions[name]})" if name in versions else ""
-            missing.append(f"{RUNTIME_TITLES.get(name, name)} {wanted}".removesuffix(" *") + found)
-    return " and ".join(missing)
+class MissingRuntime(NamedTuple):
+    """A runtime whose `installed` version, if there is one, is not in the `wanted` range."""
+
+    name: str
+    wanted: str
+    installed: str | None
+
+
+def find_missing_runtimes(
+    installed: InstalledRuntimes | UnsetType, required: Mapping[str, str]
+) -> list[MissingRuntime]:
+    """Return the required runtimes that a node is known to lack."""
+    if installed is UNSET:
+        return []
+    versions = dict(installed)
+    return [
+        MissingRuntime(name, wanted, versions.get(name))
+        for name, wanted in required.items()
+        if name not in versions or not is_in_range(name, versions[name], wanted)
+    ]
+
+
+def format_missing_runtimes(missing: Iterable[MissingRuntime]) -> str:
+    """Return a phrase such as "Node.js >=20 (found 18.19.0)"."""
+    phrases = []
+    for name, wanted, version in missing:
+        found = "" if version is None else f" (found {version})"
+        phrases.append(f"{RUNTIME_TITLES.get(name, name)} {wanted}".removesuffix(" *") + found)
+    return " and ".join(phrases)
 
 
 def explain_runtime_search(required: Mapping[str, str]) -> str:

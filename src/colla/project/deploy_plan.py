@@ -241,7 +241,7 @@ def stage_plan(
     """
     path = plan.path
     packages = plan.packages
-    group = [platform for platform in group if not platform.find_mismatch(plan.specification.platforms)]
+    group = [platform for platform in group if platform.may_run(plan.specification.platforms)]
     if not may_build and (plan.build or plan.from_dockerfile):
         raise CollaError(
             "not_built",
@@ -310,7 +310,7 @@ def _remove_variables(project: Path, directory: Path) -> None:
 
 
 def _warn_about_native_file(found: FilePlatforms, group: Sequence[NodePlatform]) -> Iterator[str]:
-    if found.native_file and any(platform.find_mismatch(found.entries) for platform in group):
+    if found.native_file and not all(platform.may_run(found.entries) for platform in group):
         yield (
             f"{found.native_file} is machine code, so the service runs only on "
             f"{format_platforms(found.entries)}. "

@@ -32,7 +32,7 @@ def test_a_cluster_stands_in_only_for_a_container_engine() -> None:
     assert choose_environment(SERVICE, ("static", "kubernetes")) == "kubernetes"
     assert choose_environment(SERVICE, ("static",)) == "container"
     assert choose_environment(Specification("a", "process"), ("kubernetes",)) == "process"
-    assert find_kubernetes_obstacle(SERVICE) == ""
+    assert find_kubernetes_obstacle(SERVICE) is None
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_a_cluster_stands_in_only_for_a_container_engine() -> None:
     ],
 )
 def test_unsupported_services_are_declined(changes: dict[str, Any], reason: str) -> None:
-    assert reason in find_kubernetes_obstacle(replace(SERVICE, **changes))
+    assert reason in str(find_kubernetes_obstacle(replace(SERVICE, **changes)))
 
 
 def test_the_role_grants_exactly_what_the_environment_uses() -> None:

@@ -17,7 +17,7 @@ from colla.model.contribution import (
 from colla.model.ids import MemberId, NodeId
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
-from colla.model.runtimes import describe_missing_runtimes
+from colla.model.runtimes import find_missing_runtimes, format_missing_runtimes
 from colla.model.service import SignedSpecification
 
 
@@ -85,13 +85,13 @@ def unfit_reason(
             "environment_not_given", f"its owner does not contribute the environment {environment}"
         )
     if environment == KUBERNETES and (obstacle := find_kubernetes_obstacle(specification)):
-        return PolicyRefusal("kubernetes", obstacle)
+        return PolicyRefusal("kubernetes", str(obstacle))
     if environment not in candidate.environments:
         return PolicyRefusal("environment_missing", f"the environment {environment} is not available there")
-    if mismatch := candidate.platform.find_mismatch(specification.platforms):
-        return PolicyRefusal("platform", mismatch)
-    if missing := describe_missing_runtimes(contribution.runtimes, specification.runtimes or {}):
-        return PolicyRefusal("runtime", f"it lacks {missing}")
+    if not candidate.platform.may_run(specification.platforms):
+        return PolicyRefusal("platform", candidate.platform.describe_mismatch(specification.platforms))
+    if missing := find_missing_runtimes(contribution.runtimes, specification.runtimes or {}):
+        return PolicyRefusal("runtime", f"it lacks {format_missing_runtimes(missing)}")
     if PORT_25_LABEL in specification.labels and not contribution.label(PORT_25_LABEL):
         return PolicyRefusal("port_25", "its owner has not opened port 25")
     if labels:

@@ -6,6 +6,7 @@ sites and members.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 
@@ -36,10 +37,16 @@ PLACEMENTS_MAX = 256
 REASONS_MAX = 8
 REASON_CHARS_MAX = 200
 QUEUE_MAX = 1024
-DISK_FULL = "the disk space that this node contributes is full"
 
 ObjectHolders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
 """Maps each object to the nodes that store it, including this node."""
+
+
+class CopyRefusal(enum.Enum):
+    """Why a node does not fetch a copy of an object. The values are clauses for users."""
+
+    DISK_FULL = "the disk space that this node contributes is full"
+    QUEUE_FULL = "too many objects are waiting"
 
 
 class StoreCopyRequest(PeerMessage, frozen=True, tag="copy?"):
@@ -656,9 +663,8 @@ class CopyReceiver:
         """
         if self._local_objects.holds(request.object):
             stored = self._local_objects.claim_for_group(request.object, self._capacity_bytes())
-            self._outbox.send(
-                peer, StoreCopyResponse(request.object, request.nonce, stored, "" if stored else DISK_FULL)
-            )
+            reason = "" if stored else CopyRefusal.DISK_FULL.value
+            self._outbox.send(peer, StoreCopyResponse(request.object, request.nonce, stored, reason))
             return
         fetch = self._find(request.object)
         if fetch is not None:
@@ -667,7 +673,7 @@ class CopyReceiver:
             return
         refusal = self._rejection_reason(request)
         if refusal:
-            self._outbox.send(peer, StoreCopyResponse(request.object, request.nonce, False, refusal))
+            self._outbox.send(peer, StoreCopyResponse(request.object, request.nonce, False, refusal.value))
             return
         holders = request.holders if peer in request.holders else (*request.holders, peer)
         self._queue[request.object] = _PendingFetch(
@@ -712,14 +718,14 @@ class CopyReceiver:
                 return fetch
         return self._queue.get(object_id)
 
-    def _rejection_reason(self, request: StoreCopyRequest) -> str:
+    def _rejection_reason(self, request: StoreCopyRequest) -> CopyRefusal | None:
         reserved_bytes = sum(w.size_bytes for w in self._fetching.values())
         reserved_bytes += sum(w.size_bytes for w in self._queue.values())
         if request.size_bytes + reserved_bytes + self._local_objects.bytes_given() > self._capacity_bytes():
-            return DISK_FULL
+            return CopyRefusal.DISK_FULL
         if len(self._queue) >= QUEUE_MAX:
-            return "too many objects are waiting"
-        return ""
+            return CopyRefusal.QUEUE_FULL
+        return None
 
     def _schedule_progress(self, now: Instant) -> None:
         if not self._progress_timer_set:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import assert_never
+from typing import Literal, assert_never
 
 import msgspec
 
@@ -104,8 +104,10 @@ WAITING_MAX = 256
 
 Further orders are dropped, and their master repeats them.
 """
-EARLY = "early"
-"""The refusal code for an order whose ballot belongs to an activation that this node does not know yet."""
+OrderRefusal = Literal[
+    "echo", "not_its_ballot", "unknown_service", "early", "not_entitled", "lower_ballot", "unknown_replica"
+]
+"""Why an order is not obeyed. An `early` ballot belongs to an activation that this node does not know yet."""
 Order = StopOrder | SupervisionRequest
 
 TEMPORARY_REFUSALS = ("not_ready", "backing_off", "no_volume_replica")
@@ -263,7 +265,7 @@ class OrderHandler:
         queued to start, unless it already exists, and the acceptance is sent once it is on disk.
         """
         code = self._order_refusal_code(peer, offer.service, offer.ballot, now)
-        if code == EARLY:
+        if code == "early":
             self._hold_offer(peer, offer, now)
             return
         if code:
@@ -419,7 +421,9 @@ class OrderHandler:
         capacity = self._lifecycle.capacity()
         self._context.outbox.send(peer, ReplicaInventory(tuple(entries), capacity, ready))
 
-    def _order_refusal_code(self, peer: NodeId, service: ServiceId, ballot: Ballot, now: Instant) -> str:
+    def _order_refusal_code(
+        self, peer: NodeId, service: ServiceId, ballot: Ballot, now: Instant
+    ) -> OrderRefusal | None:
         if not self._context.has_liveness_proof(peer, now):
             return "echo"
         if ballot.node != peer:
@@ -428,10 +432,10 @@ class OrderHandler:
             # The floor of a removed service has been deleted, and no order may recreate it.
             return "unknown_service"
         if self._is_early(service, ballot):
-            return EARLY
+            return "early"
         if not self._context.may_master(service, peer):
             return "not_entitled"
-        return "lower_ballot" if ballot < self.floors.promised(service) else ""
+        return "lower_ballot" if ballot < self.floors.promised(service) else None
 
     def _is_early(self, service: ServiceId, ballot: Ballot) -> bool:
         """Return whether the ballot belongs to an activation that the local catalog does not know yet."""
@@ -502,7 +506,7 @@ class OrderHandler:
             self._record_claim(order.service, order.ballot, now)
             self._lifecycle.stop(local, order.drain_s, order.why, now)
         ballot = self.floors.promised(order.service)
-        self._context.outbox.send(peer, StopResponse(order.service, order.replica, ballot, code))
+        self._context.outbox.send(peer, StopResponse(order.service, order.replica, ballot, code or ""))
 
     def _on_supervision(self, peer: NodeId, message: SupervisionRequest, now: Instant) -> None:
         before = self._supervised.get(peer)

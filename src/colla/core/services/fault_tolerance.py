@@ -28,7 +28,7 @@ from colla.core.volumes.placement import describe_candidate
 from colla.model.contribution import LAN_ADDRESS, AgentKind, Contribution, PolicyRefusal
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
-from colla.model.runtimes import describe_missing_runtimes
+from colla.model.runtimes import find_missing_runtimes, format_missing_runtimes
 from colla.model.service import Service
 from colla.model.service_state import ServiceState
 from colla.model.volume import NO_POSITION, VolumeReplicaStatus, VolumeStatus
@@ -278,17 +278,17 @@ def list_unsupported_nodes(context: Context, service: Service) -> list[tuple[Nod
     return [
         (offer.node, offer.platform)
         for offer in _list_offers(context, service)
-        if offer.platform.find_mismatch(platforms)
+        if not offer.platform.may_run(platforms)
     ]
 
 
 def list_missing_runtimes(context: Context, service: Service) -> list[tuple[NodeId, str]]:
     """Return the nodes, online or not, that lack a runtime of the service, each with what it lacks."""
     return [
-        (offer.node, missing)
+        (offer.node, format_missing_runtimes(missing))
         for offer in _list_offers(context, service)
         if (
-            missing := describe_missing_runtimes(
+            missing := find_missing_runtimes(
                 offer.contribution.runtimes, service.specification.runtimes or {}
             )
         )
@@ -587,12 +587,12 @@ class _SurvivingGroup:
         return not unfit_reason(candidate, service.specification, owner.name if owner else "")
 
     def _is_excluded(self, service: Service, node: NodeId) -> bool:
-        return bool(self._platform(node).find_mismatch(service.specification.platforms))
+        return not self._platform(node).may_run(service.specification.platforms)
 
     def _has_runtimes(self, service: Service, node: NodeId) -> bool:
         installed = self._contribution(node).runtimes
         required = service.specification.runtimes or {}
-        return not describe_missing_runtimes((installed or ()) if self._strict else installed, required)
+        return not find_missing_runtimes((installed or ()) if self._strict else installed, required)
 
     def _frees_capacity(self, node: NodeId) -> bool:
         """Return whether a program on the surviving `node` would stop, because its volume would."""

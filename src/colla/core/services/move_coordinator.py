@@ -2,20 +2,52 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 
 from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
 from colla.core.services.catalog import may_change
-from colla.core.services.mastership import SERVING, UNREADY, Mastership, PlannedMove
+from colla.core.services.mastership import (
+    SERVING,
+    UNREADY,
+    Mastership,
+    OfferRefusal,
+    PlannedMove,
+    ReportedReplica,
+)
 from colla.core.services.messages import MOVE_REASON_CHARS_MAX, MoveQuery, MoveResponse, SwitchoverOrder
 from colla.core.services.node_selection import NodeSelector
+from colla.core.services.placement import PlacementVerdict
 from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.ids import NodeId
 from colla.model.service import Service
 
 CAPACITY_CODES = ("replicas_max", "no_memory", "no_disk")
 """The master's figures behind these verdicts may be old, so the target itself decides."""
+
+
+class MoveObstacle(enum.Enum):
+    """Why the master gives a move up. The values are clauses for users."""
+
+    ABANDONED = "nobody waits for it anymore"
+    UPDATING = "the service is being updated"
+    OFFLINE = "the node is offline or unreachable"
+    REPLICA_ENDED = "its replica there ended before it was ready"
+    NO_EXECUTOR = "the node does not run services"
+    MISSING_LINKS = "some nodes could not reach it there"
+    UNSETTLED = "its replicas are not all running and ready"
+
+
+MoveFailure = MoveObstacle | PlacementVerdict | OfferRefusal | ReportedReplica
+"""What ends a move: an obstacle, an unfit target, the target's refusal, or its replica that has ended."""
+
+
+def _describe_failure(failure: MoveFailure) -> str:
+    if isinstance(failure, MoveObstacle):
+        return failure.value
+    detail = failure.replica.detail if isinstance(failure, ReportedReplica) else failure.reason
+    return detail or MoveObstacle.REPLICA_ENDED.value
 
 
 class MoveCoordinator:
@@ -85,8 +117,9 @@ class MoveCoordinator:
         others = [node for node in serving if node != move.target]
         if others and (move.source is None or not move.is_offered):
             move.source = min(others, key=lambda node: node == service.preferred_node)
-        why = "nobody waits for it anymore" if has_expired else self._pursue(mastership, move, service, now)
-        if why:
+        failure = MoveObstacle.ABANDONED if has_expired else self._pursue(mastership, move, service, now)
+        if failure is not None:
+            why = _describe_failure(failure)
             move.response = MoveResponse(move.response.move, "failed", why[:MOVE_REASON_CHARS_MAX])
             mastership.add_history(
                 self._config, f"not moved to {self._context.node_name(move.target)}: {why}"
@@ -94,35 +127,32 @@ class MoveCoordinator:
             return None
         return move.source if move.is_offered else None
 
-    def _pursue(self, mastership: Mastership, move: PlannedMove, service: Service, now: Instant) -> str:
-        """Return why the move has failed, or "" after offering a replica to the target if that is due."""
+    def _pursue(
+        self, mastership: Mastership, move: PlannedMove, service: Service, now: Instant
+    ) -> MoveFailure | None:
+        """Return why the move has failed, or None after offering a replica to the target if that is due."""
         context = self._context
         target = move.target
         if service.specification.version != move.version or service.release.is_unresolved:
-            return "the service is being updated"
+            return MoveObstacle.UPDATING
         if not (context.presence.is_present(target) and context.can_reach(target)):
-            return "the node is offline or unreachable"
+            return MoveObstacle.OFFLINE
         if (reported := mastership.replicas.get(target)) is not None:
             if reported.stop_ordered_s is None and reported.replica.phase in (*UNREADY, *SERVING):
                 move.is_offered = True  # An earlier master may have made the offer.
-                return ""
+                return None
         elif target in mastership.offers:
-            return ""
+            return None
         if move.is_offered:
             refusal = mastership.refusals.get(target)
             if refusal is None or refusal.code == "failed" or refusal.code not in TRANSIENT_REFUSALS:
-                detail = ""
-                if refusal:
-                    detail = refusal.reason
-                elif reported:
-                    detail = reported.replica.detail
-                return detail or "its replica there ended before it was ready"
+                return refusal or reported or MoveObstacle.REPLICA_ENDED
             move.is_offered = False
         return self._offer_when_settled(mastership, move, service, now)
 
     def _offer_when_settled(
         self, mastership: Mastership, move: PlannedMove, service: Service, now: Instant
-    ) -> str:
+    ) -> MoveFailure | None:
         context = self._context
         target = move.target
         refusal = mastership.refusals.get(move.target)
@@ -135,9 +165,9 @@ class MoveCoordinator:
             None,
         )
         if verdict is None or not (verdict.fit or verdict.code in CAPACITY_CODES):
-            return verdict.reason if verdict else "the node does not run services"
+            return verdict or MoveObstacle.NO_EXECUTOR
         if move.source and verdict.missing_links > context.count_missing_links(service.id, move.source):
-            return "some nodes could not reach it there"
+            return MoveObstacle.MISSING_LINKS
         is_settled = mastership.ready_count() >= mastership.wanted and not mastership.offers
         is_settled &= all(
             reported.replica.phase in SERVING
@@ -150,5 +180,5 @@ class MoveCoordinator:
             self._offer(mastership, service, target, now)
             move.is_offered = True
         if move.is_offered or now.boot_s - move.began_s < self._config.move_wait_s:
-            return ""
-        return refusal.reason if refusal and is_settled else "its replicas are not all running and ready"
+            return None
+        return refusal if refusal and is_settled else MoveObstacle.UNSETTLED

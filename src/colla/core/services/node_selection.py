@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import inf
-from typing import Protocol
+from typing import Literal, Protocol
 
 import msgspec
 
@@ -35,6 +35,9 @@ from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.ids import NodeId
 from colla.model.location import ReplicaPhase
 from colla.model.service import Service, held_back_message, unset_secrets_message
+
+OfferBlocker = Literal["runs", "offered", "refused", "failed", "unheard", "busy", "doubtful"]
+"""Why a fit node gets no offer now."""
 
 
 class VolumeView(VolumeStatusView, Protocol):
@@ -209,8 +212,8 @@ class NodeSelector:
             if failed_s(verdict.node, since_s, stalled_only=stalled_only) == -inf
         ]
 
-    def offer_blocker(self, mastership: Mastership, node: NodeId, now: Instant) -> str:
-        """Return why a fit node gets no offer now, or "" if it may get one."""
+    def offer_blocker(self, mastership: Mastership, node: NodeId, now: Instant) -> OfferBlocker | None:
+        """Return why a fit node gets no offer now, or None if it may get one."""
         refused = mastership.refusals.get(node)
         if node in mastership.replicas:
             return "runs"
@@ -230,7 +233,7 @@ class NodeSelector:
         if self._count_starting(node) >= self._config.starts_at_once:
             return "busy"
         contact_age_s = self._context.presence.last_contact_age_s(node, now.boot_s)
-        return "doubtful" if contact_age_s is not None and self._executors.is_suspect(node, now) else ""
+        return "doubtful" if contact_age_s is not None and self._executors.is_suspect(node, now) else None
 
     def _is_move(self, mastership: Mastership) -> bool:
         """Return whether a new replica would only replace one that serves on a draining or vacated node."""

@@ -99,7 +99,7 @@ from colla.model.location import Replica, ReplicaIntent, ReplicaPhase
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.pod_health import HEALTH_TEXT_CHARS_MAX, PodHealth
 from colla.model.rendezvous import rank_nodes_by_hash
-from colla.model.runtimes import InstalledRuntimes, describe_missing_runtimes
+from colla.model.runtimes import InstalledRuntimes, find_missing_runtimes, format_missing_runtimes
 from colla.model.service import Service, SignedSpecification
 from colla.model.volume import VolumeBlocker
 
@@ -1363,7 +1363,7 @@ def check_owner_policy(
             "environment_not_given", f"the owner does not contribute the environment {environment}"
         )
     if environment == KUBERNETES and (obstacle := find_kubernetes_obstacle(specification)):
-        return AdmissionRefusal("kubernetes", obstacle)
+        return AdmissionRefusal("kubernetes", str(obstacle))
     # An attached environment that reports no isolation level counts as the weakest. A detached one is not
     # checked here.
     attached = environment in owner.environments
@@ -1407,10 +1407,10 @@ def check_capacity(
         return AdmissionRefusal("draining", "this node is draining")
     if (environment := owner.get_environment(specification)) not in owner.environments:
         return AdmissionRefusal("environment_missing", f"the environment {environment} is not available")
-    if mismatch := owner.platform.find_mismatch(specification.platforms):
-        return AdmissionRefusal("platform", mismatch)
-    if missing := describe_missing_runtimes(owner.runtimes, specification.runtimes or {}):
-        return AdmissionRefusal("runtime", f"it lacks {missing}")
+    if not owner.platform.may_run(specification.platforms):
+        return AdmissionRefusal("platform", owner.platform.describe_mismatch(specification.platforms))
+    if missing := find_missing_runtimes(owner.runtimes, specification.runtimes or {}):
+        return AdmissionRefusal("runtime", f"it lacks {format_missing_runtimes(missing)}")
     if capacity.replicas >= capacity.replicas_max:
         return AdmissionRefusal(
             "replicas_max", f"the owner's limit of {capacity.replicas_max} replicas is reached"

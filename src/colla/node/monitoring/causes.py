@@ -27,7 +27,7 @@ from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, describe_candida
 from colla.model.contribution import PolicyRefusal
 from colla.model.findings import Finding, FindingStatus, Fix
 from colla.model.ids import NodeId, ServiceId
-from colla.model.runtimes import describe_missing_runtimes, explain_runtime_search
+from colla.model.runtimes import explain_runtime_search, find_missing_runtimes, format_missing_runtimes
 from colla.model.service import Service
 from colla.node.monitoring.connectivity import choose_cause, describe_silence, format_names
 
@@ -203,7 +203,9 @@ def _describe_refusal(context: Context, service: Service, node: NodeId, refusal:
         return RiskCause("node_setting", clause, fixes=(replace(fix, node=name, value=value),), node=name)
     if refusal.code == "runtime" and entry:
         required = specification.runtimes or {}
-        missing = describe_missing_runtimes(entry.announcement.contribution.runtimes, required)
+        missing = format_missing_runtimes(
+            find_missing_runtimes(entry.announcement.contribution.runtimes, required)
+        )
         hint = f"Install it there. {explain_runtime_search(required)}".strip()
         return RiskCause("runtime_missing", f"{name} lacks {missing}", hint, node=name)
     clause = f"{name} cannot take over ({refusal.reason})"
