@@ -44,6 +44,7 @@ class ReleasePhase(msgspec.Struct, frozen=True):
         crashes: How many replicas have crashed while it was `starting`.
         has_fallback: While it is `starting`, whether a failure would restore an earlier version.
         failure: If it has failed, how its command or its trial ended.
+        is_declined: While it is `pending`, whether `node` refuses to run it.
     """
 
     id: int = 0
@@ -59,6 +60,7 @@ class ReleasePhase(msgspec.Struct, frozen=True):
     crashes: int = 0
     has_fallback: bool = False
     failure: FailureCode = "failed"
+    is_declined: bool = False
 
     @property
     def is_unresolved(self) -> bool:

@@ -663,7 +663,7 @@ class _SurvivingGroup:
 
     def _is_prepared(self, service: Service, node: NodeId) -> bool:
         report = self._report(node, service)
-        return not self._strict or (report is not None and not report.unprepared)
+        return not self._strict or (report is not None and report.is_prepared)
 
     def _is_proven(self, service: Service) -> bool:
         """Return whether the current version is known to start, which it is not after a failed update."""

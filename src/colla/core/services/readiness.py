@@ -34,8 +34,9 @@ class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
         has_object: Whether it has the service's files.
         has_keys: Whether it can decrypt all of the service's secrets.
         accepts_volume: Whether its owner lets it store the service's volume, regardless of the size.
-        unprepared: A sentence that says why its files, packages or images are not ready there, or "".
+        unprepared: Unless `is_prepared`, a sentence that says why not.
         ran_ms: When this version last served there (Unix time in milliseconds), or 0.
+        is_prepared: Whether its files, packages and images are ready there.
     """
 
     service: ServiceId
@@ -49,6 +50,7 @@ class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
     accepts_volume: bool = False
     unprepared: Annotated[str, Meta(max_length=UNPREPARED_CHARS_MAX)] = ""
     ran_ms: Annotated[int, Meta(ge=0, le=2**47)] = 0
+    is_prepared: bool = True
 
 
 class ReadinessReport(msgspec.Struct, frozen=True):

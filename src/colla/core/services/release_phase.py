@@ -159,7 +159,7 @@ class ReleasePhaseCoordinator:
                 if (assignment := self._choose_assignment(service, now)) is not None:
                     if self._try_write(service, assignment, now):
                         self._publish_failure(service, assignment)
-                elif phase.node == self._context.me and not phase.reason:
+                elif phase.node == self._context.me and not phase.is_declined:
                     self._run_here(service, now)
             else:
                 continue
@@ -236,9 +236,9 @@ class ReleasePhaseCoordinator:
         phase = service.release
         ranked = self._rank_nodes(service, now)
         declined = self._declined[service.id, phase.id]
-        if not ranked or (phase.node in ranked and not phase.reason):
+        if not ranked or (phase.node in ranked and not phase.is_declined):
             return None
-        if phase.reason and phase.node in ranked:
+        if phase.is_declined and phase.node in ranked:
             declined[phase.node] = None
         attempt = min(phase.attempt + 1, COUNT_MAX)
         if willing := [node for node in ranked if node not in declined]:
@@ -254,7 +254,7 @@ class ReleasePhaseCoordinator:
             if (refusal := self._check_admission(service)) is not None:
                 if refusal.code not in TRANSIENT_REFUSALS:
                     reason = f"On {self._context.node_name(me)}, {refusal.reason}."[:REASON_CHARS_MAX]
-                    body = ReleaseReportBody(phase.id, "pending", phase.attempt, me, reason)
+                    body = ReleaseReportBody(phase.id, "pending", phase.attempt, me, reason, is_declined=True)
                     self._try_write(service, body, now)
                 return
             self._admitted[service.id, phase.id] = phase.attempt

@@ -32,7 +32,7 @@ ReleaseId = Annotated[int, Meta(ge=0, le=RELEASE_ID_MAX)]
 class ReleaseReportBody(msgspec.Struct, frozen=True, array_like=True):
     """The body of a `release` record.
 
-    With the state `pending`, it assigns the phase to `node`. With a `reason` too, that node declines.
+    With the state `pending`, it assigns the phase to `node`. With `is_declined`, that node declines.
     """
 
     id: ReleaseId
@@ -42,6 +42,7 @@ class ReleaseReportBody(msgspec.Struct, frozen=True, array_like=True):
     reason: ReasonText = ""
     crashes: Count = 0
     failure: FailureCode = "failed"
+    is_declined: bool = False
 
 
 decode_release_report = msgspec.msgpack.Decoder(ReleaseReportBody).decode
@@ -74,6 +75,7 @@ def merge_release_reports(
             report.crashes,
             report.attempt,
             report.node,
+            report.is_declined,
             report.reason,
             report.failure,
         ),
@@ -91,4 +93,5 @@ def merge_release_reports(
         is_guarded=is_guarded,
         crashes=best.crashes,
         failure=best.failure,
+        is_declined=best.is_declined,
     )

@@ -56,7 +56,7 @@ class VolumeStatusView(Protocol):
 def is_release_running(context: Context, service: Service) -> bool:
     """Return whether an online node has been given the service's release command, and has not declined it."""
     phase = service.release
-    return phase.state == "pending" and not phase.reason and context.presence.is_present(phase.node)
+    return phase.state == "pending" and not phase.is_declined and context.presence.is_present(phase.node)
 
 
 def _find_release_limit_s(service: Service) -> float:

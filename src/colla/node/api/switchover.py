@@ -9,6 +9,7 @@ from typing import Final
 from colla.api.services import MoveResult, ServiceChangeResponse, ServiceNodeRequest
 from colla.core.services.discovery import LocateService
 from colla.core.services.messages import MoveResponse
+from colla.core.services.readiness import ServiceReadiness
 from colla.core.services.requests import ServiceWritten, SetPreferredNode
 from colla.core.services.switchover import MoveService
 from colla.model.errors import CollaError
@@ -37,7 +38,9 @@ async def _move_service(call: ApiCall[ServiceNodeRequest]) -> MoveResult:
         raise CollaError("service_down", f"{name} is not running.", f"Run `colla why {name}` for details.")
     began_s = now().boot_s
     request = MoveService(service.id, node, secrets.randbits(63))
-    if not (reason := await _wait_for_preparation(call, service, node)):
+    if standby := await _wait_for_preparation(call, service, node):
+        reason = f"it is not ready yet. {standby.unprepared}"
+    else:
         call.operation.commit()
         response: MoveResponse = await call.submit(request)
         while response.state == "pending" and call.operation.is_connected():
@@ -53,21 +56,22 @@ async def _move_service(call: ApiCall[ServiceNodeRequest]) -> MoveResult:
     )
 
 
-async def _wait_for_preparation(call: ApiContext, service: Service, node: NodeId) -> str:
-    """Return why a standby is not ready, or "". A stateful service would pause for an attempt there."""
+async def _wait_for_preparation(call: ApiContext, service: Service, node: NodeId) -> ServiceReadiness | None:
+    """Return the state of a standby that stays unprepared, where a stateful service would pause, or None."""
     until_s = now().boot_s + PREPARATION_WAIT_S
     while service.volume_replicas and (report := await call.node.replica_rpc.fetch_readiness(node)):
         readiness = next((listed for listed in report.services if listed.service == service.id), None)
         if (
             readiness is None
             or readiness.ran_ms
-            or not (readiness.accepts and readiness.has_object and readiness.unprepared)
+            or readiness.is_prepared
+            or not (readiness.accepts and readiness.has_object)
         ):
             break
         if now().boot_s >= until_s:
-            return f"it is not ready yet. {readiness.unprepared}"
+            return readiness
         await asyncio.sleep(PREPARATION_POLL_S)
-    return ""
+    return None
 
 
 @routes.post("services/{name}/preferred-node", "not_found", "not_owner", "no_effect", *WRITE_ERRORS)

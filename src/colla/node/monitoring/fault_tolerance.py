@@ -425,7 +425,7 @@ def _describe_unprepared(core: Core, observed: GroupObservation, service: Servic
         )
         for node, report in observed.reports.items()
         for readiness in report.services
-        if readiness.service == service.id and readiness.accepts and readiness.unprepared
+        if readiness.service == service.id and readiness.accepts and not readiness.is_prepared
     )
     return "".join(f" {node}: {text}" for _, node, text in reasons[:NODES_NAMED_MAX])
 

@@ -53,11 +53,12 @@ class StandbyState(msgspec.Struct):
 
     Attributes:
         size_bytes: The disk space that it takes, or the size of its files until that is known.
-        problem: A sentence that says why it is not prepared, or "".
+        problem: Unless `is_prepared`, a sentence that says why not.
     """
 
     version: int
     size_bytes: int
+    is_prepared: bool = False
     problem: str = IN_PROGRESS
     fits: bool = True
     due_s: float = -inf
@@ -106,13 +107,15 @@ class StandbyPreparer:
             state = self._states.get(entry.service)
             if not service or not self._needs_preparation(service) or entry.serving_version == entry.version:
                 return entry
+            if state is not None and state.is_prepared:
+                return entry
             if state is None:
                 problem = IN_PROGRESS
             elif state.fits:
                 problem = state.problem
             else:
                 problem = NO_SPACE
-            return replace(entry, unprepared=problem[:UNPREPARED_CHARS_MAX])
+            return replace(entry, is_prepared=False, unprepared=problem[:UNPREPARED_CHARS_MAX])
 
         report = self._core().executor.report_readiness(now())
         return replace(report, services=tuple(map(complete, report.services)))
@@ -128,7 +131,7 @@ class StandbyPreparer:
 
     def _publish(self) -> None:
         states = list(self._states.items())[:SERVICES_REPORTED_MAX]
-        versions = {service: 0 if state.problem else state.version for service, state in states}
+        versions = {service: state.version if state.is_prepared else 0 for service, state in states}
         if versions != self._core().own.standby_versions:
             self._post(StandbysChanged(versions))
 
@@ -172,6 +175,7 @@ class StandbyPreparer:
             if state.fits:
                 free_bytes -= state.size_bytes
             else:
+                state.is_prepared = False
                 state.problem = IN_PROGRESS
                 state.due_s = -inf
         return [services[key] for key, state in self._states.items() if state.fits]
@@ -186,12 +190,14 @@ class StandbyPreparer:
         except (CollaError, OSError) as error:
             if str(error) != state.problem:
                 log.warning("could not prefetch %s: %s", specification.name, error)
+            state.is_prepared = False
             state.problem = str(error) or IN_PROGRESS
             state.due_s = now().boot_s + state.retry_s
             state.retry_s = min(2 * state.retry_s, RECHECK_INTERVAL_S)
             return
-        if state.problem:
+        if not state.is_prepared:
             log.info("prefetched %s in case it has to run on this node", specification.name)
+        state.is_prepared = True
         state.problem = ""
         state.due_s = now().boot_s + RECHECK_INTERVAL_S
         state.retry_s = RETRY_FIRST_S
