@@ -90,7 +90,6 @@ CONTRIBUTION = {
     ),
     "https": "Whether this node may be a gateway for the group's domains, with ports 80 and 443 open.",
     "public_ports": "Whether, as a gateway, it also opens the TCP and UDP ports that the domains publish.",
-    "name_server": "Whether, as a gateway, it also serves DNS on port 53. Its address must be fixed.",
     "https_ports": "The local ports for HTTP and HTTPS. Unset means 80 and 443, or else 8680 and 8643.",
     "voting": "Whether the node stores volumes and votes on them. Unset means yes, except on macOS.",
     "root_containers": (

@@ -506,8 +506,8 @@ WITHOUT_CASE = {
     "The problem needs a domain. `test_public_ports.py` runs these commands.": (
         "node contribute --public-ports", "deploy --public-port",
     ),
-    "The problem needs a provider or a zone. `test_dns_failover.py` sets both up with these options.": (
-        "domain add --dns", "node contribute --name-server",
+    "The problem needs a provider. `test_dns_failover.py` sets one up with this option.": (
+        "domain add --dns",
     ),
     "The problem needs a server that receives alerts. `test_alerts.py` runs these commands.": (
         "alert add", "alert add --heartbeat", "alert add --via", "alert rm",

@@ -418,7 +418,6 @@ async def test_the_checks_of_a_domain_have_buttons_that_open_its_ports(tmp_path:
         await deploy_guestbook(club, tmp_path / "first", "first", raw_tcp=True, public=True)
         await club.visit("settings/domains")
         await club.fill({"Domain name": DOMAIN})
-        await club.tab.get_by_label("DNS", exact=True).select_option("zone")
         await club.button("Add domain").click()
         await club.wait_for_text("its owner has not allowed HTTPS")
         published = PortPublishRequest("2222", GUESTBOOK)
@@ -430,12 +429,11 @@ async def test_the_checks_of_a_domain_have_buttons_that_open_its_ports(tmp_path:
         await club.button("Run checks").click()
         await club.button("Allow public ports").wait_for()
         await club.check_accessibility("domain-consents")
-        for label, port in (("Allow public ports", 2222), ("Be a name server", 53)):
-            assert await club.button(label).count() == 1 and not await is_open(port), label
-            await club.confirm(label)
-            await eventually(lambda port=port: is_open(port), f"port {port} is open")
+        assert await club.button("Allow public ports").count() == 1 and not await is_open(2222)
+        await club.confirm("Allow public ports")
+        await eventually(lambda: is_open(2222), "port 2222 is open")
         contribution = (await attic.ask(Client.get_node)).contribution
-        assert (contribution.https, contribution.public_ports, contribution.name_server) == (True,) * 3
+        assert (contribution.https, contribution.public_ports) == (True, True)
         async with aiohttp.request("GET", f"http://{PUBLIC_ADDRESS}:2222/") as response:
             assert '"edition": "first"' in await response.text()
 

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 from dns_provider import TSIG_KEY, needs_provider, start_provider, wait_for_provider
-from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
-from msgspec.structs import replace
+from internet import DOMAIN, SmallInternet, needs_internet
 from namespaces import INTERNET
 from real_nodes import RealNode, deploy
 from waiting import eventually
@@ -19,6 +18,16 @@ from waiting import eventually
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 
 WIKI = f"wiki.{DOMAIN}"
+
+
+async def add_domain(internet: SmallInternet, gateways: tuple[str, ...], secret: str) -> None:
+    listed = " ".join(f"--gateway {name}" for name in gateways)
+    command = (
+        f"domain add {DOMAIN} {listed} --no-wait "
+        f"--dns rfc2136 --dns-server {internet.addresses['provider']} --dns-user colla "
+        f"--acme-directory {internet.acme_url}"
+    )
+    await internet.nodes["vps"].run_colla(*command.split(), stdin=f"{secret}\n")
 
 
 async def deploy_wiki(node: RealNode, tmp_path: Path, *hosts: str) -> None:
@@ -63,29 +72,23 @@ def expire_certificates(node: RealNode) -> None:
             path.write_text(json.dumps(stored))
 
 
-async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certificate(tmp_path: Path) -> None:
+@needs_provider
+async def test_provider_follows_a_cut_off_order_an_expired_certificate_and_a_drain(tmp_path: Path) -> None:
     with SmallInternet(tmp_path) as internet:
-        name_server = replace(GATEWAY, name_server=True)
         everyone = ("vps", "cloud", "attic")
-        vps, cloud = (await internet.start_group(["vps", "cloud"], contribution=name_server)).values()
+        vps, cloud = (await internet.start_group(["vps", "cloud"])).values()
         internet.add_home("attic")
         await internet.add_node("attic")
-        internet.delegate({})
-        gateways = [word for name in everyone for word in ("--gateway", name)]
-        options = ("--dns", "zone", "--acme-directory", internet.acme_url, *gateways)
-        assert "not delegated" in (await vps.run_colla("domain", "add", DOMAIN, *options)).text
-        advice = (await wait_for_text(vps, "not delegated")).partition("set: ")[2].split(" and ")
-        internet.delegate({line.split()[0][:-1]: line.split()[2] for line in advice if " A " in line})
+        start_provider(internet, "cache-max-ttl: 1")
+        await add_domain(internet, everyone, TSIG_KEY)
         await deploy_wiki(vps, tmp_path, WIKI)
-        await wait_for_text(vps, "Resolvers reach")
         await wait_until_served(internet, WIKI, *everyone)
         await internet.wait_for_dns(WIKI, *everyone)
         assert "secure: true" in await internet.browse(f"https://{WIKI}/")
-        assert WIKI not in (internet.directory / "pebble.log").read_text(), "a wildcard covers the name"
         await vps.run_colla("domain", "check", DOMAIN)
         assert "wiki survives the failure of any one node" in (await vps.run_colla("why", "wiki")).text
 
-        # A name server loses power while its order waits for an authority that is down.
+        # A gateway loses power while its order waits for an authority that is down.
         internet.pause_daemon("pebble")
         await vps.run_colla("domain", "bind", other := f"wiki.old.{DOMAIN}", "wiki", "--no-wait")
         await wait_for_text(vps, "cloud is ordering")
@@ -94,7 +97,6 @@ async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certifica
         assert "secure" in (await internet.fetch(f"https://{WIKI}/")).stdout
         internet.pause_daemon("pebble", paused=False)
         await wait_until_served(internet, other, "vps", "attic")
-        assert "no other name server" in (await vps.run_colla("why", "wiki")).text
 
         internet.pause_daemon("pebble")
         expire_certificates(cloud)
@@ -115,16 +117,10 @@ async def test_provider_follows_a_new_address_a_partition_and_a_power_cut(tmp_pa
     with SmallInternet(tmp_path) as internet:
         vps, *_ = (await internet.start_group(everyone := ("vps", "cloud", "barn"))).values()
         start_provider(internet)
-        gateways = " ".join(f"--gateway {name}" for name in everyone)
-        add = (
-            f"domain add {DOMAIN} {gateways} --no-wait "
-            f"--dns rfc2136 --dns-server {internet.addresses['provider']} --dns-user colla "
-            f"--acme-directory {internet.acme_url}"
-        )
-        await vps.run_colla(*add.split(), stdin="d3Jvbmc=\n")
+        await add_domain(internet, everyone, "d3Jvbmc=")
         assert f"colla domain add {DOMAIN} --dns rfc2136" in await wait_for_text(vps, "the TSIG key")
         await deploy_wiki(vps, tmp_path, WIKI)
-        await vps.run_colla(*add.split(), stdin=f"{TSIG_KEY}\n")
+        await add_domain(internet, everyone, TSIG_KEY)
         await wait_for_text(vps, f"https://{WIKI}/ responds with a valid certificate")
         await wait_until_served(internet, f"{WIKI}", *everyone)
         await wait_for_provider(internet, *everyone)

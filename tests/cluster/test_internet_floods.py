@@ -25,7 +25,6 @@ from waiting import eventually
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 
 HOST = f"app.{DOMAIN}"
-DNS = 53
 HTTP = 80
 HTTPS = 443
 PLAIN = 8000
@@ -70,7 +69,7 @@ DATAGRAM_CLIENT = f"""
 import socket, sys
 udp = socket.socket(type=socket.SOCK_DGRAM)
 udp.settimeout({VISIT_TIMEOUT_S})
-udp.sendto({flood.DNS_QUERY!r}, (sys.argv[1], int(sys.argv[2])))
+udp.sendto(bytes(90), (sys.argv[1], int(sys.argv[2])))
 udp.recv(999)
 """
 
@@ -87,21 +86,21 @@ class FloodedGateway:
         internet = self.internet
         (shed,) = (await internet.start_group(["shed"], contribution=everything(("process",)))).values()
         internet.add_server("vps")
-        listeners = {"name_server": True, "public_ports": True, "gateway": f"0.0.0.0:{PLAIN}"}
+        listeners = {"public_ports": True, "gateway": f"0.0.0.0:{PLAIN}"}
         vps = await internet.add_node("vps", replace(GATEWAY, environments=(), **listeners))
-        internet.delegate({f"ns.{DOMAIN}": internet.addresses["vps"]})
+        internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
         await internet.run("vps", "ip", "address", "add", f"{INTERNET6}::1/32", "dev", "home0", "nodad")
         authority = ("--acme-directory", internet.acme_url)
         ports = ("--public-port", str(TCP), "--public-port", f"{UDP}/udp")
         for words in (
-            ("domain", "add", DOMAIN, "--gateway", "vps", "--dns", "zone", *authority, "--no-wait"),
+            ("domain", "add", DOMAIN, "--gateway", "vps", *authority, "--no-wait"),
             ("deploy", str(directory), "--command", "python3 app.py", "--public", "--domain", HOST, *ports),
             ("domain", "bind", f"{DOMAIN}:{TCP}", "app", "--to", str(TCP), "--no-wait"),
             ("domain", "bind", f"{DOMAIN}:{UDP}/udp", "app", "--no-wait"),
         ):
             done = await shed.run_colla(*words, code=None)
             assert done.returncode == 0, done.stderr
-        for port in (DNS, HTTP, HTTPS, PLAIN, TCP, UDP):
+        for port in (HTTP, HTTPS, PLAIN, TCP, UDP):
             await eventually(lambda port=port: self.visit(port), f"port {port} serves a visitor")
         # The process that has ordered the certificate ends soon, which would hide growth.
         self._processes = [
@@ -123,7 +122,7 @@ class FloodedGateway:
 
     async def visit(self, port: int) -> bool:
         """Return whether the visitor gets a page or a datagram from this port, on a new connection."""
-        if port in (DNS, UDP):
+        if port == UDP:
             client = (sys.executable, "-IS", "-c", DATAGRAM_CLIENT, self.internet.addresses["vps"], str(port))
             return (await self.internet.run("visitor", *client)).returncode == 0
         url = f"{'https' if port == HTTPS else 'http'}://{HOST}:{port}/20000"
@@ -191,8 +190,6 @@ async def visit_repeatedly(gateway: FloodedGateway, port: int) -> list[float | N
         (TCP, "idle-connections", True),
         (TCP, "unread-bytes", False),
         (UDP, "datagrams", False),
-        (DNS, "compressed-queries", False),
-        (DNS, "tcp-queries", False),
     ],
 )
 async def test_one_client_neither_locks_out_others_nor_fills_memory(

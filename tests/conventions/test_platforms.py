@@ -19,8 +19,7 @@ LINUX_ONLY = (
     "environments/terminal.py", "node/volumes/ingest.py", "node/volumes/warm_tree.py",
     # Features that other systems refuse with `require_linux`.
     "node/backups/backup_tree.py", "node/backups/restic.py", "node/volumes/directory_import.py",
-    "node/domains/caddy.py", "node/domains/name_server.py", "node/domains/own_zone.py",
-    "node/domains/front.py", "gateway/public_forward.py",
+    "node/domains/caddy.py", "node/domains/front.py", "gateway/public_forward.py",
 )  # fmt: skip
 """The path prefixes of modules whose functions are called only on Linux. Windows may still import them."""
 GUARDED = {

@@ -948,7 +948,7 @@ def test_certificate_that_no_gateway_renews_is_reported() -> None:
     def obtain(host: SimHost, age_days: int) -> None:
         issued_s = int(host.clock.now().wall_s) - age_days * day_s
         issued = IssuedCertificate(b"", b"", issued_s + 90 * day_s, issued_s)
-        body = CertificateBody("*.club.example", issued.expires_s, (issued,))
+        body = CertificateBody("login.club.example", issued.expires_s, (issued,))
         stored = group.call(host, PublishGateway(GatewayBody(is_listening=True), (body,)))
         assert isinstance(stored, int), stored
 

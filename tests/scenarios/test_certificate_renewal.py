@@ -7,7 +7,7 @@ The nodes' cores run in the simulator, for a few seconds after each change. The 
 from __future__ import annotations
 
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
@@ -97,11 +97,6 @@ class LimitedAuthority:
 
 
 class ReadySolver:
-    kind = "http-01"
-
-    def list_names(self, domain: GroupDomain, hosts: Sequence[str]) -> list[str]:
-        return list(hosts)
-
     async def find_obstacle(self, domain: GroupDomain, name: str) -> str:
         return ""
 
@@ -137,7 +132,7 @@ class SimGateways:
         manager = self.managers[host.name] = CertificateManager(
             CertificateStore(self.directory / host.name),
             lambda: host.core,
-            lambda _: ReadySolver(),
+            ReadySolver(),
             lambda event: self.events.append(event.kind),
             self.authority.run,
             lambda: self.authority.now_s,

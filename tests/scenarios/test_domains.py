@@ -126,16 +126,14 @@ def test_only_consenting_online_gateways_with_valid_certificates_serve() -> None
     write(group, ada, SetDomain(domain))
 
     def publish(host: SimHost, address: str, **expiries: int) -> None:
-        certificates = tuple(
-            CertificateBody(f"{label.replace('any', '*')}.{CLUB}", at) for label, at in expiries.items()
-        )
+        certificates = tuple(CertificateBody(f"{label}.{CLUB}", at) for label, at in expiries.items())
         write(group, host, PublishGateway(GatewayBody((address,), True), certificates))
 
     def serving(at_s: float = 0.0) -> list[SimHost]:
         return [group.get_host(gateway.node) for gateway in registry.list_serving(domain, Instant(0.0, at_s))]
 
     publish(ada, "192.88.99.1", wiki=10**6, login=10**7)
-    publish(bob, "192.88.99.2", any=10**7)
+    publish(bob, "192.88.99.2", wiki=10**7, login=10**7)
     publish(eve, "192.88.99.3", login=10**7)
     assert serving() == [] and bob.core.domains.list_served_here() == []
     for host in group.hosts:
@@ -147,14 +145,14 @@ def test_only_consenting_online_gateways_with_valid_certificates_serve() -> None
     forge(group, eve, KIND_GATEWAY, bob.node, encode_body(GatewayBody(("192.88.99.66",), True)))
     forge(group, eve, KIND_CERTIFICATE, hash_name(WIKI), b"malformed")
     assert serving() == [ada, bob] and registry.describe_gateway(bob.node).addresses == ("192.88.99.2",)
-    publish(eve, "10.0.0.1", any=10**7)
+    publish(eve, "10.0.0.1", wiki=10**7, login=10**7)
     publish(ada, "192.88.99.1", login=10**7)
     assert serving() == [bob]
 
-    publish(ada, "192.88.99.1", any=10**7)
+    publish(ada, "192.88.99.1", wiki=10**7, login=10**7)
     group.crash(bob)
     group.run(20.0)
     assert serving() == [ada] and registry.describe_gateway(bob.node).addresses == ("192.88.99.2",)
     group.call(ada, RemoveNode(bob.node, "stolen"))
     assert registry.list_former_gateways(domain) == [bob.node]
-    assert [certificate.name for certificate in registry.list_certificates(bob.node)] == [f"*.{CLUB}"]
+    assert sorted(body.name for body in registry.list_certificates(bob.node)) == [domain.login_host, WIKI]

@@ -88,22 +88,18 @@ def test_replicated_volume_does_not_survive_if_no_standby_can_run_the_program() 
 
 @pytest.mark.standard
 @pytest.mark.parametrize(
-    ("gateways", "dns_nodes", "is_own_zone", "expected"),
+    ("gateways", "dns_nodes", "expected"),
     [
-        ((1,), (1,), False, "stops gateway"),
-        ((1, 2), (), False, "unknown dns"),
-        ((1, 2), (1,), False, "unknown dns"),
-        ((1, 2), (1, 2), False, "survives"),
-        ((2,), (1,), True, "stops name_server"),
-        ((1, 2), (1, 2), True, "survives"),
+        ((1,), (1,), "stops gateway"),
+        ((1, 2), (), "unknown dns"),
+        ((1, 2), (1,), "unknown dns"),
+        ((1, 2), (1, 2), "survives"),
     ],
 )
-def test_domain_needs_another_gateway_and_a_way_to_change_dns(gateways, dns_nodes, is_own_zone, expected):
+def test_domain_needs_another_gateway_and_a_way_to_change_dns(gateways, dns_nodes, expected):
     group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION)
     observed = observe_group(group, group[0])
-    access = DomainAccess(
-        *(tuple(group[at].node for at in indexes) for indexes in (gateways, dns_nodes)), is_own_zone
-    )
+    access = DomainAccess(*(tuple(group[at].node for at in indexes) for indexes in (gateways, dns_nodes)))
     observed = replace(observed, domains=dict.fromkeys(observed.locations, (access,)))
     assert forecast(group, group[1], observed) == [expected]
     assert forecast(group, group[0], observed) == ["survives"]

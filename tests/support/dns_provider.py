@@ -39,7 +39,7 @@ needs_provider = pytest.mark.skipif(
 )
 
 
-def start_provider(internet: SmallInternet) -> None:
+def start_provider(internet: SmallInternet, resolver_option: str = "") -> None:
     """Start the host `provider`, and delegate `DOMAIN` to it. Every name is an alias of `gateways`."""
     internet.add_server("provider")
     address = internet.addresses["provider"]
@@ -48,7 +48,7 @@ def start_provider(internet: SmallInternet) -> None:
     (directory / "provider.zone").write_text("\n".join(records))
     (directory / "knot.conf").write_text(KNOT_CONFIG.format(directory=directory, key=TSIG_KEY, domain=DOMAIN))
     internet.start_daemon("knot", "provider", "knotd", "--config", "knot.conf")
-    internet.delegate({f"ns.{DOMAIN}": address})
+    internet.delegate({f"ns.{DOMAIN}": address}, resolver_option)
 
 
 async def wait_for_provider(internet: SmallInternet, *hosts: str) -> None:

@@ -61,7 +61,6 @@ server:
     use-syslog: no
     do-ip6: no
     module-config: iterator
-    use-caps-for-id: yes
 remote-control:
     control-enable: yes
     control-interface: 127.0.0.1

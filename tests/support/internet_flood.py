@@ -42,8 +42,6 @@ STORED_HEADER = b"\x40\x01x\x7f\x88\x1d" + b"a" * 3847
 """A header that fits into the table of compressed headers beside the host."""
 REPEATED_HEADER = b"\xbe"
 """The byte that repeats the stored header."""
-DNS_QUERY = b"\0\7\0\0\0\1\0\0\0\0\0\0" + b"\1a" * 30 + b"\4club\7example\0\0\1\0\1"
-COMPRESSED_DNS_QUERY = DNS_QUERY[:5] + b"\x97" + DNS_QUERY[6:] + b"\xc0\x0c\0\1\0\1" * 150
 
 
 class Flood(NamedTuple):
@@ -83,9 +81,6 @@ FLOODS = {
     "idle-connections": Flood(3000),
     "unread-bytes": Flood(300, payload=b"GET /90000000 HTTP/1.1\r\n\r\n"),
     "datagrams": Flood(1000, payload=b"x", is_udp=True, hold_s=1),
-    "queries": Flood(30, payload=DNS_QUERY, is_udp=True),
-    "compressed-queries": Flood(30, payload=COMPRESSED_DNS_QUERY, is_udp=True),
-    "tcp-queries": Flood(600, payload=len(DNS_QUERY).to_bytes(2) + DNS_QUERY),
 }
 
 

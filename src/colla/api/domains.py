@@ -31,7 +31,7 @@ class DomainInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         owner: The member who decides on its gateways and host names.
-        dns: Who maintains its address records: `manual`, `provider`, `zone` or `tunnel`.
+        dns: Who maintains its address records: `manual`, `provider` or `tunnel`.
         acme_directory: The URL of its certificate authority.
         hosts: The service that each host name leads to.
         ports: The service that each published port, such as `2222/tcp`, leads to.
@@ -100,7 +100,7 @@ class DomainAddRequest(msgspec.Struct, frozen=True):
         removed_gateways: The nodes to remove from them. Their certificates are revoked.
         owner: The member who owns the domain. The default is the caller.
         acme_directory: The URL of the certificate authority. The default is Let's Encrypt.
-        dns: Who maintains the address records: `manual`, `zone`, or a provider by `dyndns2` or `rfc2136`.
+        dns: Who maintains the address records: `manual`, or a provider by `dyndns2` or `rfc2136`.
             With `tunnel`, visitors reach the gateways through a reverse tunnel.
         dns_server: The provider's URL or name server. This and the next two default to the present values.
         dns_user: The user name at the provider, or the name of the TSIG key.

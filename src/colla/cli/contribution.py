@@ -317,14 +317,6 @@ class ContributionOptions:
             "HTTP,HTTPS",
         ),
     ] = None
-    name_server: Annotated[
-        bool | None,
-        _declare_option(
-            "--name-server/--no-name-server",
-            "As a gateway, also answer DNS queries on port 53 for domains with `--dns zone`. Use it only if "
-            "your public address never changes.",
-        ),
-    ] = None
     public_ports: Annotated[
         bool | None,
         _declare_option(
@@ -445,7 +437,6 @@ def apply_contribution_options(
             ("voting", options.voting),
             ("https", options.https),
             ("public_ports", options.public_ports),
-            ("name_server", options.name_server),
             ("https_ports", _parse_https_ports(options.https_ports)),
         )
         if value is not None
@@ -807,7 +798,6 @@ def _describe_https(contribution: Contribution) -> str:
     ports = contribution.https_ports
     where = "" if ports is msgspec.UNSET else f" (local ports {ports[0]} and {ports[1]})"
     more = ", with public ports" if contribution.public_ports is True else ""
-    more += ", as a name server" if contribution.name_server is True else ""
     return (f"yes{more}" if contribution.allows_https else "no") + where
 
 

@@ -38,9 +38,8 @@ DnsOption = Annotated[
     typer.Option(
         "--dns",
         metavar="MODE",
-        help="Who takes a dead gateway out of DNS: you (`manual`, the default), the gateways through your "
-        "provider (`dyndns2` or `rfc2136`), or the group's own name servers (`zone`). A provider's secret is "
-        "asked for, or read from standard input.",
+        help="Who takes a dead gateway out of DNS: you (`manual`, the default), or the gateways through your "
+        "provider (`dyndns2` or `rfc2136`). A provider's secret is asked for, or read from standard input.",
     ),
 ]
 DnsServerOption = Annotated[
@@ -126,7 +125,8 @@ async def add_domain(
     phone. Run it again to continue. Without a terminal, it stops at the first step that needs you.
 
     Only an administrator can add a domain. Its gateways can read all of its traffic. Without a tunnel, they
-    obtain certificates, and thereby accept the subscriber agreement of the certificate authority.
+    obtain certificates, and thereby accept the subscriber agreement of the certificate authority. The apps'
+    names appear in public certificate logs.
 
     Examples:
         colla domain add club.example
@@ -134,7 +134,6 @@ async def add_domain(
         colla domain add club.example --gateway vps --gateway attic
         colla domain add club.example --remove-gateway attic
         colla domain add club.dedyn.io --dns dyndns2 --dns-server https://update.dedyn.io --dns-user club
-        colla domain add apps.club.example --dns zone
     """
     (name,) = check_domains([name])
     if tunnel and (dns or behind_proxy):

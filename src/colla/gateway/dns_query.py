@@ -19,20 +19,16 @@ _COUNTS: Final = (b"\0\1\0\0\0\0\0\0", b"\0\1\0\0\0\0\0\1")
 _OPT_START: Final = b"\0\0\x29"
 
 
-def find_question_end(wire: bytes) -> int:
-    """Return the offset after the question, or 0 if the message is not a plain query.
-
-    A plain query has one question without compression pointers, and no record other than OPT.
-    """
+def is_plain_query(wire: bytes) -> bool:
+    """Return whether a query has one question without compression pointers, and no record other than OPT."""
     if wire[4:HEADER_BYTES] not in _COUNTS or wire[2] & 0x80:
-        return 0
+        return False
     at = HEADER_BYTES
     for _ in range(LABELS_MAX + 1):
         if at >= len(wire) or wire[at] > _LABEL_BYTES_MAX:
             break
         if not wire[at]:
             end = at + 5  # The type and the class follow the name.
-            is_plain = wire.startswith(_OPT_START, end) if wire[HEADER_BYTES - 1] else len(wire) == end
-            return end if is_plain else 0
+            return wire.startswith(_OPT_START, end) if wire[HEADER_BYTES - 1] else len(wire) == end
         at += 1 + wire[at]
-    return 0
+    return False

@@ -31,7 +31,7 @@ import dns.rrset
 from dns.rdatatype import RdataType
 from dns.rdtypes.ANY.TXT import TXT
 
-from colla.gateway.dns_query import find_question_end
+from colla.gateway.dns_query import is_plain_query
 from colla.gateway.egress_proxy import NOT_PUBLIC, EgressBlock, describe_block
 from colla.http.destinations import DestinationGuard, may_be_public_name
 
@@ -72,7 +72,7 @@ async def serve_dns(
                 if (size := int.from_bytes(await reader.readexactly(2))) > QUERY_BYTES_MAX:
                     return
                 wire = await reader.readexactly(size)
-            if not find_question_end(wire):
+            if not is_plain_query(wire):
                 return
             query = dns.message.from_wire(wire, question_only=True)
             response = dns.message.make_response(query, recursion_available=True)

@@ -92,8 +92,7 @@ class Contribution(msgspec.Struct, frozen=True):
     HTTPS: `https` lets the owners of the group's domains make this node a gateway for them, which opens
     ports 80 and 443 to the Internet, also on the router. Unset means no. `https_ports` are the local ports
     for HTTP and HTTPS. Unset means 80 and 443 if the node may use them, and otherwise two high ports.
-    `public_ports` also lets them open any TCP and UDP ports that they publish, and `name_server` lets
-    the node answer DNS queries for those domains on port 53. Unset means no.
+    `public_ports` also lets them open any TCP and UDP ports that they publish. Unset means no.
 
     Proxies and VPNs: `trusted_proxies` are the IP addresses and networks of reverse proxies in front of
     `gateway`, whose `X-Forwarded-For` and `X-Forwarded-Proto` headers count. `vpn_addresses` are this node's
@@ -140,7 +139,6 @@ class Contribution(msgspec.Struct, frozen=True):
     """
     https: bool | msgspec.UnsetType = msgspec.UNSET
     https_ports: tuple[_Port, _Port] | msgspec.UnsetType = msgspec.UNSET
-    name_server: bool | msgspec.UnsetType = msgspec.UNSET
     public_ports: bool | msgspec.UnsetType = msgspec.UNSET
     trusted_proxies: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     vpn_addresses: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET

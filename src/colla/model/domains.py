@@ -28,7 +28,6 @@ LOGIN_LABEL: Final = "login"
 LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
 DNS_MANUAL = "manual"
 DNS_PROVIDER = "provider"
-DNS_OWN_ZONE = "zone"
 DNS_TUNNEL = "tunnel"
 DYNDNS2 = "dyndns2"
 RFC2136 = "rfc2136"
@@ -80,11 +79,6 @@ def list_parent_names(name: str) -> list[str]:
     return [".".join(labels[at:]) for at in range(len(labels))]
 
 
-def covers_host(certificate_name: str, host: str) -> bool:
-    """Return whether a certificate for a host name or for `*.PARENT` is valid for `host` (RFC 9525)."""
-    return certificate_name in (host, "*." + host.partition(".")[2])
-
-
 class HostBinding(msgspec.Struct, frozen=True):
     """The decision of a domain's owner that the canonical name `host` leads to `service`."""
 
@@ -113,8 +107,8 @@ class PublicPort(msgspec.Struct, frozen=True):
 
     @property
     def is_reserved(self) -> bool:
-        """Whether gateways must not open it, because it is for HTTP or DNS or its protocol is unknown."""
-        return self.number in (53, 80, 443) or self.protocol not in ("tcp", "udp")
+        """Whether gateways must not open it, because it is for HTTP or its protocol is unknown."""
+        return self.number in (80, 443) or self.protocol not in ("tcp", "udp")
 
 
 class DnsProvider(msgspec.Struct, frozen=True):
@@ -142,8 +136,8 @@ class DomainSettings(msgspec.Struct, frozen=True):
         gateways: The nodes that may terminate TLS for the domain, if their owners consent too. With a
             tunnel, the nodes that run its connector.
         dns: Who maintains the address records: the owner (`manual`), the gateways through the API of a DNS
-            provider (`provider`), the group's own name servers (`zone`), or the operator of a reverse tunnel
-            (`tunnel`), who also terminates TLS. Treat any other value as `manual`.
+            provider (`provider`), or the operator of a reverse tunnel (`tunnel`), who also terminates TLS.
+            Treat any other value as `manual`.
         acme_directory: The URL of the certificate authority's ACME directory.
         former_gateways: The nodes that were last taken off `gateways`, whose certificates are revoked.
     """

@@ -1,4 +1,4 @@
-"""Which addresses DNS lists, when a provider is told, the dyndns2 client, and the name server's answers."""
+"""Which addresses DNS lists, when a provider is told, and the dyndns2 client."""
 
 from __future__ import annotations
 
@@ -8,10 +8,6 @@ from itertools import pairwise
 from random import Random
 from types import SimpleNamespace
 
-import dns.edns
-import dns.flags
-import dns.message
-import dns.rcode
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -24,12 +20,11 @@ from colla.http.destinations import DestinationGuard
 from colla.model.domains import DnsProvider, DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
-from colla.node.domains import dns_failover, dns_providers, name_server
+from colla.node.domains import dns_failover, dns_providers
 from colla.node.domains.dns_providers import check_provider, decrypt_secret, encrypt_secret, update_records
-from colla.node.domains.name_server import ZoneResponder
 from colla.node.domains.probes import ProbeResult
 
-A = GatewayState(b"a", True, True, True, ("a",), {"*.club.org": 1 << 40})
+A = GatewayState(b"a", True, True, True, ("a",), {"wiki.club.org": 1 << 40})
 B = replace(A, node=b"b", addresses=("b",))
 PROVIDER = DnsProvider("dyndns2", "https://dns.example", "anna", "gateways.club.org")
 
@@ -42,7 +37,7 @@ PROVIDER = DnsProvider("dyndns2", "https://dns.example", "anna", "gateways.club.
         ({"is_online": False}, "b", "ab", "b"),
         ({"is_listening": False}, "b", "a", ""),
         ({"consents": False}, "b", "a", ""),
-        ({"expiries": {"*.club.org": 1}}, "", "a", "b"),
+        ({"expiries": {"wiki.club.org": 1}}, "", "a", "b"),
         ({"unreached": ("b",)}, "", "a", "b"),
         ({"is_draining": True}, "", "a", "b"),
     ],
@@ -57,9 +52,8 @@ def test_gateway_is_listed_only_if_it_works_or_nothing_is_better(changes, answer
 
 def test_unreachable_gateway_with_more_certificates_does_not_displace_a_reachable_one() -> None:
     hosts = ["wiki.club.org", "new.club.org"]
-    closed = replace(A, unreached=("a",))
-    behind = replace(B, expiries={"wiki.club.org": 1 << 40})
-    assert choose_addresses([closed, behind], hosts, [], 9999) == ("b",)
+    closed = replace(A, unreached=("a",), expiries=dict.fromkeys(hosts, 1 << 40))
+    assert choose_addresses([closed, B], hosts, [], 9999) == ("b",)
     # Without its address in DNS, the reachable gateway could never pass its first validation.
     assert choose_addresses([closed, replace(B, expiries={})], hosts, [], 9999) == ("a", "b")
 
@@ -85,9 +79,7 @@ async def test_restarted_gateway_probes_the_others_before_it_updates_the_provide
     for name, value in {"probe": probe, "update_records": update, "load_trusted_roots": object}.items():
         monkeypatch.setattr(dns_failover, name, value)
     monkeypatch.setattr(dns_failover, "POLL_S", 0.01)
-    failover = dns_failover.DnsFailover(
-        lambda: core, SimpleNamespace(board=SimpleNamespace(), load_guard=None), print
-    )
+    failover = dns_failover.DnsFailover(lambda: core, SimpleNamespace(load_guard=None), print)
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(loop()) for loop in (failover._probe_offline, failover._update_providers)]
         await eventually(lambda: written)
@@ -207,111 +199,3 @@ async def test_dyndns2_sends_all_addresses_and_believes_only_a_confirmation(monk
             failure = error.code
     query = {"hostname": PROVIDER.name, "myip": "1.2.3.4,5.6.7.8", "myipv6": "2001:db8::1"}
     assert (seen, failure) == ([(query, "Basic " + base64.b64encode(b"anna:token").decode())], code)
-
-
-@pytest.fixture
-def responder() -> ZoneResponder:
-    made = ZoneResponder()
-    records = [("club.org", 5, "SOA", "ns. root. 1 1 1 1 5"), ("club.org", 5, "A", "1.1.1.1")]
-    made.load({"club.org": [*records, ("ns.club.org", 60, "A", "2.2.2.2")]})
-    return made
-
-
-@pytest.mark.parametrize(
-    ("name", "kind", "expected"),
-    [
-        ("WiKi.cluB.org", "A", "WiKi.cluB.org. 5 IN A 1.1.1.1"),
-        ("ns.club.org", "ANY", "ns.club.org. 60 IN A 2.2.2.2"),
-        ("_acme-challenge.club.org", "A", "NOERROR"),
-        ("wiki.club.org", "SOA", "NOERROR"),
-        ("notclub.org", "A", "REFUSED"),
-        ("club.org", "AXFR", "REFUSED"),
-    ],
-)
-def test_name_server_answers_only_for_its_zone(responder, name: str, kind: str, expected: str) -> None:
-    response = dns.message.from_wire(
-        responder.respond(dns.message.make_query(name, kind).to_wire(), "9.9.9.9")
-    )
-    assert (
-        response.answer[0].to_text() if response.answer else dns.rcode.to_text(response.rcode())
-    ) == expected
-    assert not response.flags & dns.flags.RA
-
-
-@pytest.mark.extended
-def test_name_server_amplifies_no_flood_and_survives_garbage(responder, monkeypatch) -> None:
-    monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
-    query = dns.message.make_query("club.org", "SOA", use_edns=0).to_wire()
-    rng = Random(1)
-    responses = [responder.respond(query, f"9.9.9.{number}") for number in range(250)]
-    assert sum(len(response) > len(query) for response in responses) == name_server.RESPONSES_PER_S
-    assert len(responder.respond(query, "8.8.8.8")) > len(query)
-    assert not responder.respond(responses[0], "7.7.7.7")
-    truncated = dns.message.from_wire(responses[name_server.RESPONSES_PER_S + 1])
-    assert truncated.flags & dns.flags.TC and dns.message.from_wire(query).is_response(truncated)
-    for number in range(3000):
-        garbage = bytes(rng.randrange(256) if rng.random() < 0.06 else byte for byte in query)
-        responder.respond(garbage, tcp_client=str(number))
-
-
-def make_wire(labels: int, counts: tuple[int, ...], rest: bytes = b"") -> bytes:
-    """Return a query for a name in club.org with these numbers of records, which `rest` holds."""
-    header = b"".join(field.to_bytes(2) for field in (7, 0, *counts))
-    return header + b"\1a" * labels + b"\4club\3org\0\0\1\0\1" + rest
-
-
-REPEATED_QUESTION = b"\xc0\x0c\0\1\0\1"
-REPEATED_RECORD = REPEATED_QUESTION + b"\0\0\0\0\0\4\1\2\3\4"
-
-
-@pytest.mark.parametrize(
-    "wire",
-    [
-        make_wire(30, (151, 0, 0, 0), REPEATED_QUESTION * 150),
-        make_wire(1, (10_901, 0, 0, 0), REPEATED_QUESTION * 10_900),
-        make_wire(30, (1, 60, 0, 0), REPEATED_RECORD * 60),
-        make_wire(30, (1, 0, 0, 60), REPEATED_RECORD * 60),
-        make_wire(30, (1, 0, 0, 1), REPEATED_RECORD),
-        make_wire(120, (1, 0, 0, 0)),
-    ],
-    ids=["questions", "64 kB", "answers", "additional", "not-opt", "labels"],
-)
-def test_name_server_does_not_parse_an_expensive_query(responder, monkeypatch, wire: bytes) -> None:
-    assert dns.message.from_wire(wire).question, "the query is well formed"
-    assert dns.message.from_wire(responder.respond(make_wire(30, (1, 0, 0, 0)))).answer
-    monkeypatch.setattr(dns.message, "from_wire", lambda _: pytest.fail("the query was parsed"))
-    assert responder.respond(wire) == responder.respond(wire, "9.9.9.9") == b""
-
-
-def test_name_server_parses_no_query_above_a_clients_limit(responder, monkeypatch) -> None:
-    monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
-    query = make_wire(1, (1, 0, 0, 0))
-    for _ in range(name_server.RESPONSES_PER_S):
-        assert responder.respond(query, "9.9.9.9") and responder.respond(query, tcp_client="9.9.9.9")
-    assert responder.respond(query, tcp_client="9.9.9.8")
-    monkeypatch.setattr(dns.message, "from_wire", lambda _: pytest.fail("the query was parsed"))
-    assert [len(responder.respond(query, "9.9.9.9")) for _ in range(2)] == [0, len(query)]
-    assert not responder.respond(query, tcp_client="9.9.9.9")
-
-
-def test_name_server_does_not_pad_its_responses(responder, monkeypatch) -> None:
-    monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
-    padding = dns.edns.GenericOption(dns.edns.OptionType.PADDING, b"")
-    query = dns.message.make_query("club.org", "A", use_edns=0, options=[padding]).to_wire()
-    sizes = [len(responder.respond(query, "9.9.9.9")) for _ in range(2 * name_server.RESPONSES_PER_S)]
-    assert max(sizes) < 2 * len(query) and max(sizes[name_server.RESPONSES_PER_S :]) <= len(query)
-
-
-def test_name_that_is_too_long_does_not_stop_the_other_records_and_zones(responder) -> None:
-    host = ".".join(["a" * 59] * 4) + ".org"
-    records = [
-        ("club.org", 5, "SOA", "ns. root. 1 1 1 1 5"),
-        (f"_acme-challenge.{host}", 0, "TXT", '"value"'),
-        ("club.org", 5, "A", "3.3.3.3"),
-    ]
-    responder.load({host: [(host, 5, "SOA", f"ns. hostmaster.{host}. 1 1 1 1 5")], "club.org": records})
-    found, refused = (
-        dns.message.from_wire(responder.respond(dns.message.make_query(name, "A").to_wire()))
-        for name in ("club.org", host)
-    )
-    assert (found.answer[0][0].to_text(), refused.rcode()) == ("3.3.3.3", dns.rcode.REFUSED)

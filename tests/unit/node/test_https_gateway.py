@@ -77,7 +77,7 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
         return "ok"
 
     def share(host: str, token: str = TOKEN, **more: bool) -> ShareChallenge:
-        return ShareChallenge(AcmeChallenge("http-01", host, token, "v" * 32), **more)
+        return ShareChallenge(AcmeChallenge(host, token, "v" * 32), **more)
 
     def list_files() -> list[str]:
         return [str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()]
@@ -96,7 +96,8 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
     assert await send(bob.node, ProbeRequest("127.0.0.1", 80)) == "not_allowed"
     group.call(ada, SetDomain(replace(club, settings=DomainSettings((ada.node,)))))
     assert await send(bob.node, ProbeRequest("192.88.99.2", 80)) == "not_allowed"
-    assert "wiki.club.example" not in [challenge.host for challenge in board.list_pending("http-01")]
+    board.drop_stale()
+    assert not (tmp_path / "wiki.club.example").exists()
     assert len(list_files()) == CHALLENGES_PER_NODE_MAX
 
 
@@ -133,7 +134,7 @@ async def test_the_store_keeps_keys_private_and_survives_corrupt_files(tmp_path:
     store = CertificateStore(tmp_path / "https")
     key = await store.load_account_key()
     stored = StoredCertificate(
-        "*.club.example", "https://ca", RenewalSchedule().begin_attempt(5.0), key="secret"
+        "wiki.club.example", "https://ca", RenewalSchedule().begin_attempt(5.0), key="secret"
     )
     await store.save(stored)
     again = CertificateStore(tmp_path / "https")
@@ -193,10 +194,10 @@ async def test_endless_revocations_do_not_starve_an_order(tmp_path: Path, monkey
     done = []
     due = DueRevocation(CLUB, NodeId(b"eve"), "a.club.example", IssuedCertificate(b"", b"", 1))
     core = SimpleNamespace(
-        domains=SimpleNamespace(list_served_here=lambda: [CLUB]), identity=SimpleNamespace(node=b"me")
+        domains=SimpleNamespace(list_served_here=lambda: [CLUB], list_certified_hosts=lambda _: []),
+        identity=SimpleNamespace(node=b"me"),
     )
     manager = CertificateManager(CertificateStore(tmp_path), lambda: core, None, print)
-    monkeypatch.setattr(manager, "list_names", lambda _: [])
     monkeypatch.setattr(manager, "find_order_times", lambda _: {"wiki.club.example": 0.0})
     monkeypatch.setattr(manager, "list_revocations", lambda: [due])
     monkeypatch.setattr(manager, "_revoke", note)

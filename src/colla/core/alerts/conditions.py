@@ -27,7 +27,7 @@ from colla.core.services.discovery import UserAgent
 from colla.core.services.outages import has_majority
 from colla.core.services.ownership_watch import OwnershipWatch
 from colla.model.availability import CLOCK_SKEW_MS
-from colla.model.domains import GroupDomain, covers_host
+from colla.model.domains import GroupDomain
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus, unsent_writes_warning
@@ -363,7 +363,7 @@ class ConditionEvaluator:
         newest = [
             (*min(found), host)
             for host in hosts
-            if (found := [(age, expires_s) for age, name, expires_s in issued if covers_host(name, host)])
+            if (found := [(age, expires_s) for age, name, expires_s in issued if name == host])
         ]
         age, expires_s, host = max(newest, default=(0.0, 0, ""))
         is_failing: bool | None = age >= UNATTENDED_SHARE

@@ -43,7 +43,6 @@ from colla.model.domains import (
     DomainSettings,
     GroupDomain,
     canonicalize_domain,
-    covers_host,
     list_parent_names,
     list_valid_domains,
 )
@@ -82,14 +81,12 @@ class GatewayBody(msgspec.Struct, frozen=True):
         addresses: The public IP addresses at which it expects connections to ports 80 and 443.
         is_listening: Whether its TLS terminator was running when it wrote this.
         unreached: Those of its addresses that a node in another network has not reached.
-        is_name_server: Whether it serves the zones of its domains.
         tunneled_domains: The domains whose reverse tunnel has delivered a request to it.
     """
 
     addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)] = ()
     is_listening: bool = False
     unreached: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)] = ()
-    is_name_server: bool = False
     tunneled_domains: Annotated[tuple[_Name, ...], Meta(max_length=TUNNELED_DOMAINS_MAX)] = ()
 
 
@@ -111,17 +108,15 @@ class IssuedCertificate(msgspec.Struct, frozen=True):
 
 
 class CertificateBody(msgspec.Struct, frozen=True):
-    """The body of the record in which a gateway lists its certificates for a host name or `*.PARENT`.
+    """The body of the record in which a gateway lists its certificates for a host name.
 
     Attributes:
         expires_s: When the certificate that it serves expires, as Unix time, or 0 if it serves none.
-        account: The URL of its ACME account.
     """
 
     name: _Name
     expires_s: int = 0
     issued: Annotated[tuple[IssuedCertificate, ...], Meta(max_length=ISSUED_MAX)] = ()
-    account: str = ""
 
 
 class GatewayState(msgspec.Struct, frozen=True):
@@ -131,7 +126,7 @@ class GatewayState(msgspec.Struct, frozen=True):
         consents: Whether its owner contributes HTTPS, by its latest known announcement.
         addresses: Its public IP addresses, or its last ones if it is offline.
         expiries: For each name for which it serves a certificate, the expiry as Unix time.
-        unreached: See `GatewayBody`, also for `is_name_server` and `tunneled_domains`.
+        unreached: See `GatewayBody`, also for `tunneled_domains`.
         is_draining: Whether it has announced that it is about to stop.
     """
 
@@ -142,16 +137,12 @@ class GatewayState(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
     expiries: Mapping[str, int]
     unreached: tuple[str, ...] = ()
-    is_name_server: bool = False
     is_draining: bool = False
     tunneled_domains: tuple[str, ...] = ()
 
     def has_certificate(self, host: str, now_s: float) -> bool:
         """Return whether it serves a certificate for `host` that is valid at the Unix time `now_s`."""
-        return any(
-            covers_host(name, host) and expires_s - EXPIRY_MARGIN_S > now_s
-            for name, expires_s in self.expiries.items()
-        )
+        return host in self.expiries and self.expiries[host] - EXPIRY_MARGIN_S > now_s
 
 
 def choose_serving(
@@ -400,7 +391,6 @@ class DomainRegistry:
                 if certificate.expires_s
             },
             body.unreached,
-            body.is_name_server,
             entry is not None and entry.announcement.contribution.draining,
             body.tunneled_domains,
         )

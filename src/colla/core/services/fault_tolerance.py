@@ -56,7 +56,6 @@ Blocker = Literal[
     "secrets",
     "links",
     "gateway",
-    "name_server",
     "dns",
     "unverified",
     "not_running",
@@ -75,13 +74,11 @@ class DomainAccess(msgspec.Struct, frozen=True):
 
     Attributes:
         dns_nodes: The nodes that could take a dead gateway out of DNS. None do if its records are manual.
-        is_own_zone: Whether `dns_nodes` are the domain's name servers, without which no name resolves.
         listed_gateways: All gateways in the domain's settings, including the offline ones.
     """
 
     gateways: tuple[NodeId, ...]
     dns_nodes: tuple[NodeId, ...]
-    is_own_zone: bool
     listed_gateways: tuple[NodeId, ...] = ()
 
 
@@ -331,7 +328,7 @@ def list_missed_nodes(
     presence = context.presence
     volume = observed.volumes.get(service.id)
     offline = [node.id for node in context.membership.nodes() if not presence.is_present(node.id)]
-    if blocker in ("gateway", "name_server", "dns"):
+    if blocker in ("gateway", "dns"):
         domains = observed.domains.get(service.id, ())
         return tuple(node for node in offline if any(node in domain.listed_gateways for domain in domains))
     if blocker and blocker not in NODE_BLOCKERS:
@@ -505,8 +502,6 @@ class _SurvivingGroup:
 
         for domain in self._observed.domains.get(service.id, ()):
             has_no_dns_node = all(node in self._failed for node in domain.dns_nodes)
-            if domain.is_own_zone and domain.dns_nodes and has_no_dns_node:
-                return "name_server"
             if loses_any(domain.gateways) and not any(node in users for node in domain.gateways):
                 return "gateway"
             if loses_any(domain.gateways) and self._strict and has_no_dns_node:

@@ -206,8 +206,9 @@ class AlertService:
 
     def _inspect_certificates(self) -> Iterator[tuple[str, str, str]]:
         manager = self._node.https.certificates
-        for domain in self._node.core.domains.list_served_here():
-            for name in manager.list_names(domain):
+        registry = self._node.core.domains
+        for domain in registry.list_served_here():
+            for name in registry.list_certified_hosts(domain):
                 if reason := manager.find_failure(name):
                     # The fix comes first, because a long reason is cut off.
                     fix = Fix("check_domain", domain=domain.name)

@@ -22,7 +22,6 @@ from colla.core.domains.registry import RemoveDomain, SetDomain
 from colla.core.node import Core
 from colla.model.domains import (
     DNS_MANUAL,
-    DNS_OWN_ZONE,
     DNS_PROVIDER,
     DNS_TUNNEL,
     GATEWAYS_MAX,
@@ -119,12 +118,13 @@ def _apply_dns_options(
     core = call.core
     provider = settings.provider
     given = (body.dns_server, body.dns_user, body.dns_name, body.dns_secret)
-    if body.dns not in ("", DNS_MANUAL, DNS_OWN_ZONE, DNS_TUNNEL, *PROVIDER_KINDS) or (
-        any(given) and body.dns not in PROVIDER_KINDS
-    ):
+    if body.dns not in ("", DNS_MANUAL, DNS_TUNNEL, *PROVIDER_KINDS):
+        hint = "Use --dns manual, --dns dyndns2, --dns rfc2136 or --tunnel."
+        raise CollaError("bad_domain", f"{body.dns!r} is not a DNS mode.", hint)
+    if any(given) and body.dns not in PROVIDER_KINDS:
         hint = "Only --dns dyndns2 and --dns rfc2136 take a server, a user, a name and a secret."
         raise CollaError("bad_domain", "The DNS options do not fit together.", hint)
-    if body.dns in (DNS_MANUAL, DNS_OWN_ZONE, DNS_TUNNEL):
+    if body.dns in (DNS_MANUAL, DNS_TUNNEL):
         return replace(settings, dns=body.dns, provider=None)
     if body.dns:
         old = (

@@ -9,9 +9,9 @@
 - `certificates`: orders, renewals and revocations. `core/domains/renewal.py` decides when.
 - `acme_jobs`, `acme_worker`: the child process that speaks ACME.
 - `challenges`: the challenges that gateways answer for each other, and the solver for HTTP-01.
-- `dns_failover`: takes dead gateways out of DNS, through `dns_providers` or `own_zone` and `name_server`.
+- `dns_failover`: takes dead gateways out of DNS, through `dns_providers`.
 - `probes`, `witnesses`: requests to public ports from here and from outside.
 - `reverse_tunnel`, `tunnel_checks`: the port for a tunnel's connector, in place of all the above; its tests.
 - `setup`: the steps that `colla domain add` and the dashboard show.
-- `checks`, `dns_checks`: the findings of `colla domain check` and `colla doctor`.
+- `checks`: the findings of `colla domain check` and `colla doctor`.
 """

@@ -21,7 +21,6 @@ from colla.node.domains.caddy import kill_process
 from colla.tasks import spawn
 
 JOB_TIMEOUT_S = 900.0
-"""This leaves time for a DNS provider to publish a challenge."""
 LINE_BYTES_MAX = 256 * 1024
 
 AcmeAction = Literal["order", "ask", "revoke"]
@@ -31,12 +30,9 @@ class AcmeChallenge(msgspec.Struct, frozen=True):
     """What the authority must find in order to believe that the group controls a name.
 
     Attributes:
-        kind: `http-01` or `dns-01`.
-        host: The name, without `*.` for a wildcard.
-        value: The body to serve for `token`, or the text of the TXT record at `_acme-challenge.HOST`.
+        value: The body to serve for `token` on port 80 of `host`.
     """
 
-    kind: Literal["http-01", "dns-01"]
     host: Annotated[str, Meta(max_length=253)]
     token: Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_-]{16,128}\Z")]
     value: Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_.-]{16,255}\Z")]
@@ -60,7 +56,6 @@ class AcmeJob(msgspec.Struct, frozen=True):
     account_key: str
     name: str
     node: bytes
-    challenge_kind: str = "http-01"
     key: str = ""
     order_url: str = ""
     chain: str = ""
@@ -87,7 +82,6 @@ class AcmeResult(msgspec.Struct, frozen=True, tag=True):
 
     error: str = ""
     wait_s: float = 0.0
-    account: str = ""
     chain: str = ""
     starts_s: float = 0.0
     issued: IssuedCertificate | None = None

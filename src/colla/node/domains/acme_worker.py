@@ -112,11 +112,11 @@ class AcmeSession:
             renew_at, ask_at = self._client.renewal_time(self._job.chain.encode())
             renew_s = renew_at.timestamp() if renew_at else None
             return AcmeResult(renew_s=renew_s, wait_s=ask_at.timestamp() - time.time())
-        account = self._log_in()
+        self._log_in()
         if self._job.action == "revoke":
             self._revoke()
             return AcmeResult()
-        return describe_chain(self._order(), self._job, account)
+        return describe_chain(self._order(), self._job)
 
     def _guard_connections(self) -> None:
         guard = asyncio.run(DestinationGuard.load(self._job.own_hosts))
@@ -131,16 +131,14 @@ class AcmeSession:
         if response.status_code in (429, 503):
             self.wait_s = client.ClientV2.retry_after(response, 0).timestamp() - time.time()
 
-    def _log_in(self) -> str:
-        """Create the account of this gateway's key unless it exists, and return its URL."""
+    def _log_in(self) -> None:
+        """Create the account of this gateway's key unless it exists."""
         try:
             self._client.new_account(messages.NewRegistration.from_data(terms_of_service_agreed=True))
         except errors.ConflictError as existing:
             self._network.account = messages.RegistrationResource(
                 body=messages.Registration(), uri=existing.location
             )
-        assert self._network.account is not None
-        return str(self._network.account.uri)
 
     def _post(self, url: str, body: JSONDeSerializable | None = None) -> requests.Response:
         return self._network.post(url, body, new_nonce_url=self._client.directory["newNonce"])
@@ -191,20 +189,18 @@ class AcmeSession:
     def _authorize(self, order: messages.OrderResource) -> messages.OrderResource:
         """Have the node publish the order's challenges, and wait until the authority has validated them."""
         pending = []
-        kind = self._job.challenge_kind
         for url in order.body.authorizations:
             authorization = messages.Authorization.from_json(self._post(url).json())
             if authorization.status != messages.STATUS_VALID:
-                offered = [challenge for challenge in authorization.challenges if challenge.chall.typ == kind]
+                offered = [
+                    challenge for challenge in authorization.challenges if challenge.chall.typ == "http-01"
+                ]
                 if not offered:
-                    raise errors.Error(f"the authority offers no {kind} challenge for {self._job.name}")
+                    raise errors.Error(f"the authority offers no HTTP-01 challenge for {self._job.name}")
                 pending.append(offered[0])
-        host = self._job.name.removeprefix("*.")
         key = self._account_key
         described = [
-            AcmeChallenge(
-                challenge.chall.typ, host, challenge.chall.encode("token"), challenge.validation(key)
-            )
+            AcmeChallenge(self._job.name, challenge.chall.encode("token"), challenge.validation(key))
             for challenge in pending
         ]
         _send(AcmeChallenges(order.uri, tuple(described)))
@@ -242,7 +238,7 @@ def _list_names(certificate: x509.Certificate) -> list[str]:
     return extension.value.get_values_for_type(x509.DNSName)
 
 
-def describe_chain(chain: str, job: AcmeJob, account: str) -> AcmeResult:
+def describe_chain(chain: str, job: AcmeJob) -> AcmeResult:
     """Return the result of an order. Raises `ValueError` unless the chain is for the job's name and key."""
     certificate = x509.load_pem_x509_certificates(chain.encode())[0]
     key = _load_key(job.key)
@@ -255,7 +251,7 @@ def describe_chain(chain: str, job: AcmeJob, account: str) -> AcmeResult:
         int(time.time()),
     )
     starts_s = certificate.not_valid_before_utc.timestamp()
-    return AcmeResult(account=account, chain=chain, starts_s=starts_s, issued=issued)
+    return AcmeResult(chain=chain, starts_s=starts_s, issued=issued)
 
 
 def verify_possession(issued: IssuedCertificate, node: bytes, name: str) -> x509.Certificate:

@@ -32,7 +32,7 @@ class StoredCertificate(msgspec.Struct, frozen=True):
 
     Attributes:
         directory: The ACME directory of the authority that `schedule` refers to.
-        chain: The certificate to serve, or "". `issued` describes it, and `account` ordered it.
+        chain: The certificate to serve, or "". `issued` describes it.
         next_key: The key of the order in progress, and `order_url` that order once it is placed. With both,
             an interrupted order can be completed instead of counting twice against the authority's limits.
         error: Why the last order failed, as a clause, or "".
@@ -44,7 +44,6 @@ class StoredCertificate(msgspec.Struct, frozen=True):
     key: str = ""
     chain: str = ""
     issued: IssuedCertificate | None = None
-    account: str = ""
     next_key: str = ""
     order_url: str = ""
     error: str = ""

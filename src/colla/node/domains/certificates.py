@@ -39,7 +39,7 @@ from colla.node.domains.certificate_store import (
     StoredRevocation,
     generate_key_pem,
 )
-from colla.node.domains.challenges import ChallengeSolver
+from colla.node.domains.challenges import HttpSolver
 
 TRIAL_PAUSE_FIRST_S = 2.0
 TRIAL_PAUSE_MAX_S = 300.0
@@ -84,7 +84,7 @@ class CertificateManager:
         self,
         store: CertificateStore,
         core: Callable[[], Core],
-        choose_solver: Callable[[GroupDomain], ChallengeSolver],
+        solver: HttpSolver,
         notify: Callable[[LocalEvent], None],
         run: JobRunner = run_job,
         clock: Callable[[], float] = time.time,
@@ -94,18 +94,12 @@ class CertificateManager:
         self.ordering = ""
         """The name that is being ordered now, or ""."""
         self._core = core
-        self._choose_solver = choose_solver
+        self._solver = solver
         self._notify = notify
         self._run = run
         self._clock = clock
         self._rng = SystemRandom()
         self._was_revoking = False
-
-    def list_names(self, domain: GroupDomain) -> list[str]:
-        """Return the names for which this gateway needs a certificate."""
-        return self._choose_solver(domain).list_names(
-            domain, self._core().domains.list_certified_hosts(domain)
-        )
 
     def list_served(self) -> dict[str, ServedCertificate]:
         """Return the unexpired certificates of the domains that this node serves, by name."""
@@ -128,7 +122,7 @@ class CertificateManager:
                 earlier = [issued for issued in published.get(name, ()) if issued.expires_s > self._clock()]
                 issued = tuple(dict.fromkeys((*earlier, stored.issued)))[-ISSUED_MAX:]
                 expires_s = stored.issued.expires_s if name in names else 0
-                bodies.append(CertificateBody(name, expires_s, issued, stored.account))
+                bodies.append(CertificateBody(name, expires_s, issued))
         return tuple(bodies)
 
     def find_order_times(self, domain: GroupDomain) -> dict[str, float]:
@@ -145,7 +139,7 @@ class CertificateManager:
         own = {body.name: body for body in (*certificates.get(core.identity.node, ()), *unpublished)}
         certificates[core.identity.node] = list(own.values())
         history = IssuanceHistory(core.identity.node, gateways, certificates)
-        names = self.list_names(domain)
+        names = registry.list_certified_hosts(domain)
         schedules = {name: stored.schedule for name, stored in self.store.certificates.items()}
         schedules |= {name: self._load(domain, name).schedule for name in names}
         return {name: find_order_time(name, schedules, history, self._clock()) for name in names}
@@ -225,7 +219,7 @@ class CertificateManager:
         """Delete the keys of domains that this node was taken off, and what has expired and is not needed."""
         registry = self._core().domains
         me = self._core().identity.node
-        needed = {name for domain in served for name in self.list_names(domain)}
+        needed = {name for domain in served for name in registry.list_certified_hosts(domain)}
         for name, stored in list(self.store.certificates.items()):
             domain = registry.find(name)
             last_s = max(stored.issued.expires_s if stored.issued else 0, stored.schedule.retry_s + DAY_S)
@@ -238,9 +232,8 @@ class CertificateManager:
                 self.store.delete(name)
 
     async def _order(self, domain: GroupDomain, name: str) -> None:
-        solver = self._choose_solver(domain)
         try:
-            reason = await solver.find_obstacle(domain, name)
+            reason = await self._solver.find_obstacle(domain, name)
         except CollaError as error:
             reason = error.message.rstrip(".")
         if reason:
@@ -280,9 +273,7 @@ class CertificateManager:
             return
         schedule = schedule.accept_certificate(result.starts_s, result.issued.expires_s, self._rng)
         await store.save(
-            StoredCertificate(
-                name, stored.directory, schedule, key, result.chain, result.issued, result.account
-            )
+            StoredCertificate(name, stored.directory, schedule, key, result.chain, result.issued)
         )
         self._notify(LocalEvent("certificate_issued", f"This node has obtained a certificate for {name}."))
 
@@ -333,16 +324,15 @@ class CertificateManager:
     async def _run_with_solver(
         self, domain: GroupDomain, job: AcmeJob, note_order: Callable[[str], Awaitable[None]] | None
     ) -> AcmeResult:
-        solver = self._choose_solver(domain)
         async with contextlib.AsyncExitStack() as presented:
 
             async def present(message: AcmeChallenges) -> None:
                 if note_order is not None:
                     await note_order(message.order_url)
                 for challenge in message.challenges:
-                    await presented.enter_async_context(solver.present(domain, challenge))
+                    await presented.enter_async_context(self._solver.present(domain, challenge))
 
             try:
-                return await self._run(replace(job, challenge_kind=solver.kind), present)
+                return await self._run(job, present)
             except CollaError as error:
                 return AcmeResult(error.message.rstrip("."))

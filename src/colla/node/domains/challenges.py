@@ -15,10 +15,9 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from pathlib import Path
 from types import NoneType
-from typing import Protocol
 
 import msgspec
 
@@ -39,22 +38,6 @@ SHARE_TIMEOUT_S = 5.0
 PROBED_ADDRESSES_MAX = 8
 
 
-class ChallengeSolver(Protocol):
-    """One way to prove control of names. `HttpsService.choose_solver` picks one for each domain."""
-
-    kind: str
-    """The ACME challenge type."""
-
-    def list_names(self, domain: GroupDomain, hosts: Sequence[str]) -> list[str]:
-        """Return the names, such as a wildcard, whose certificates together cover `hosts`."""
-
-    async def find_obstacle(self, domain: GroupDomain, name: str) -> str:
-        """Return a clause that says why a validation would fail now, or "", without asking the authority."""
-
-    def present(self, domain: GroupDomain, challenge: AcmeChallenge) -> AbstractAsyncContextManager[None]:
-        """Return a context in which the authority finds the challenge. Entering it may raise `CollaError`."""
-
-
 class ShareChallenge(msgspec.Struct, frozen=True):
     """Asks a node to answer a challenge, or with `is_withdrawn` to stop."""
 
@@ -71,17 +54,10 @@ class ChallengeBoard:
     def __init__(self, core: Callable[[], Core], rpc: PeerRpc) -> None:
         self.web_root: Path | None = None
         """The directory from which Caddy serves HTTP-01 challenges, while it runs."""
-        self.load_dns_challenges: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
-        """Returns once this node's name server answers with the pending challenges."""
         self._core = core
         self._rpc = rpc
         self._deadlines: dict[tuple[NodeId, AcmeChallenge], float] = {}
         rpc.register(SHARE_CHALLENGE, self._on_shared, authorize=self._authorize)
-
-    def list_pending(self, kind: str) -> list[AcmeChallenge]:
-        """Return the challenges of one type that any gateway has shared."""
-        self.drop_stale()
-        return [challenge for _, challenge in self._deadlines if challenge.kind == kind]
 
     @asynccontextmanager
     async def share(self, challenge: AcmeChallenge, nodes: Sequence[NodeId]) -> AsyncIterator[list[NodeId]]:
@@ -131,17 +107,14 @@ class ChallengeBoard:
         own = [pending for node, pending in self._deadlines if node == sender]
         for oldest in own[: max(0, len(own) + 1 - CHALLENGES_PER_NODE_MAX)]:
             self._drop(sender, oldest)
-        if challenge.kind == "http-01":
-            registry = self._core().domains
-            path = self._find_path(challenge)
-            if path is None or registry.find(challenge.host) not in registry.list_served_here():
-                raise CollaError("not_ready", "The node does not serve that domain.")
-            with translate_disk_errors(path):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_text(challenge.value)
+        registry = self._core().domains
+        path = self._find_path(challenge)
+        if path is None or registry.find(challenge.host) not in registry.list_served_here():
+            raise CollaError("not_ready", "The node does not serve that domain.")
+        with translate_disk_errors(path):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(challenge.value)
         self._deadlines[sender, challenge] = time.monotonic() + JOB_TIMEOUT_S
-        if challenge.kind == "dns-01":
-            await self.load_dns_challenges()
 
     def _drop(self, sender: NodeId, challenge: AcmeChallenge) -> None:
         if (
@@ -155,15 +128,13 @@ class ChallengeBoard:
                 remove_tree(path.parents[2])
 
     def _find_path(self, challenge: AcmeChallenge) -> Path | None:
-        if self.web_root is None or challenge.kind != "http-01":
+        if self.web_root is None:
             return None
         return self.web_root / challenge.host / CHALLENGE_PATH.strip("/") / challenge.token
 
 
 class HttpSolver:
     """Solves HTTP-01: every online gateway serves the challenge on port 80."""
-
-    kind = "http-01"
 
     def __init__(
         self,
@@ -175,9 +146,6 @@ class HttpSolver:
         self._core = core
         self._board = board
         self._is_own_port_closed = is_own_port_closed
-
-    def list_names(self, domain: GroupDomain, hosts: Sequence[str]) -> list[str]:
-        return list(hosts)
 
     async def find_obstacle(self, domain: GroupDomain, name: str) -> str:
         """Fetch a trial challenge from each address of `name`, and return why none delivers it, or "".
@@ -192,7 +160,7 @@ class HttpSolver:
         addresses = addresses[:PROBED_ADDRESSES_MAX]
         core = self._core()
         own = core.domains.describe_gateway(core.identity.node).addresses
-        trial = AcmeChallenge("http-01", name, secrets.token_hex(16), secrets.token_hex(16))
+        trial = AcmeChallenge(name, secrets.token_hex(16), secrets.token_hex(16))
 
         async def delivers(address: str) -> bool:
             if address in own:
@@ -209,6 +177,7 @@ class HttpSolver:
 
     @asynccontextmanager
     async def present(self, domain: GroupDomain, challenge: AcmeChallenge) -> AsyncIterator[None]:
+        """Let the authority find the challenge during the context. Entering it may raise `CollaError`."""
         gateways = self._core().domains.list_gateways(domain)
         async with self._board.share(
             challenge, [gateway.node for gateway in gateways if gateway.is_online]

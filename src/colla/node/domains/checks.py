@@ -19,12 +19,11 @@ from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
 from colla.http.trusted_roots import load_trusted_roots
-from colla.model.domains import DNS_MANUAL, DNS_OWN_ZONE, DNS_PROVIDER, GroupDomain
+from colla.model.domains import DNS_MANUAL, DNS_PROVIDER, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, FindingStatus, Fix
 from colla.model.ids import NodeId
 from colla.node.domains.certificates import CertificateManager
-from colla.node.domains.dns_checks import check_maintained_records, check_zone_delegation
 from colla.node.domains.dns_failover import DnsFailover, GatewayListenerView
 from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.public_ports import PublicPorts
@@ -99,11 +98,11 @@ class DomainChecker:
         gateways = registry.list_gateways(domain)
         hosts = registry.list_certified_hosts(domain)
         delegation, resolved, reports = await run_all(
-            self._check_delegation(domain),
+            _check_delegation(domain),
             _resolve_hosts(hosts),
             run_all(*(self._ask_gateway(domain, gateway) for gateway in gateways)),
         )
-        found = [*delegation, *(check for report in reports for check in report)]
+        found = [delegation, *(check for report in reports for check in report)]
         if not gateways:
             fix = Fix("add_gateway", domain=domain.name)
             found.append(Finding("problem", "gateways", "The domain has no gateway.", fixes=(fix,)))
@@ -113,8 +112,8 @@ class DomainChecker:
             self_tested = [check.node for check in found if check.code == "tunnel"]
             found = [check for check in found if check.code != "tunnel"]
             found += await check_tunnel(self._core(), domain, resolved, self_tested)
-        elif domain.settings.dns in (DNS_PROVIDER, DNS_OWN_ZONE):
-            found += await check_maintained_records(self._core(), domain, resolved)
+        elif domain.settings.dns == DNS_PROVIDER:
+            found += await _check_provider_records(self._core(), domain, resolved)
         else:
             found += self._check_records(domain, resolved)
         if all(check.status in ("ok", "warning") for check in found):
@@ -123,11 +122,6 @@ class DomainChecker:
         return sorted(
             found, key=lambda check: CHECK_ORDER.index(check.code) if check.code in CHECK_ORDER else 0
         )
-
-    async def _check_delegation(self, domain: GroupDomain) -> list[Finding]:
-        if domain.settings.dns == DNS_OWN_ZONE:
-            return await check_zone_delegation(self._core(), domain)
-        return [await _check_delegation(domain)]
 
     def diagnose(self) -> list[Finding]:
         """Return the findings for `colla doctor`, which need no network."""
@@ -219,9 +213,7 @@ class DomainChecker:
             if result.body == caddy.nonce:
                 return Finding("ok", "ports", f"{what} is reachable from another network.")
             text = f"{what} is not reachable from another network: {result.describe_failure()}."
-            # With DNS-01, port 80 only redirects visitors who type no scheme.
-            is_optional = port != HTTPS_PORT and domain.settings.dns == DNS_OWN_ZONE
-            return Finding("warning" if is_optional else "problem", "ports", text, ports.suggest_fix(port))
+            return Finding("problem", "ports", text, ports.suggest_fix(port))
 
         found += await run_all(
             *(check_port(address, port) for address in addresses for port in ports.mappers)
@@ -412,6 +404,43 @@ def compare_records(
         hint = f"At your DNS provider, delete the {'AAAA' if ':' in address else 'A'} record with {address}."
         found.append(Finding("problem", "records", text, hint))
     return found or [Finding("ok", "records", f"DNS lists {', '.join(listed)} for {subject}.")]
+
+
+async def _check_provider_records(
+    core: Core, domain: GroupDomain, resolved: dict[str, list[str] | None]
+) -> list[Finding]:
+    """Return whether the hosts resolve to working gateways. `resolved` has None for a failed lookup."""
+    gateways = core.domains.list_gateways(domain)
+    provider = domain.settings.provider
+    working = [
+        address
+        for gateway in gateways
+        if gateway.is_online and gateway.is_listening
+        for address in gateway.addresses
+    ]
+    wrong = [
+        host
+        for host, found in resolved.items()
+        if not found or any(address not in working for address in found)
+    ]
+    if not wrong:
+        listed = sorted({address for found in resolved.values() for address in found or ()})
+        return [Finding("ok", "records", f"DNS lists {', '.join(listed)} for {', '.join(resolved)}.")]
+    text = f"DNS does not list only working gateways for {', '.join(wrong)}."
+    if provider is not None:
+        own = (await _resolve_hosts([provider.name]))[provider.name] or []
+        is_current = own and all(address in working for address in own)
+        if is_current and any(not set(resolved[host] or ()) & set(own) for host in wrong):
+            records = dict.fromkeys(
+                f"{host}. with the addresses of {provider.name}. (ALIAS)"
+                if host == domain.name
+                else f"{host if resolved[host] else f'*.{domain.name}'}. CNAME {provider.name}."
+                for host in wrong
+            )
+            return [
+                Finding("problem", "records", text, f"At your DNS provider, set: {' and '.join(records)}")
+            ]
+    return [Finding("waiting", "records", f"{text} Resolvers may still have older records.")]
 
 
 async def _fetch_first_page(

@@ -1,9 +1,7 @@
-"""Keeps DNS in line with the gateways that work, through a provider or the group's own name servers.
+"""Keeps DNS in line with the gateways that work, through a DNS provider.
 
-This runs on every gateway of a domain whose DNS is not manual. It gathers the facts for the rules in
+This runs on every gateway of a domain that has a provider. It gathers the facts for the rules in
 `core/domains/address_records.py`, and carries out their result.
-
-Invariant: no probe or provider delays the own zone's answers, because each runs in a task of its own.
 """
 
 from __future__ import annotations
@@ -21,14 +19,12 @@ from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
 from colla.http.destinations import DestinationGuard
 from colla.http.trusted_roots import load_trusted_roots
-from colla.model.domains import DNS_OWN_ZONE, DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
+from colla.model.domains import DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
 from colla.node.domains.caddy import CaddyProcess
-from colla.node.domains.challenges import ChallengeBoard
 from colla.node.domains.dns_providers import decrypt_secret, update_records
-from colla.node.domains.own_zone import NameServerProcess, build_zone
 from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.witnesses import PortWitnesses
 from colla.platforms import IS_LINUX
@@ -45,13 +41,11 @@ SILENT_PROBE_S = 10.0
 WITNESS_INTERVAL_S = 60.0
 WITNESS_RETRY_S = 5.0
 WITNESS_FAILURES_MAX = 3
-NAME_SERVER_RETRY_S = 5.0
 
 
 class GatewayListenerView(Protocol):
     """What DNS failover uses of `HttpsService`, which describes the attributes."""
 
-    board: ChallengeBoard
     witnesses: PortWitnesses
     caddy: CaddyProcess | None
     addresses: tuple[str, ...] | None
@@ -72,16 +66,11 @@ class ProviderWriter:
 
 
 class DnsFailover:
-    """Probes offline gateways, has this one probed, and updates the providers and the name server.
-
-    Attributes:
-        is_name_server: Whether this node's name server runs.
-    """
+    """Probes offline gateways, has this one probed, and updates the providers."""
 
     def __init__(
         self, core: Callable[[], Core], service: GatewayListenerView, notify: Callable[[LocalEvent], None]
     ) -> None:
-        self.is_name_server = False
         self._core = core
         self._service = service
         self._notify = notify
@@ -91,22 +80,12 @@ class DnsFailover:
         self._witness_failures: dict[str, int] = {}
         self._roots: ssl.SSLContext | None = None
         self._writers: dict[str, ProviderWriter] = {}
-        self._last_addresses: dict[str, tuple[str, ...]] = {}
-        self._name_server = NameServerProcess()
-        self._name_server_lock = asyncio.Lock()
-        self._name_server_error: CollaError | None = None
-        service.board.load_dns_challenges = self._load_zones
-        self.loops = (self._probe_offline, self._ask_witnesses, self._update_providers, self._serve_zones)
-        """The coroutine functions that the owner must run until it calls `close`."""
+        self.loops = (self._probe_offline, self._ask_witnesses, self._update_providers)
+        """The coroutine functions that the owner must run."""
 
-    async def close(self) -> None:
-        """Stop the name server."""
-        await self._name_server.close()
-
-    def _list_domains(self, *modes: str) -> list[GroupDomain]:
-        modes = modes or (DNS_PROVIDER, DNS_OWN_ZONE)
+    def _list_domains(self) -> list[GroupDomain]:
         served = self._core().domains.list_served_here() if IS_LINUX else []
-        return [domain for domain in served if domain.settings.dns in modes]
+        return [domain for domain in served if domain.settings.dns == DNS_PROVIDER]
 
     def _choose_addresses(self, domain: GroupDomain) -> tuple[str, ...]:
         registry = self._core().domains
@@ -191,7 +170,7 @@ class DnsFailover:
 
     async def _update_providers(self) -> None:
         while True:
-            providers = [(domain, domain.settings.provider) for domain in self._list_domains(DNS_PROVIDER)]
+            providers = [(domain, domain.settings.provider) for domain in self._list_domains()]
             self._writers = {
                 domain.name: old
                 if (old := self._writers.get(domain.name)) and old.provider == provider
@@ -237,42 +216,6 @@ class DnsFailover:
                 writer.error = None
                 writer.is_reported = False
 
-    # -- the own zone ---------------------------------------------------------------------------------------
-
-    async def _serve_zones(self) -> None:
-        while True:
-            try:
-                await self._load_zones()
-            except CollaError as error:
-                if self._name_server_error is None or self._name_server_error.code != error.code:
-                    self._notify(LocalEvent("listener_failed", str(error)))
-                self._name_server_error = error
-                self.is_name_server = False
-                await asyncio.sleep(NAME_SERVER_RETRY_S)
-            await asyncio.sleep(POLL_S)
-
-    async def _load_zones(self) -> None:
-        """Bring the name server up to date. Raises `CollaError` if it should run and does not."""
-        async with self._name_server_lock:
-            core = self._core()
-            zones = {}
-            domains = self._list_domains(DNS_OWN_ZONE) if core.contribution.name_server is True else []
-            challenges = self._service.board.list_pending("dns-01")
-            # An empty answer would be cached, and is never better than the last one.
-            self._last_addresses = {
-                domain.name: self._choose_addresses(domain) or self._last_addresses.get(domain.name, ())
-                for domain in domains
-            }
-            for domain in domains:
-                own = [challenge for challenge in challenges if core.domains.find(challenge.host) == domain]
-                known = [
-                    address for gateway in core.domains.list_gateways(domain) for address in gateway.addresses
-                ]
-                zones[domain.name] = build_zone(core, domain, self._last_addresses[domain.name] or known, own)
-            await (self._name_server.load(zones, core.contribution) if zones else self._name_server.close())
-            self._name_server_error = None
-            self.is_name_server = bool(zones)
-
     # -- findings -------------------------------------------------------------------------------------------
 
     def check(self, domain: GroupDomain) -> list[Finding]:
@@ -280,12 +223,6 @@ class DnsFailover:
         core = self._core()
         name = core.node_name(core.identity.node)
         writer = self._writers.get(domain.name)
-        if domain.settings.dns == DNS_OWN_ZONE and core.contribution.name_server is True:
-            if error := self._name_server_error:
-                fixes = (Fix("set_address", node=name),) if error.code == "address_not_fixed" else ()
-                return [Finding("problem", "gateways", f"{name}: {error.message}", error.hint, fixes)]
-            if not core.domains.describe_gateway(core.identity.node).is_name_server:
-                return [Finding("waiting", "gateways", f"{name} is starting its name server.")]
         if writer is None:
             return []
         change_dns = Fix("change_dns", domain=domain.name, value=writer.provider.kind)

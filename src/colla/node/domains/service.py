@@ -24,18 +24,16 @@ from colla.core.domains.registry import GatewayBody, PublishGateway
 from colla.core.node import Core
 from colla.gateway.port_forward import PortForwardManager
 from colla.http.destinations import DestinationGuard
-from colla.model.domains import DNS_OWN_ZONE, GroupDomain
 from colla.model.errors import CollaError
 from colla.node.domains.acme_jobs import AcmeChallenges, AcmeJob, AcmeResult, run_job
 from colla.node.domains.caddy import CHALLENGES_DIRECTORY, CaddyProcess, check_caddy
 from colla.node.domains.caddy_download import can_fetch_caddy, fetch_caddy
 from colla.node.domains.certificate_store import CertificateStore
 from colla.node.domains.certificates import CertificateManager
-from colla.node.domains.challenges import ChallengeBoard, ChallengeSolver, HttpSolver
+from colla.node.domains.challenges import ChallengeBoard, HttpSolver
 from colla.node.domains.checks import DomainChecker
 from colla.node.domains.dns_failover import DnsFailover
 from colla.node.domains.front import HttpsFront
-from colla.node.domains.own_zone import ZoneSolver
 from colla.node.domains.probes import HTTP_PORT
 from colla.node.domains.public_ports import PublicPorts, open_listeners
 from colla.node.domains.published_ports import PublishedPortManager
@@ -80,10 +78,11 @@ class HttpsService:
         notify: Callable[[LocalEvent], None],
     ) -> None:
         self.rpc = rpc
-        self.board = ChallengeBoard(core, self.rpc)
+        self._board = ChallengeBoard(core, self.rpc)
         self.witnesses = PortWitnesses(core, links, self.rpc)
+        solver = HttpSolver(core, self._board, self._is_port_80_closed)
         self.certificates = CertificateManager(
-            CertificateStore(directory), core, self.choose_solver, notify, self._run_acme_job
+            CertificateStore(directory), core, solver, notify, self._run_acme_job
         )
         self.caddy: CaddyProcess | None = None
         """The running Caddy. `ports` is set whenever this is."""
@@ -97,8 +96,6 @@ class HttpsService:
         self.error: CollaError | None = None
         """Why Caddy does not run although it should."""
         self.is_fetching_caddy = False
-        self._http_solver = HttpSolver(core, self.board, self._is_port_80_closed)
-        self._zone_solver = ZoneSolver(core, self.board)
         self._directory = directory
         self._core = core
         self._settings = settings
@@ -115,10 +112,6 @@ class HttpsService:
         self._start_attempted = asyncio.Event()
         self._addresses_due_s = 0.0
         self._wake = asyncio.Event()
-
-    def choose_solver(self, domain: GroupDomain) -> ChallengeSolver:
-        """Return the way in which this gateway proves control of the domain's names."""
-        return self._zone_solver if domain.settings.dns == DNS_OWN_ZONE else self._http_solver
 
     async def load_guard(self, server: str) -> DestinationGuard:
         """Return the guard for connections to a server that a domain's settings name. Raises `OSError`."""
@@ -157,7 +150,6 @@ class HttpsService:
     async def close(self) -> None:
         """Stop Caddy and delete the router's mappings. This is idempotent."""
         await self._tasks.cancel_and_wait()
-        await self.dns.close()
         await self.published_ports.close()
         await self._stop_listening()
 
@@ -168,7 +160,7 @@ class HttpsService:
                 await self.tunnel.reconcile()
                 await self.published_ports.reconcile()
                 await self._publish(await self._reconcile())
-                self.board.drop_stale()
+                self._board.drop_stale()
             except CollaError as error:  # The core is starting or the disk is full. The next round retries.
                 log.debug("the gateway's state could not be published: %s", error)
             with contextlib.suppress(TimeoutError):
@@ -247,7 +239,7 @@ class HttpsService:
         self.ports = PublicPorts(local_ports, core.identity.secret.seed, use_router=use_router)
         stack.push_async_callback(self.ports.close)
         self.caddy = caddy
-        self.board.web_root = caddy.directory / CHALLENGES_DIRECTORY
+        self._board.web_root = caddy.directory / CHALLENGES_DIRECTORY
         return caddy
 
     async def _find_caddy(self) -> Path:
@@ -270,7 +262,7 @@ class HttpsService:
             self.is_fetching_caddy = False
 
     async def _stop_listening(self) -> None:
-        self.caddy = self.ports = self.board.web_root = self.addresses = None
+        self.caddy = self.ports = self._board.web_root = self.addresses = None
         await self._listening.aclose()
 
     async def _publish(self, served: list[str]) -> None:
@@ -287,7 +279,6 @@ class HttpsService:
             addresses,
             self.caddy is not None,
             self.dns.list_unreached(addresses),
-            self.dns.is_name_server,
             self.tunnel.list_reached(),
         )
         request = PublishGateway(body, self.certificates.describe_served(served))

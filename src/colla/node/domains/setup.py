@@ -119,7 +119,7 @@ def _instruct(
     if code == "records" and domain.settings.dns == DNS_MANUAL and len(gateways) > 1:
         text = (
             "If a gateway loses power, some browsers wait for it until you delete its record. With a DNS "
-            "provider or name servers in the domain's DNS settings, the gateways do that themselves."
+            "provider in the domain's DNS settings, the gateways do that themselves."
         )
         return (SetupInstruction(text),)
     if code == "tunnel" and any(finding.status != "ok" for finding in findings):

@@ -98,7 +98,7 @@ def find_exposure(core: Core, domain: GroupDomain, member: MemberId) -> DomainEx
 
     Every gateway sees the sign-in page's cookie and can serve scripts on its origin. A former gateway counts
     too, because it may have kept a cookie or a certificate. So does a domain that contains the sign-in page's
-    name: its wildcard record or its name servers can lead that name to its own gateways.
+    name: its wildcard record can lead that name to its own gateways.
     """
     enclosing = list_parent_names(domain.login_host)
     for enclosing_domain in (listed for listed in core.domains.list_all() if listed.name in enclosing):

@@ -148,8 +148,8 @@ def _find_obstacle(
     if blocker in ("unverified", "unprepared"):
         clause = "No other node has confirmed yet that it could take over"
         return RiskCause("spare_unconfirmed", clause, fixes=(Fix("explain_service"),))
-    if blocker in ("gateway", "name_server") and service.id in observed.domains:
-        clause = f"A domain has only one working {blocker.replace('_', ' ')}"
+    if blocker == "gateway" and service.id in observed.domains:
+        clause = "A domain has only one working gateway"
         return RiskCause("single_gateway", clause, fixes=(Fix("explain_service"), Fix("show_domains")))
     if blocker not in NODE_BLOCKERS or forecast.outcome != "stops":
         return None

@@ -31,7 +31,6 @@ from colla.core.services.fault_tolerance import (
     list_unsupported_nodes,
 )
 from colla.core.volumes.requests import DescribeVolume
-from colla.model.domains import DNS_OWN_ZONE
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
@@ -65,7 +64,6 @@ STOP_REASONS: Final = {
     "disks": "its volume needs two disks for each write, and no second node would store them",
     "links": "some of the remaining nodes could not reach it",
     "gateway": "no other node serves it to the public",
-    "name_server": "its domain has no other name server",
 }
 DOUBT_REASONS: Final = {
     "dns": "nothing would take that gateway's address out of DNS, so some browsers would wait or give up",
@@ -308,15 +306,11 @@ def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
     found: dict[ServiceId, tuple[DomainAccess, ...]] = {}
     for domain in core.domains.list_all():
         gateways = core.domains.list_gateways(domain)
-        is_own_zone = domain.settings.dns == DNS_OWN_ZONE
-        servers = [gateway.node for gateway in gateways if gateway.is_online and gateway.is_name_server]
         serving = tuple(gateway.node for gateway in core.domains.list_serving(domain, now()))
-        dns_nodes = tuple(servers if is_own_zone else list_writers(domain, gateways))
         access = DomainAccess(
             serving,
             # A tunnel's provider stops using a dead connector by itself.
-            serving if domain.is_tunneled else dns_nodes,
-            is_own_zone,
+            serving if domain.is_tunneled else tuple(list_writers(domain, gateways)),
             tuple(domain.settings.gateways),
         )
         hosted = [service.id for service in core.domains.list_hosts(domain).values()]

@@ -15,8 +15,7 @@ const labels = {
   owner: 'Owner',
   dns: 'DNS',
   modes: {
-    manual: 'Records set by hand', provider: 'Updated at a provider', zone: 'Served by the gateways',
-    tunnel: 'Leads to a tunnel',
+    manual: 'Records set by hand', provider: 'Updated at a provider', tunnel: 'Leads to a tunnel',
   },
   hosts: 'Addresses',
   noHosts: 'None yet',
@@ -56,7 +55,7 @@ const labels = {
   },
   gatewayHint: 'The node that lets visitors in, and sees all their traffic. You can add more afterward.',
   dnsChoices: [
-    ['manual', 'I set the records by hand'], ['zone', 'The gateways are its name servers'],
+    ['manual', 'I set the records by hand'],
     ['dyndns2', 'A provider with dyndns2'], ['rfc2136', 'A name server with RFC 2136'],
   ],
   server: 'Server',

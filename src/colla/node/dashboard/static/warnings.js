@@ -81,8 +81,6 @@ const CONSENTS = {
     'Forward encrypted traffic between nodes that reach this node but not each other?'],
   egress: ['Allow Internet access',
     'Let alerts, and the services that request it, reach the Internet from this computer?'],
-  name_server: ['Be a name server',
-    'Answer DNS queries from the Internet on port 53? This computer’s public address must never change.'],
   public_ports: ['Allow public ports',
     'Open the TCP and UDP ports that the owners of the domains choose, also on the router?'],
 }
@@ -192,7 +190,6 @@ const BUTTONS = {
     ({ environments }) => ({ environments: [...new Set([...environments, kind])] }),
     `colla node contribute --environments +${kind}`)(context),
   resume_node: change(labels.resume, { paused: false }, 'colla node resume'),
-  allow_name_server: allow('name_server', 'colla node contribute --name-server'),
   allow_public_ports: allow('public_ports', 'colla node contribute --public-ports'),
   set_address: ({ node, refresh, delegate }) => !node.me ? delegate('colla node contribute --address ADDRESS')
     : html`<${Form} class="inline" submit=${labels.setAddress} refresh=${refresh}
