@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 
 import pytest
@@ -60,6 +61,36 @@ def test_failover() -> None:
     wiki.group.run(15.0)
     assert recorder.roles[wiki.primary] == PROMOTION
     assert recorder.roles[old][:2] == [Serving, Standby]
+
+
+def test_log_explains_a_failover_and_is_otherwise_silent() -> None:
+    wiki = SimulatedWiki("consistent")
+    old = wiki.primary
+
+    def take_log(host: SimHost) -> str:
+        lines = [notice.text for _, notice in host.notices if notice.kind.startswith("volume_")]
+        host.notices.clear()
+        return "\n".join(lines)
+
+    wiki.group.run(5.0)
+    for host in wiki.group.hosts:
+        host.notices.clear()
+    wiki.group.run(10.0)
+    assert not any(map(take_log, wiki.group.hosts))
+    wiki.apply(acts.Partition(at_s=0, side=(old.name,)))
+    wiki.group.run(15.0)
+    ballot = rf"ballot \d of {wiki.primary.name}"
+    story = (
+        f"wiki on {wiki.primary.name}: Standby -> Candidate on PROGRAM_NEEDS_PRIMARY",
+        f"promised {ballot}",
+        "adopts segment",
+        f"Candidate -> Elected on ELECTION_WON [^;]*; promised: {ballot}",
+        "Elected -> TakingOver on STORAGE_WRITABLE",
+        "gate is open",
+        "TakingOver -> Serving on NO_PROGRAM_WAITS",
+    )
+    assert re.search(".*".join(story), take_log(wiki.primary), re.DOTALL)
+    assert re.search(r"gate is closed.*Serving -> Standby on LEASE_LOST", take_log(old), re.DOTALL)
 
 
 def test_primary_of_an_available_volume_is_deposed_after_a_partition() -> None:

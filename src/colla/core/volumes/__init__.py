@@ -10,6 +10,7 @@ See docs/explanation/primary-election.md.
 - `election`: how a node becomes primary.
 - `primary`: lease renewal, the output gate, and reconfiguration.
 - `mode_switch`: the switch from `available` to `consistent` mode.
+- `event_log`: the lines that explain a failover in the node's log.
 - `status`: status queries for masters, gateways and users.
 
 `controller` composes these and ties the primary lease to the running program. `messages` defines the wire

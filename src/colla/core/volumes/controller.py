@@ -231,6 +231,10 @@ class VolumeController:
 
     def _change_role(self, trigger: RoleTrigger, role: VolumeRole) -> None:
         check_transition(self.role, trigger, role)
+        log = self.voter.log
+        change = f"{type(self.role).__name__} -> {type(role).__name__}"
+        ballot = log.format_ballot(self.voter.state.promised)
+        log.write("volume_role", f"{change} on {trigger.name} ({trigger.value}); promised: {ballot}")
         self.role = role
 
     def _step_down(self, state: PrimaryState, trigger: RoleTrigger, why: VolumeBlocker, now: Instant) -> None:
@@ -248,7 +252,7 @@ class VolumeController:
         elif trigger is RoleTrigger.VOLUME_WITHDRAWN and self._is_disallowed:
             # The other nodes accept no more writes from this one, so the last ones can only be kept here.
             role = Deposed(now.boot_s + self._config.stall_timeout_s)
-        self._set_gate(replace(self.gate, blocker=why, lost=is_lost))
+        self._set_gate(replace(self.gate, blocker=why, lost=is_lost), now)
         state.step_down(now)
         self._successor = state.successor
         self._change_role(trigger, role)
@@ -269,10 +273,11 @@ class VolumeController:
     def _stop_leftover_program(self, why: VolumeBlocker, now: Instant) -> None:
         """Stop a program that an earlier term as primary has launched, and discard its held responses."""
         if self._program in LAUNCHED:
-            self._set_gate(replace(self.gate, blocker=why, lost=True))
+            self._set_gate(replace(self.gate, blocker=why, lost=True), now)
             self._programs.stop_program(self.service, why.describe(), now)
 
-    def _set_gate(self, gate: GateState) -> None:
+    def _set_gate(self, gate: GateState, now: Instant) -> None:
+        self.voter.log.write_gate(gate, now)
         if gate != self.gate:
             self.gate = gate
             self._context.outbox.put(SetOutputGate(self.service, gate))
@@ -303,6 +308,8 @@ class VolumeController:
                 if isinstance(role, PrimaryRole) and role.state.ballot == message.ballot:
                     self._on_nack(role.state, message, now)
             case StepDown():
+                text = f"the primary with {self.voter.log.format_ballot(message.ballot)} has stepped down"
+                self.voter.log.write_detail("volume_released", message.ballot, text, now)
                 self.voter.on_step_down(message.ballot)
                 if isinstance(role, ElectionRole):
                     role.election.advance_now(now)
@@ -360,6 +367,8 @@ class VolumeController:
         self._last_primary = node
 
     def _on_nack(self, state: PrimaryState, nack: Nack, now: Instant) -> None:
+        text = f"a voter rejects this primary, having promised {self.voter.log.format_ballot(nack.promised)}"
+        self.voter.log.write_detail("volume_outbid", nack.ballot, text, now)
         if nack.superseded:
             self._step_down(state, RoleTrigger.SUPERSEDED, SUPERSEDED, now)
         else:
@@ -733,7 +742,7 @@ class VolumeController:
         elif runs and now.boot_s - election.began_s > 2 * config.abandon_after_s:
             self._stop_leftover_program(election.wait_reason, now)
         elif runs:
-            self._set_gate(replace(self.gate, blocker=election.wait_reason))
+            self._set_gate(replace(self.gate, blocker=election.wait_reason), now)
         self._programs.update_primary_wait(self.service, election.wait_reason, now)
 
     def _advance_elected(self, service: Service, role: Elected, now: Instant) -> None:
@@ -752,7 +761,7 @@ class VolumeController:
             if not is_own_state:
                 # Responses of an exited program may still be waiting for segment numbers that will now mean
                 # other writes.
-                self._set_gate(replace(self.gate, lost=True))
+                self._set_gate(replace(self.gate, lost=True), now)
             election.apply_result(result, now)
         else:
             self._stop_leftover_program(SUPERSEDED, now)
@@ -797,7 +806,7 @@ class VolumeController:
         next_renewal_s = state.advance(service, unwilling, self._context.own.leaving, has_program, now)
         self.timer.set(next_renewal_s, now)
         gate = state.compute_gate(service, now)
-        self._set_gate(replace(gate, blocker=self.disk_stall) if self.disk_stall else gate)
+        self._set_gate(replace(gate, blocker=self.disk_stall) if self.disk_stall else gate, now)
         self._track_last_writes(state, now)
         closed = self.gate.find_blocker(now.boot_s)
         if has_program:

@@ -143,6 +143,33 @@ class PrimaryElection:
             self.last_blocked_s = now.boot_s
         elif now.boot_s >= self._since_s and self._voter.surveyed:
             self._evaluate(service, runs, now)
+            self._log_progress(now)
+
+    def _log_progress(self, now: Instant) -> None:
+        log = self._voter.log
+        name = self._context.node_name
+        me = self._context.me
+        statuses = self._collect_statuses(now)
+        rivals = [
+            status.bound_to for status in statuses.values() if status.bound_to and status.bound_to != me
+        ]
+        if self.result is not None:
+            votes = ", ".join(
+                f"{name(node)} with {log.format_position(status.contents.position)}"
+                for node, status in statuses.items()
+                if node == me or self._answers[node][0].granted
+            )
+            adopted = log.format_position(self.result.status.contents.position)
+            log.write(
+                "volume_election",
+                f"has the promises of {votes}; adopts {adopted} from {name(self.result.source)}",
+            )
+        elif self.wait_reason != ELECTING:
+            state = (self.began_s, self.wait_reason.code)
+            log.write_detail("volume_election", state, self.wait_reason.describe(), now)
+        elif rivals and self.ballot is None:
+            text = f"a voter promises nothing until the lease or candidacy of {name(rivals[0])} has run out"
+            log.write_detail("volume_election", (self.began_s, rivals[0]), text, now)
 
     def _is_ballot_lost(self, ballot: VolumeBallot, service: Service, now: Instant) -> bool:
         # After a promise to a rival or a forced failover, this node's own copy rejects the ballot.

@@ -205,6 +205,10 @@ class PrimaryState:
             self.needs_replan |= self._peers[node].stored_segment < 0
             if self._peers[node].stored_segment < 0:
                 self._peers[node].catch_up = CatchUpMeter()
+                log = self._voter.log
+                stored = log.format_position(VolumePosition(self.ballot, number))
+                text = f"the standby {self._context.node_name(node)} has caught up to {stored}"
+                log.write_detail("volume_standby", text, text, now)
             self._peers[node].stored_segment = number
             self._copied_segment = max(self._copied_segment, number)
             self.on_transfer_progressed(node, now)

@@ -133,7 +133,7 @@ VolumeRole = Standby | ElectionRole | PrimaryRole | Deposed | Retired
 
 
 class RoleTrigger(enum.Enum):
-    """An event that changes a node's role. The value describes it for the reference documentation."""
+    """An event that changes a node's role. The value describes it in the log and the documentation."""
 
     PROGRAM_NEEDS_PRIMARY = "a program that is placed here needs this node to be the primary"
     VOLUME_IS_NEW = "this node must create the volume, or a failover to it was forced"
@@ -159,7 +159,7 @@ class RoleTrigger(enum.Enum):
     LEASE_LOST = "no quorum renewed the lease for `abandon_after_s`"
     STOP_OVERDUE = "the program did not stop in time"
     DISK_STALLED = "the disk has stalled, and a standby is ready"
-    STORAGE_FAILED = "the volume replica failed or is corrupt"
+    STORAGE_FAILED = "the volume replica failed, is corrupt or violated an invariant"
     FINAL_WRITES_ENDED = "the program has exited, or its time is up"
     VOLUME_WITHDRAWN = "the volume was removed, this node was disallowed, or its disk is full"
     VOLUME_RETURNED = "this node may store the volume again"

@@ -25,6 +25,7 @@ from colla.core.contract.effects import (
 from colla.core.contract.events import EffectOutcome, VolumeOperationFailed, VolumeOperationSucceeded
 from colla.core.contract.time import NEVER, Instant
 from colla.core.volumes import branches, quorum
+from colla.core.volumes.event_log import VolumeEventLog
 from colla.core.volumes.messages import (
     BALLOT_RANGES_MAX,
     FORMER_REPLICAS_MAX,
@@ -106,6 +107,7 @@ class VolumeVoter:
         self._config = context.config.volumes
         self._on_changed = on_changed
         self.service = service
+        self.log = VolumeEventLog(context, service)
         self.state = self.durable = self._stored = state
         self._stored_s = NEVER
         self.contents = VolumeContents()
@@ -155,6 +157,9 @@ class VolumeVoter:
             self._pending_operation = None
             if isinstance(outcome, VolumeOperationSucceeded):
                 self.contents = outcome.contents
+                if not self.surveyed:
+                    stored = self.log.format_position(self.contents.position)
+                    self.log.write("volume_loaded", f"began as Standby, and found {stored} on its disk")
                 self.surveyed = True
             if isinstance(outcome, VolumeOperationFailed):
                 then(VolumeBlocker("storage_failed", outcome.why), now)
@@ -188,6 +193,7 @@ class VolumeVoter:
         if failure is not None:
             self._failure = replace(failure, detail=failure.detail[:REASON_CHARS_MAX])
             self._failure_s = now.boot_s
+            self.log.write_detail("volume_failed", self._failure, self._failure.describe(), now)
 
     def recent_failure(self, now: Instant) -> VolumeBlocker | None:
         """Return why a storage operation failed in the last `disk_failure_backoff_s` seconds, or None."""
@@ -211,6 +217,8 @@ class VolumeVoter:
         elif state.configuration is not None and state.configuration.switch == "acknowledged":
             state = replace(state, former_replicas=())
         self.state = state
+        if state.configuration is not None and state.configuration != self._stored.configuration:
+            self.log.write_configuration(state.configuration, now)
         if state != self._stored:
             self._stored = state
             self._stored_s = now.boot_s
@@ -375,6 +383,10 @@ class VolumeVoter:
 
     def _promise(self, ballot: VolumeBallot, now: Instant) -> None:
         if ballot != self.state.promised:
+            text = f"promised {self.log.format_ballot(ballot)}"
+            if self.state.promised != NO_VOLUME_BALLOT:
+                text += f", and accepts no more writes under {self.log.format_ballot(self.state.promised)}"
+            self.log.write_detail("volume_promise", ballot, text, now)
             self._renewal = None
             self.store(replace(self.state, promised=ballot), now)
             self.fence()
@@ -563,6 +575,10 @@ class VolumeVoter:
 
     def _start_or_dismiss(self, ballot: VolumeBallot, wanted: bool, listed: bool, now: Instant) -> None:
         def done(failure: VolumeBlocker | None, now: Instant) -> None:
+            if failure is None:
+                stored = self.log.format_position(self.contents.position)
+                text = f"follows the primary with {self.log.format_ballot(ballot)}, starting from {stored}"
+                self.log.write_detail("volume_following", text, text, now)
             self.replicating = failure is None
             self.fenced = failure is not None
             self.record_failure(failure, now)
@@ -618,6 +634,8 @@ class VolumeVoter:
             if failure is not None:
                 return
             self._branched_position = at
+            text = f"kept {self.log.format_position(at)} as a branch, because {loss.why}"
+            self.log.write_detail("volume_diverged", at, text, now)
             service = self._context.catalog.service(self.service)
             me = self._context.me
             if loss.needs_attention and service is not None:
