@@ -93,7 +93,7 @@ PLANTED_FAULT = """
 import asyncio, sys
 if "colla.node" in sys.orig_argv:
     from colla.node.volumes.ingest import ChangeIngest
-    ChangeIngest.wait_replicated = lambda *_, **__: asyncio.sleep(0)
+    ChangeIngest.wait_for_release = lambda *_, **__: asyncio.sleep(0)
 """
 RESTARTS = ("power cut", "shutdown", "node crash")
 EVENTS = {

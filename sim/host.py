@@ -62,8 +62,10 @@ from colla.core.contract.views import NodeIdentity
 from colla.core.members.admission import TRANSIENT_CODES
 from colla.core.members.requests import JoinGroup
 from colla.core.node import Core, SetContribution
+from colla.core.volumes.invariants import HALTED_EVENT
 from colla.core.volumes.requests import HandOverVolumes
 from colla.model.contribution import Contribution
+from colla.model.errors import InvariantViolationError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from sim.alerts import SimAlertService
@@ -675,6 +677,8 @@ class SimHost:
             case Notify(notice=notice):
                 self.world.trace.record(self.world.now_s, b"n", self.node, notice.kind.encode())
                 self.notices.append((self.world.now_s, notice))
+                if notice.kind == HALTED_EVENT:
+                    raise InvariantViolationError(notice.text)
             case DialPeer(id=request, node=node, addresses=addresses):
                 self._dial(process, request, node, addresses)
             case _:

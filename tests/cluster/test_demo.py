@@ -27,7 +27,7 @@ if "colla.node" in sys.orig_argv:
     from colla.node.volumes import replication
     from colla.node.volumes.ingest import ChangeIngest
 
-    ChangeIngest.wait_replicated = lambda *_, **__: asyncio.sleep(0)
+    ChangeIngest.wait_for_release = lambda *_, **__: asyncio.sleep(0)
     send_segment = replication._send_segment
 
     async def send_segment_late(*arguments, **options):

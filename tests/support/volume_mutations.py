@@ -13,7 +13,7 @@ from mutation_patches import shrinks_voters_to_one_disk, stops_waiting_for_laggi
 from pytest import MonkeyPatch
 from volume_scenarios import SimulatedWiki
 
-from colla.core.volumes import branches, quorum
+from colla.core.volumes import branches, invariants, quorum
 from colla.core.volumes.controller import VolumeController
 from colla.core.volumes.messages import LeaseAck, LeaseRenew, Nack, Prepare, Promise
 from lab.chaos import SeedCase
@@ -26,7 +26,12 @@ from sim.scenario import InitialService, Scenario, ScenarioRun
 
 
 def patch_attribute(owner: object, name: str, value: object) -> Callable[[MonkeyPatch], None]:
-    return lambda patch: patch.setattr(owner, name, value)
+    def mutate(patch: MonkeyPatch) -> None:
+        patch.setattr(owner, name, value)
+        # These mutations test the simulator's checkers, which the node's own checks would forestall.
+        patch.setattr(invariants, "require", lambda *_, **__: None)
+
+    return mutate
 
 
 def keep_own_state(patch: MonkeyPatch) -> None:

@@ -136,6 +136,7 @@ class VolumeHost:
     def _confirm(self) -> None:
         if len(self.acked) >= self.quorum_size:
             at = sorted(self.acked.values())[-self.quorum_size]
+            at = min(at, self.acked.get(self.node, at))  # The core also waits for the primary's own disk.
             self.data.perform(SetOutputGate(SERVICE, GateState(at.ballot, at.number, math.inf, None)))
 
     async def _open(self, node: NodeId) -> MemoryStream:

@@ -49,6 +49,13 @@ def unsent_writes_warning(service_name: str, node_name: str) -> Finding:
     return Finding("warning", "unsent_writes", text, "", (fix,), service_name, node_name)
 
 
+def halted_warning(service_name: str, node_name: str, blocker: VolumeBlocker) -> Finding:
+    """Return the warning for a volume replica that has violated an invariant."""
+    text = f"{service_name} on {node_name}: {blocker.describe()}."
+    hint = f"This is a bug in colla. Report it with the log of {node_name}, and then restart that node."
+    return Finding("warning", "volume_halted", text, hint, (), service_name, node_name)
+
+
 def add_reserve(size_bytes: int) -> int:
     """Return how many bytes are replicated for a volume with the size limit `size_bytes`.
 
@@ -168,6 +175,7 @@ BlockerCode = Literal[
     "over_quota",
     "disk_stalled",
     "storage_failed",
+    "halted",
 ]
 _BLOCKER_TEXTS: dict[BlockerCode, str] = {
     "not_primary": "this node is not the primary",
@@ -192,6 +200,7 @@ _BLOCKER_TEXTS: dict[BlockerCode, str] = {
     "over_quota": "not enough contributed disk space is free",
     "disk_stalled": "its disk has stalled",
     "storage_failed": "the operation failed",
+    "halted": "its volume replica was stopped by an internal error",
 }
 
 

@@ -509,6 +509,13 @@ class VolumeReplicaFailed(CoreEvent, frozen=True):
     corrupted: bool = False
 
 
+class VolumeInvariantViolated(CoreEvent, frozen=True):
+    """This node's copy of a volume has stopped, because a bug broke the rule that `report` names."""
+
+    service: ServiceId
+    report: str
+
+
 class VolumeDiskStallChanged(CoreEvent, frozen=True):
     """The disk of this node's copy of a volume has completed nothing for a minute, or works again.
 

@@ -11,6 +11,7 @@ See docs/explanation/primary-election.md.
 - `primary`: lease renewal, the output gate, and reconfiguration.
 - `mode_switch`: the switch from `available` to `consistent` mode.
 - `event_log`: the lines that explain a failover in the node's log.
+- `invariants`: the checks that stop a volume replica before a bug can lose a write.
 - `status`: status queries for masters, gateways and users.
 
 `controller` composes these and ties the primary lease to the running program. `messages` defines the wire

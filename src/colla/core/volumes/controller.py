@@ -53,6 +53,7 @@ from colla.core.contract.events import (
     SegmentStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
+    VolumeInvariantViolated,
     VolumeReplicaFailed,
     VolumeTransferProgressed,
     WriteAcknowledged,
@@ -60,7 +61,7 @@ from colla.core.contract.events import (
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange, ProgramPhase
-from colla.core.volumes import placement, quorum
+from colla.core.volumes import invariants, placement, quorum
 from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot
 from colla.core.volumes.election import ELECTING, PrimaryElection
 from colla.core.volumes.messages import (
@@ -290,6 +291,13 @@ class VolumeController:
         Any work that has become due is then performed. This node may step down if the message shows that
         another node has been elected.
         """
+        try:
+            self._handle_message(peer, message, now)
+        except invariants.VolumeInvariantError as error:
+            self.halt(str(error), now)
+        self.advance(now)
+
+    def _handle_message(self, peer: NodeId, message: VolumeProtocolMessage, now: Instant) -> None:
         role = self.role
         match message:
             case Prepare():
@@ -315,7 +323,6 @@ class VolumeController:
                     role.election.advance_now(now)
             case _:
                 assert_never(message)
-        self.advance(now)
 
     def _on_prepare(self, peer: NodeId, prepare: Prepare, now: Instant) -> None:
         if isinstance(self.role, PrimaryRole):
@@ -338,6 +345,10 @@ class VolumeController:
 
     def _send_promise(self, peer: NodeId, prepare: Prepare, now: Instant) -> None:
         granted = prepare.ballot == self.voter.state.promised and self.voter.fenced
+        if granted:
+            invariants.check_vote(
+                self.gate, accepts_writes=self.voter.replicating or is_writing(self.role, now)
+            )
         self._context.outbox.send(
             peer, Promise(self.service, prepare.attempt, granted, self.voter_status(now))
         )
@@ -418,6 +429,23 @@ class VolumeController:
         self._give_up(RoleTrigger.STORAGE_FAILED, why, now)
         voter.fence()
         self.advance(now)
+
+    def halt(self, report: str, now: Instant) -> None:
+        """Stop serving and storing the volume until a restart, because the invariant in `report` is violated.
+
+        As after a disk failure, the node still votes and lets a successor fetch its data. Otherwise the
+        service might be unable to move. Those votes are checked like any other.
+        """
+        self._pending_prepare = None
+        self.timer.set(now.boot_s + self._config.reconcile_interval_s, now)
+        if self.voter.violation is not None:
+            return
+        text = f"its volume replica was stopped, because it violated an invariant: {report}"
+        self.voter.violation = VolumeBlocker("halted", text[:REASON_CHARS_MAX])
+        self.voter.log.write(invariants.HALTED_EVENT, text)
+        self._set_gate(replace(self.gate, blocker=self.voter.violation, lost=True), now)
+        self._give_up(RoleTrigger.STORAGE_FAILED, self.voter.violation, now)
+        self.voter.fence()
 
     def on_node_appeared(self, now: Instant) -> None:
         """Make the next vote requests or lease renewals due at once, so that the new node gets them."""
@@ -515,6 +543,12 @@ class VolumeController:
         """
         if self._subsystem.controllers.get(self.service) is not self:
             return
+        try:
+            self._do_due_work(now)
+        except invariants.VolumeInvariantError as error:
+            self.halt(str(error), now)
+
+    def _do_due_work(self, now: Instant) -> None:
         voter = self.voter
         service = self.hosted_service()
         if isinstance(self.role, Deposed) and (
@@ -806,6 +840,8 @@ class VolumeController:
         next_renewal_s = state.advance(service, unwilling, self._context.own.leaving, has_program, now)
         self.timer.set(next_renewal_s, now)
         gate = state.compute_gate(service, now)
+        stored = state.list_stored_segments()
+        invariants.check_commit(self.gate, gate, self.voter.state.promised, state.configuration, stored)
         self._set_gate(replace(gate, blocker=self.disk_stall) if self.disk_stall else gate, now)
         self._track_last_writes(state, now)
         closed = self.gate.find_blocker(now.boot_s)
@@ -1353,6 +1389,11 @@ class VolumeSubsystem:
         """
         if (controller := self.controllers.get(service)) is not None:
             controller.on_storage_failed(VolumeBlocker("storage_failed", why), corrupted, now)
+
+    @handles(VolumeInvariantViolated)
+    def on_invariant_violated(self, service: ServiceId, report: str, now: Instant) -> None:
+        if (controller := self.controllers.get(service)) is not None:
+            controller.halt(report, now)
 
     @handles(VolumeDiskStallChanged)
     def on_disk_stall_changed(self, service: ServiceId, is_stalled: bool, now: Instant) -> None:

@@ -426,7 +426,8 @@ class PrimaryState:
             and self.is_configuration_committed
         )
 
-    def _stored_segments(self) -> dict[NodeId, int]:
+    def list_stored_segments(self) -> dict[NodeId, int]:
+        """Return the last segment of this primary that each node has on disk, or -1 for none."""
         return {node: peer.stored_segment for node, peer in self._peers.items()} | {
             self._context.me: self.last_segment
         }
@@ -458,7 +459,7 @@ class PrimaryState:
         configuration = self.configuration
         new, old = configuration.voter_sets
         accepted = self.is_accepted
-        have = [node for node, number in self._stored_segments().items() if number >= self._changed_at]
+        have = [node for node, number in self.list_stored_segments().items() if number >= self._changed_at]
         is_stored = quorum.may_finish_reconfiguration(new, old, have)
         if accepted and is_stored and quorum.has_min_replicas(configuration, have):
             self._issue_configuration(replace(configuration, previous=None), now)
@@ -499,7 +500,7 @@ class PrimaryState:
             return
         self.needs_replan = False
         updated = placement.update_min_replicas(
-            configuration, service, self._stored_segments(), self.confirmed
+            configuration, service, self.list_stored_segments(), self.confirmed
         )
         if updated != configuration:
             self._issue_configuration(updated, now)
@@ -781,7 +782,7 @@ class PrimaryState:
         The call also advances `confirmed`, the last safely replicated segment, and recomputes the lease
         expiry.
         """
-        kept = self._stored_segments()
+        kept = self.list_stored_segments()
         awaited = [kept[node] for node in self._peers if self._is_awaited(node, now)]
         if quorum.has_joint_quorum(self.configuration, self._nodes_at_revision(0)):
             # Even if this node alone is a quorum, wait for a second disk as long as there is one.
@@ -899,7 +900,7 @@ class PrimaryState:
     @property
     def _lacks_second_disk(self) -> bool:
         """Whether `min_replicas` needs a standby, but none has the volume and stores new writes."""
-        storing = [node for node, number in self._stored_segments().items() if number >= 0]
+        storing = [node for node, number in self.list_stored_segments().items() if number >= 0]
         return not quorum.has_min_replicas(self.configuration, storing)
 
     def _is_unverified_after_sleep(self, now: Instant) -> bool:

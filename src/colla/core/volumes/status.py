@@ -44,6 +44,7 @@ from colla.model.volume import (
     VolumeBranch,
     VolumeReplicaStatus,
     VolumeStatus,
+    halted_warning,
     nearly_full_warning,
 )
 
@@ -531,6 +532,8 @@ class VolumeStatusCollector:
         findings = warn.about_single_disk(single_disk) if single_disk else []
         if configuration is not None and not problem:
             findings += warn.about_voters(configuration, nodes_with_data)
+        for replica in volume_replicas:
+            findings += warn.about_halt(self._context.node_name(replica.node), replica.blocker)
         findings += warn.about_size(status.size_bytes / max(1, service.specification.volume.max_size_bytes))
         if configuration is not None and not in_force:
             findings += warn.about_mode(configuration, primary_response)
@@ -563,6 +566,12 @@ class VolumeWarnings:
         """Warn that new writes are on one disk. Another node helps only if a second replica is wanted."""
         fix = Fix("scale_volume", value="2") if self._service.volume_replicas < 2 else Fix("invite")
         return self._warn("single_disk", clause, fix)
+
+    def about_halt(self, node_name: str, blocker: VolumeBlocker | None) -> list[Finding]:
+        """Warn if a node reports that its volume replica has violated an invariant."""
+        return (
+            [halted_warning(self._name, node_name, blocker)] if blocker and blocker.code == "halted" else []
+        )
 
     def about_size(self, share: float) -> list[Finding]:
         """Warn if `share`, the used fraction of the size limit, is high."""

@@ -24,7 +24,7 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import EffectOutcome, VolumeOperationFailed, VolumeOperationSucceeded
 from colla.core.contract.time import NEVER, Instant
-from colla.core.volumes import branches, quorum
+from colla.core.volumes import branches, invariants, quorum
 from colla.core.volumes.event_log import VolumeEventLog
 from colla.core.volumes.messages import (
     BALLOT_RANGES_MAX,
@@ -119,6 +119,8 @@ class VolumeVoter:
         self._pending_operation: int | None = None
         self._failure: VolumeBlocker | None = None
         self._failure_s = NEVER
+        self.violation: VolumeBlocker | None = None
+        """The report of a violated invariant, which counts as a failure that never expires."""
         # Leases acknowledged before this start are forgotten, but they can only have gone to the promised
         # node.
         self._lease = (state.promised.node, now.boot_s + self._config.start_bound_s)
@@ -197,6 +199,8 @@ class VolumeVoter:
 
     def recent_failure(self, now: Instant) -> VolumeBlocker | None:
         """Return why a storage operation failed in the last `disk_failure_backoff_s` seconds, or None."""
+        if self.violation is not None:
+            return self.violation
         return self._failure if now.boot_s - self._failure_s < self._config.disk_failure_backoff_s else None
 
     def store(self, state: StoredVoterState, now: Instant) -> None:
@@ -383,6 +387,7 @@ class VolumeVoter:
 
     def _promise(self, ballot: VolumeBallot, now: Instant) -> None:
         if ballot != self.state.promised:
+            invariants.check_new_promise(ballot, self.state.promised)
             text = f"promised {self.log.format_ballot(ballot)}"
             if self.state.promised != NO_VOLUME_BALLOT:
                 text += f", and accepts no more writes under {self.log.format_ballot(self.state.promised)}"
@@ -519,6 +524,7 @@ class VolumeVoter:
             self.contents.position != NO_POSITION,
         )
         if ack != self._last_ack and self.durable.promised == ballot:
+            invariants.check_lease_ack(ballot, self.state.promised, self.durable.promised)
             self._last_ack = ack
             self._context.outbox.send(ballot.node, ack, unbarriered=True)
 

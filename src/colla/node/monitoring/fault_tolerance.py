@@ -396,7 +396,8 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     if has_standby or "guarantee_pending" in by_code:
         codes += ["single_disk", "guarantee_pending"]
     shown = [by_code[code] for code in codes if code in by_code]
-    return [*over_limit, *shown]
+    halted = [finding for finding in volume.findings if finding.code == "volume_halted"]
+    return [*halted, *over_limit, *shown]
 
 
 def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:

@@ -99,7 +99,7 @@ async def open_local_import(volumes: VolumeManager, service: ServiceId) -> Async
             while await channel.exchange(SETTLE):  # noqa: ASYNC110 - the sidecar only answers requests
                 await asyncio.sleep(SETTLE_POLL_S)
             try:
-                await ingest.wait_replicated()
+                await ingest.wait_for_release()
             except CollaError as error:
                 raise import_error(error.message) from error
             return b""

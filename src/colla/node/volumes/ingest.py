@@ -42,7 +42,7 @@ from colla.core.contract.events import (
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId, short_id
 from colla.model.volume import VolumeBallot, VolumeBlocker, VolumePosition, add_reserve
-from colla.node.volumes import wire
+from colla.node.volumes import invariants, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.import_channel import ImportChannel
 from colla.node.volumes.live_scrub import LiveScrub, ScrubSession
@@ -193,6 +193,7 @@ class ChangeIngest:
             self._startup_barrier
         ) = 0
         """Sequence numbers of flush barriers."""
+        self._ledger = invariants.ReleaseLedger()
         self._problem = ""
         self._barrier_segment = 0
         """The newest segment at the time when the last barrier completed."""
@@ -284,7 +285,7 @@ class ChangeIngest:
             self._generation,
             lambda: not self._is_discarding or self._ended or self.finished,
         )
-        await self.wait_replicated()
+        await self.wait_for_release()
         if await read_marker(self.volume_replica) != marker:
             raise CollaError("volume_unavailable", "the service exited before its writes were stored")
         self.trial = None
@@ -381,6 +382,17 @@ class ChangeIngest:
             self._large_body_since_s = now_s
         self._large_body_s = now_s
 
+    async def wait_for_release(self, *, exempt_before_s: float = -math.inf) -> None:
+        """Call `wait_replicated`, and halt the volume replica if it returns early. All output passes here."""
+        volume_replica = self.volume_replica
+        with self._ledger.hold(volume_replica.context.boot_s()) as output:
+            await self.wait_replicated(exempt_before_s=exempt_before_s)
+        with volume_replica.halt_on_violation():
+            synced = volume_replica.synced.position
+            invariants.check_release(
+                output, volume_replica.gate, synced, is_relaxed_read=exempt_before_s > -math.inf
+            )
+
     async def wait_replicated(self, *, exempt_before_s: float = -math.inf) -> None:
         """Wait until a quorum of the volume's nodes stores all file changes that the program has made.
 
@@ -462,6 +474,7 @@ class ChangeIngest:
         try:
             while True:
                 self._sent_barrier = self._requested_barrier
+                self._ledger.sent_barrier = self._sent_barrier
                 if self._sent_barrier > self._completed_barrier:
                     await connection.send(encode(protocol.FlushBarrier(self._sent_barrier)))
                     await volume_replica.wait_until(is_stored_here, LOCAL_COMMIT_S_MAX)
@@ -718,6 +731,7 @@ class ChangeIngest:
                     self._problem = problem
                 else:
                     self._completed_barrier = number
+                    self._ledger.on_flushed(number, self.volume_replica.head.position.number)
                     self._barrier_segment = self.volume_replica.head.position.number
                     if number == self._startup_barrier:
                         self._acknowledged_segment = self._barrier_segment
@@ -731,6 +745,7 @@ class ChangeIngest:
                 self._scrub.on_result(message)
             case protocol.WorkloadExited():
                 self._ended = True
+                self._ledger.on_exited(self.volume_replica.head.position.number)
                 self._barrier_segment = self.volume_replica.head.position.number
             case CaptureStatus(error=capture_error):
                 if capture_error and (

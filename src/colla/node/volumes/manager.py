@@ -61,6 +61,7 @@ from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventorie
 from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
 from colla.node.volumes.volume_replica import (
     CORRUPT_STORE_FILE,
+    HALTED,
     SESSION_ERRORS,
     STORE_FILE,
     StorageRole,
@@ -350,6 +351,8 @@ class VolumeManager:
         """
         volume_replica = self.get_volume_replica(effect.service)
         if isinstance(effect, SetOutputGate):
+            if volume_replica.is_halted:
+                return
             volume_replica.gate = effect.gate
             if effect.gate.confirmed >= 0:
                 volume_replica.mark_committed(VolumePosition(effect.gate.ballot, effect.gate.confirmed))
@@ -420,6 +423,8 @@ class VolumeManager:
     async def _apply_effect(
         self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]
     ) -> None:
+        if volume_replica.is_halted and not isinstance(effect, FenceVolume):
+            raise CollaError("volume_unavailable", HALTED.describe())
         match effect:
             case FenceVolume(reader=reader):
                 volume_replica.authorized_peers = (reader,) if reader and not is_superseded() else ()
@@ -744,7 +749,7 @@ class VolumeManager:
         """
         if ingest := self.get_ingest(service, replica):
             await ingest.wait_for_trial()
-            await ingest.wait_replicated()
+            await ingest.wait_for_release()
 
     async def capture_pending_writes(self, service: ServiceId) -> None:
         """Store what the service's program on this node has written so far, before its volume is read.

@@ -25,7 +25,7 @@ from colla.capture.protocol import CaptureFrameDecoder, MalformedMessageError, V
 from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
-from colla.node.volumes import wire
+from colla.node.volumes import invariants, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.progress_meter import ByteCounter, ProgressMeter
@@ -348,7 +348,14 @@ async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChan
 
         while await volume_replica.wait_until(is_synced):
             next_position = VolumePosition(ballot, volume_replica.synced.position.number + 1)
-            await channel.send(wire.SegmentAck(next_position.number - 1))
+            if volume_replica.ballot != ballot:
+                return  # A fence has come first, and its cancellation has not reached this task yet.
+            ack = wire.SegmentAck(next_position.number - 1)
+            with volume_replica.halt_on_violation():
+                invariants.check_segment_ack(
+                    VolumePosition(ballot, ack.number), volume_replica.synced.position
+                )
+            await channel.send(ack)
 
     await _send_local_state(transfer, channel, meter.advance)
     await race(receive(), acknowledge())

@@ -187,7 +187,7 @@ class VolumeRequestPolicy:
     async def _wait_replicated(self, chunk: bytes, silent_s: float) -> None:
         read = self._relaxed_read
         ingest = self._ingest
-        await ingest.wait_replicated(
+        await ingest.wait_for_release(
             exempt_before_s=read.classify_chunk(chunk, silent_s, ingest.write_request_s)
             if read
             else -math.inf

@@ -31,8 +31,10 @@ from colla.core.contract.events import (
     SegmentStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
+    VolumeInvariantViolated,
     VolumeReplicaFailed,
 )
+from colla.core.volumes.invariants import VolumeInvariantError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.text import ELSEWHERE
@@ -41,6 +43,7 @@ from colla.model.volume import (
     NEARLY_FULL,
     NO_VOLUME_BALLOT,
     GateState,
+    VolumeBlocker,
     VolumeBranch,
     VolumeContents,
     VolumePosition,
@@ -48,7 +51,7 @@ from colla.model.volume import (
 )
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
-from colla.node.volumes import wire
+from colla.node.volumes import invariants, wire
 from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.store import (
     EMPTY_VERSION,
@@ -91,6 +94,7 @@ GIVE_WAY_S = 1.0
 """How long a message of low priority waits for writes. The limit lets a move end under constant load."""
 REPAIR_TIMEOUT_S = 5.0
 WARN_AGAIN_BELOW = 0.7
+HALTED = VolumeBlocker("halted")
 
 T = TypeVar("T")
 SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
@@ -166,6 +170,8 @@ class VolumeReplica:
         self.authorized_peers: tuple[NodeId, ...] = ()
         """The nodes that the core last authorized. No other node receives any data."""
         self.gate = GateState()
+        self.is_halted = False
+        """Whether an invariant was violated, after which it stays fenced and its gate stays closed."""
         self.head = self.synced = self.committed = EMPTY_VERSION
         self.branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
         self.generation = 0
@@ -408,6 +414,26 @@ class VolumeReplica:
         self.fenceable_tasks.cancel()
         self.notify_waiters()
 
+    @contextlib.contextmanager
+    def halt_on_violation(self) -> Iterator[None]:
+        """Stop this volume replica until the node restarts if a check in the context fails.
+
+        Raises:
+            CollaError: `volume_unavailable` in that case, so that the caller acknowledges nothing.
+        """
+        try:
+            yield
+        except VolumeInvariantError as error:
+            if not self.is_halted:
+                log.error(
+                    "volume of %s: invariant violated: %s", short_id(self.service), error, stack_info=True
+                )
+                self.is_halted = True
+                self.gate = GateState(blocker=HALTED, lost=True)
+                self.fence()
+                self.context.post(VolumeInvariantViolated(self.service, str(error)))
+            raise CollaError("volume_unavailable", HALTED.describe()) from error
+
     async def refresh_and_sync(self) -> None:
         """Reload `head`, the newest version, from the volume's database, and flush that version to disk.
 
@@ -448,6 +474,9 @@ class VolumeReplica:
         changed and were not written here as primary, `generation` is incremented, which marks a program that
         runs here as out of date. Nothing happens if `head` is already the newest version.
         """
+        if head.position != self.head.position and self.role is not StorageRole.FENCED:
+            with self.halt_on_violation():
+                invariants.check_new_head(self.head.position, head.position, self.ballot)
         if head != self.head:
             self.before_advance(head)
             ballot = self.head.position.ballot

@@ -27,9 +27,14 @@ from colla.core.contract.effects import (
     SaveBranch,
     SetOutputGate,
 )
-from colla.core.contract.events import VolumeOperationFailed, VolumeReplicaFailed, WriteAcknowledged
+from colla.core.contract.events import (
+    VolumeInvariantViolated,
+    VolumeOperationFailed,
+    VolumeReplicaFailed,
+    WriteAcknowledged,
+)
 from colla.model.errors import CollaError
-from colla.model.volume import NO_POSITION, GateState, VolumeBallot, VolumeContents
+from colla.model.volume import NO_POSITION, GateState, VolumeBallot, VolumeContents, VolumePosition
 from colla.node.links import LinkError
 from colla.node.volumes import chunk_transfer, ingest, replication, warm_cache, wire
 from colla.node.volumes import volume_replica as volume_replicas
@@ -343,6 +348,46 @@ async def test_sidecar_that_keeps_dying_is_reported_until_it_works(tmp_path: Pat
         )
         await sidecar.send(protocol.CaptureStatus("tracking"))
         await eventually(lambda: not a.data.capture_status(SERVICE).error)
+
+
+async def test_sidecar_that_repeats_and_reorders_answers_violates_no_invariant(group: Group) -> None:
+    a, _, _, program = group
+    held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
+    mark = await program.line.receive()
+    for index, number in enumerate((0, mark.number, mark.number - 1, mark.number)):
+        await program.send(
+            *file(b"note", bytes([index + 1])), ConsistencyPoint(), protocol.FlushBarrierAck(number)
+        )
+    await program.send(protocol.WorkloadExited())
+    await held
+    await a.data.wait_replicated(SERVICE, program.replica)
+    assert not a.volume_replica.is_halted
+
+
+async def test_primary_that_sends_an_older_segment_violates_no_invariant(
+    group: Group, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, b, c, program = group
+    segment_end = wire.SegmentEnd
+    with monkeypatch.context() as patch:
+        patch.setattr(wire, "SegmentEnd", lambda _, digest: segment_end(0, digest))
+        held = await program.answer(*file(b"note", b"text"))
+        await eventually(lambda: "older than the current state" in caplog.text)
+    await held
+    assert not b.volume_replica.is_halted and not c.volume_replica.is_halted
+
+
+async def test_halted_volume_replica_ignores_the_core(group: Group) -> None:
+    a, _, _, program = group
+    local = a.volume_replica
+    gate = local.gate
+    out_of_order = await local.run(lambda: local.store.commit(VolumePosition(gate.ballot, 0)))
+    with pytest.raises(CollaError):
+        local.advance(out_of_order)
+    assert "in order" in a.events_of(VolumeInvariantViolated)[0].report
+    a.data.perform(SetOutputGate(SERVICE, gate))
+    assert a.data.find_gate_blocker(SERVICE, program.replica).code == "halted"
+    assert isinstance(await a.do(BecomePrimary, gate.ballot, ()), VolumeOperationFailed)
 
 
 async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group) -> None:
