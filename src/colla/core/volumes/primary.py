@@ -39,6 +39,9 @@ from colla.model.ids import NodeId
 from colla.model.service import Service
 from colla.model.volume import COUNT_MAX, CatchUp, Consistency, GateState, VolumeBlocker, VolumePosition
 
+ANNOUNCED_REFUSALS = ("paused", "draining", "not_contributed")
+"""The refusals that need not be remembered, because the node's announcements say when they begin and end."""
+
 
 class StandbyProgress(msgspec.Struct):
     """What a volume's primary knows about another node's replication. Times are boot clock seconds.
@@ -705,7 +708,8 @@ class PrimaryState:
             peer = self._peers.get(node)
             if candidate is None or (self._is_gone(node, peer, now) if peer else self._lacks_link(node)):
                 continue
-            if node == self._moving_to and peer is not None and peer.trouble and not peer.leaving:
+            refusal = peer.trouble if peer is not None and not peer.leaving else None
+            if node == self._moving_to and refusal is not None and refusal.code not in ANNOUNCED_REFUSALS:
                 self._refused_s[node] = now.boot_s
             has_refused = now.boot_s - self._refused_s.get(node, NEVER) < self._config.site_wait_s
             if has_refused or not placement.may_receive_move(self._context, node, size_bytes, now.boot_s):
