@@ -28,16 +28,6 @@ def test_membership_invariants_hold(seed: int) -> None:
     assert run_membership_case(MembershipCase(seed)).problems == ()
 
 
-def test_dependency_cycle_does_not_admit_two_nodes_with_one_token() -> None:
-    """Regression: two admissions with one join token both counted when they were part of a dependency cycle.
-
-    The token's author admitted one node, and another node admitted a second. The second removed a member, and
-    the first removed the author. Seniority accepted the founder's admission before the author's own was
-    decided, and then accepted that one too.
-    """
-    assert run_membership_case(MembershipCase(8075)).problems == ()
-
-
 def test_simulations_cover_enough_conflicts() -> None:
     """The simulations are only useful if they contain enough changes, void records and removals."""
     found = [run_membership_case(MembershipCase(seed, use_reference=False)) for seed in range(2000, 2012)]

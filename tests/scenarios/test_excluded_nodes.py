@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 import pytest
 from msgspec.structs import replace
+from probes import probe
 
 from colla.core.contract.config import VolumeConfig
 from colla.core.contract.context import Context
@@ -283,14 +284,35 @@ actions = [
 """The laptop n1 becomes the only voter, misses the exclusion of n2, and meets n2 shortly before n0."""
 
 
+@probe(SafetyChecker, "after_step")
+def laptop_meets_disallowed_node_first(checker, host, *_):
+    """The laptop could give its vote to a node that has caught up, and has not heard of its exclusion."""
+    owner, laptop, excluded = checker.group.hosts
+    if host is not laptop or not laptop.core.volumes.controllers:
+        return False
+    ((service, controller),) = laptop.core.volumes.controllers.items()
+    primary = controller.primary_state
+    return (
+        primary is not None
+        and excluded.node in primary.configuration.voter_set.voters
+        and not owner.core.context.is_allowed_node(service, excluded.node)
+        and laptop.core.context.is_allowed_node(service, excluded.node)
+        and primary.is_caught_up(excluded.node, laptop.clock.now())
+    )
+
+
 @pytest.mark.parametrize(
-    ("absence", "seed"),
-    [('action = "suspend", node = "n1"', 1), ('action = "partition", side = ["n1"]', 8)],
+    "absence",
+    ['action = "suspend", node = "n1"', 'action = "partition", side = ["n1"]'],
     ids=["asleep", "cut off"],
 )
-def test_returning_primary_does_not_give_its_vote_to_a_disallowed_node(absence, seed, tmp_path):
+def test_returning_primary_does_not_give_its_vote_to_a_disallowed_node(absence, tmp_path):
     file = tmp_path / "scenario.toml"
     file.write_text(RETURNING_LAPTOP.replace("ABSENCE", absence))
-    outcome = run_scenario(load_scenario(file), seed, f"python -m lab run {file} --seed {seed}")
-    assert not outcome.failed, outcome.report
-    assert "failover" not in outcome.actions, "the volume needed a forced failover"
+
+    def run(seed: int) -> None:
+        outcome = run_scenario(load_scenario(file), seed, f"python -m lab run {file} --seed {seed}")
+        assert not outcome.failed, outcome.report
+        assert "failover" not in outcome.actions, "the volume needed a forced failover"
+
+    laptop_meets_disallowed_node_first.require(run, range(1, 41))

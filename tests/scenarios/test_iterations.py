@@ -211,6 +211,8 @@ def test_reactivated_service_ignores_ballots_of_earlier_activation(election: Ele
             group.restart(*[host for host in group.hosts if not host.is_running])
         next_iteration(group)
         for service in services:
+            terms = [host.core.executor._orders.floors.promised(service).term for host in group.hosts]
+            assert max(terms) > 1, "an executor must hold a higher term than a new activation begins with"
             group.set_active(service, False)
         next_iteration(group)
         for service in services:

@@ -5,14 +5,16 @@ from __future__ import annotations
 from itertools import combinations, permutations
 
 import pytest
+from msgspec.structs import replace
 from sim_groups import start_sim_group
 from volume_scenarios import SimulatedWiki
 
+from colla.core.contract.events import MessageReceived
 from colla.core.contract.views import ElectionKind
 from colla.core.services.discovery import ExplainService
-from colla.core.services.messages import PlacementExplanation
+from colla.core.services.messages import ClaimResponse, PlacementExplanation
+from colla.model.contribution import AgentKind
 from colla.model.volume import Consistency
-from lab.chaos import SeedCase, run_seed
 from sim import scenario_actions as acts
 from sim.missing_links import MissingLinksCheck
 
@@ -83,18 +85,42 @@ def test_service_runs_at_the_far_end_of_a_line(election: ElectionKind, seed: int
     assert all(group[4].is_serving(service) for service in services)
 
 
-@EXTENDED
-def test_higher_ballot_of_an_unreachable_former_master_does_not_block_the_handover() -> None:
-    outcome = run_seed(SeedCase(550))
-    assert outcome.actions["missing-link"]
-    assert not outcome.failed, outcome.report
+def test_master_outbids_the_higher_ballot_of_an_unreachable_former_master() -> None:
+    """Regression (chaos seed 550): it waited for a denial forever, and the ballot blocked its handover."""
+    group = start_sim_group(3)
+    master, former, hub = group.hosts
+    for host in (former, hub):
+        host.contribute(replace(host.contribution, agents=(AgentKind.GROUP, AgentKind.EXECUTOR)))
+    group.partition([master], [former])
+    group.run(15.0)
+    web = group.deploy("web", 1, master)
+    group.run(3.0)
+    former.contribute(master.contribution)
+    context = master.core.context
+    group.run_until(lambda: former.node in context.dispatchers_for(web), 30.0)
+    assert not context.can_reach(former.node)
+
+    own = master.core.dispatcher.ballot_of(web)
+    higher = replace(own, term=own.term + 1, node=former.node)
+    master.post(MessageReceived(hub.node, ClaimResponse(web, ballot=higher, mastering=False, counted=True)))
+    group.run(1.0)
+    assert master.core.dispatcher.ballot_of(web) > higher
 
 
-@EXTENDED
-@pytest.mark.parametrize("seed", [219339722, 219339832], ids=["late-retransmission", "guest-without-link"])
-def test_checkers_demand_only_what_is_promised(seed: int) -> None:
-    outcome = run_seed(SeedCase(seed))
-    assert not outcome.failed, outcome.report
+def test_one_of_two_primaries_without_a_common_neighbor_stops() -> None:
+    """Regression (volume seed 219339748): no node heard from both ends of a line, so both kept serving."""
+    wiki = SimulatedWiki("available", nodes=4)
+    group = wiki.group
+    first, second, third, fourth = wiki.clients.rank_hosts()
+    for host in (third, fourth):
+        host.contribute(replace(host.contribution, environments=()))
+    group.partition([first], [fourth, second])
+    group.partition([third], [second])
+    middle = group.partition([third], [fourth])
+    group.run_until(lambda: set(wiki.confirming_nodes(1.0)) == {first, second}, 90.0, "both ends serve")
+    group.network.remove_rule(middle)
+    group.run(60.0)
+    assert len(wiki.confirming_nodes(10.0)) == 1
 
 
 def test_explanation_names_the_node_that_the_master_cannot_reach() -> None:

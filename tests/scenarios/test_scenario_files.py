@@ -6,30 +6,48 @@ from pathlib import Path
 
 import msgspec
 import pytest
+import scenario_probes
+from probes import Probe
 
 from sim.scenario import load_scenario, run_scenario
 
 FILES = sorted((Path(__file__).parent / "files").glob("*.toml"))
-SEEDS = {
-    "admitting-node-clock-ahead": 9792,
-    "orders-for-removed-service": 7021,
-    "responses-delayed-by-slow-disk": 8554,
-    "removal-not-persisted": 18634,
-    "admitted-by-removed-node": 25092,
-    "offer-accepted-before-ballot-is-durable": 38188,
-    "announcement-number-reused-after-disk-loss": 35917,
-    "surplus-replica-on-the-only-hub": 388,
+SEEDS = range(1, 21)
+"""A scenario with a probe tries these in turn until it reaches its case. The others run with the first."""
+PROBES = {
+    name.replace("_", "-"): value for name, value in vars(scenario_probes).items() if isinstance(value, Probe)
 }
-"""The seeds that exposed the original bugs, for scenarios that depend on randomness."""
 
 
-@pytest.mark.parametrize(
-    ("file", "seed"), [pytest.param(file, SEEDS.get(file.stem, 1), id=file.stem) for file in FILES]
-)
-def test_scenario_file_passes(file, seed, election):
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+def test_scenario_file_passes(file, election):
     scenario = msgspec.structs.replace(load_scenario(file), election=election)
-    outcome = run_scenario(
-        scenario, seed, f"python -m lab run {file} --seed {seed} --election {election.value}"
-    )
-    assert not outcome.failed, outcome.report
-    assert sum(outcome.actions.values()) >= len(scenario.actions) / 2, "most acts must find something to do"
+
+    def run(seed: int) -> None:
+        replay_command = f"python -m lab run {file} --seed {seed} --election {election.value}"
+        outcome = run_scenario(scenario, seed, replay_command)
+        assert not outcome.failed, outcome.report
+        assert sum(outcome.actions.values()) >= len(scenario.actions) / 2, "most actions must have an effect"
+
+    if file.stem in PROBES:
+        PROBES[file.stem].require(run, SEEDS)
+    else:
+        assert scenario.seed is None, "a file that depends on its seed needs a probe in scenario_probes.py"
+        run(SEEDS[0])
+
+
+@pytest.mark.standard
+def test_every_probe_has_a_file():
+    assert set(PROBES) <= {file.stem for file in FILES}
+
+
+@pytest.mark.standard
+def test_a_run_that_misses_its_case_fails():
+    scenario = load_scenario(FILES[0].with_name("pause-as-lease-starts-program.toml"))
+    without_pause = msgspec.structs.replace(scenario, actions=scenario.actions[:-1])
+
+    def run(seed: int) -> None:
+        assert not run_scenario(without_pause, seed).failed
+
+    with pytest.raises(pytest.fail.Exception, match="No run reached the case"):
+        scenario_probes.pause_as_lease_starts_program.require(run, [1])

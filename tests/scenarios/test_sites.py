@@ -10,11 +10,13 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec import Struct
 from msgspec.structs import asdict, replace
+from probes import probe
 
 from colla.api.services import FaultToleranceInfo
 from colla.core.contract.config import CoreConfig, VolumeConfig
 from colla.core.contract.effects import Effect, Notify, ReplicateToStandbys
 from colla.core.contract.views import ElectionKind
+from colla.core.services.fault_tolerance import _SurvivingGroup
 from colla.core.services.requests import SetAllowedNodes
 from colla.model.service import AllowedNodes, VolumeSpec
 from colla.node.monitoring import fault_tolerance
@@ -301,12 +303,21 @@ def test_stable_week_moves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, marks=pytest.mark.extended if seed in (0, 1, 43) else pytest.mark.nightly)
+        pytest.param(seed, marks=pytest.mark.extended if seed in (0, 1) else pytest.mark.nightly)
         for seed in range(60)
     ],
 )
 def test_forecasts_hold_when_each_site_of_a_generated_group_is_killed(seed: int) -> None:
     check_each_site_failure(seed)
+
+
+def test_forecast_allows_for_the_capacity_that_a_stopping_service_frees() -> None:
+    @probe(_SurvivingGroup, "_accepts")
+    def only_freed_capacity_makes_room(survivors, service, node):
+        report = survivors._report(node, service)
+        return report and not (report.accepts or report.is_doubtful) and survivors._frees_capacity(node)
+
+    only_freed_capacity_makes_room.require(check_each_site_failure, [43])
 
 
 @pytest.mark.parametrize(
@@ -319,9 +330,3 @@ def test_forecasts_hold_when_each_site_of_a_generated_group_is_killed(seed: int)
 def test_random_site_failures_lose_no_write_and_end_spread(number: int) -> None:
     result = run_seed(SeedCase(FIRST_SITE_SEED + number * SEEDS_PER_GROUP))
     assert not result.failed, result.report
-
-
-def test_copy_returns_at_once_to_a_site_whose_node_was_paused() -> None:
-    """The node's refusal overtook its announcement, and was then remembered like a lack of room."""
-    result = run_seed(SeedCase(1_000_299))
-    assert not result.failed and result.consistent_s < 30.0

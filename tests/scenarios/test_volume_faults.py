@@ -18,7 +18,15 @@ from colla.model.volume import Consistency
 from lab.chaos import SeedCase
 from lab.volumes import FailoverCase, generate_volume_scenario, measure_failover_s, run_seed, run_seed_forked
 from sim import scenario_actions as acts
-from sim.scenario import format_scenario, parse_scenario, run_scenario
+from sim.scenario import (
+    OPERATOR_DELAY_S,
+    InitialService,
+    Scenario,
+    ScenarioRun,
+    format_scenario,
+    parse_scenario,
+    run_scenario,
+)
 from sim.volumes import VolumeWorkload
 
 both_modes = pytest.mark.parametrize("writes", ["consistent", "available"])
@@ -482,16 +490,21 @@ def test_restored_disk_running_alone_does_not_override_confirmed_writes() -> Non
     wiki.recover_without_loss()
 
 
-@pytest.mark.parametrize(
-    "number",
-    [
-        *range(0, 40, 10),
-        pytest.param(219339748, id="primaries-without-common-neighbor"),
-        pytest.param(219339897, id="removed-before-switch"),
-        pytest.param(12783364, id="slow-request-for-one-copy"),
-        pytest.param(12783543, id="owner-rejoins-late"),
-    ],
-)
+def test_simulated_operator_waits_for_an_owner_that_rejoins_late() -> None:
+    """Regression (volume seed 12783543): it gave up on a forced failover that it could not request yet."""
+    notes = InitialService(name="notes", consistency="consistent", min_replicas=1)
+    wipe = acts.Wipe(at_s=0.0, node="n0", lasts_s=0.5)
+    run = ScenarioRun(Scenario(nodes=2, services=(notes,), actions=(wipe,), ends_s=1.0), seed=1)
+    run.form_group()
+    run.context.perform(acts.Partition(at_s=0.0, side=("n0",), lasts_s=2 * OPERATOR_DELAY_S))
+    run.run_actions()
+    clients = run.context.clients["notes"]
+    assert run.group[0].core.catalog.service(clients.service) is None
+    run._settle_volume("notes", clients)
+    assert run.context.action_counts["failover"] == 1
+
+
+@pytest.mark.parametrize("number", range(0, 40, 10))
 def test_random_faults(number: int) -> None:
     outcome = run_seed(SeedCase(number))
     assert not outcome.failed, outcome.report

@@ -195,8 +195,11 @@ def test_result_survives_json_round_trip() -> None:
         *((ElectionKind.CONTENTION, number) for number in (1, 15, 34, 49, 100, 128, 149)),
     ],
 )
-def test_formerly_slow_seeds_converge_in_one_iteration(election: ElectionKind, number: int) -> None:
-    """Regression: these seeds took two to nine iterations or never converged."""
+def test_sampled_runs_converge_in_one_iteration(election: ElectionKind, number: int) -> None:
+    """This is a sample of `make paper`, and guards against no particular bug.
+
+    The bugs that these runs once found have scripted tests, most of them in scenarios/test_iterations.py.
+    """
     found = run_case(PaperCase(PaperProfile.PAPER, election, PaperSetting.USUAL, 20, number, 1))
     assert found.reached in (0, 1), found
 
@@ -226,8 +229,8 @@ def test_a_missed_multicast_delays_only_the_catalog_by_one_iteration(election: E
 
 
 @pytest.mark.nightly
-def test_formerly_slow_seed_with_a_returning_master_converges_in_two_iterations() -> None:
-    """Two events of this seed each need the second iteration, and neither affects masters or locations.
+def test_sampled_run_needs_a_second_iteration_only_for_records_or_a_surplus() -> None:
+    """In this sample, two events may need a second iteration, and neither affects masters or locations.
 
     A node misses records that spread just after its only session. A former master returns, and starts a
     surplus replica before it learns of its successor.

@@ -18,7 +18,7 @@ from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import StoredLog
 from colla.core.services import node_selection, replicas
 from colla.core.services.catalog_records import KIND_REPLICAS
-from colla.core.services.messages import Offer, OfferResponse
+from colla.core.services.messages import Offer, OfferResponse, StopOrder, StopResponse
 from colla.model.ids import ReplicaId
 from colla.model.location import Ballot
 from colla.model.record import TOPIC_CATALOG, SignedRecord
@@ -71,6 +71,21 @@ def test_allows_lower_ballot_after_disk_wipe(group: SimGroup, checks: SafetyChec
     accepts(checks, group, Ballot(1, 8, 1, group[0].node))
     group[1].disk_losses += 1
     accepts(checks, group, Ballot(1, 6, 1, group[0].node))
+
+
+def test_matches_a_delayed_stop_response_to_its_own_order(group: SimGroup, checks: SafetyChecker) -> None:
+    """Regression (chaos seed 8554): a slow disk held the response until a later order had arrived."""
+    web = group.deploy("web", replicas=1)
+    master = group[0].node
+    replica = ReplicaId(b"r")
+    stored = Ballot(1, 7, 1, master)
+    later = Ballot(1, 8, 1, master)
+    accepts(checks, group, stored)
+    for ballot in (stored, later):
+        checks.before_step(group[1], MessageReceived(master, StopOrder(web, replica, ballot, 0.0, "")))
+    checks.on_effect(group[1], SendToPeer(master, StopResponse(web, replica, stored, "")))
+    with pytest.raises(SafetyViolationError, match="not on its disk"):
+        checks.on_effect(group[1], SendToPeer(master, StopResponse(web, replica, later, "")))
 
 
 def launch(group: SimGroup) -> LaunchReplica:

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from probes import probe
 
 from colla.core.contract.config import MembershipConfig
 from colla.core.contract.roles import Role
@@ -27,6 +28,7 @@ from colla.core.members.facts import (
 )
 from colla.core.members.join_tokens import JoinContact, decode_join_token, make_invitation
 from colla.core.members.membership import MembershipAdmin
+from colla.core.members.resolution import MembershipResolver
 from colla.core.records.topic import NUMBER_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, digest
@@ -566,6 +568,29 @@ def test_founder_stays_founder_after_clock_moves_back() -> None:
     group.world.now = group.world.now.later(-1e6)
     group.join(MEMBER)
     assert group.roles() == {"m0": "a", "m1": "m"}
+
+
+def test_dependency_cycle_does_not_admit_two_nodes_with_one_token() -> None:
+    """Regression (seed 8075): seniority accepted the founder's admission first, and then the author's too."""
+
+    @probe(MembershipResolver, "_break_cycle")
+    def most_senior_admission_has_an_undecided_rival(resolver, cycle, tentative):
+        valid = [index for index in cycle if tentative[index]]
+        return valid and resolver._competing_confirmations(min(valid, key=resolver._precedence))
+
+    def run(_: int) -> None:
+        group = SyncedGroup(ADMINISTRATOR)
+        founder, author = group.people
+        join_token = group.create_join_token(author, ADMINISTRATOR)
+        group.synchronize()
+        first = group.redeem(join_token, author)
+        second = group.redeem(join_token, founder)
+        group.remove_member(second, author)
+        group.synchronize()
+        assert founder.membership.node(first.id) is not None
+        assert founder.membership.node(second.id) is None
+
+    most_senior_admission_has_an_undecided_rival.require(run, [0])
 
 
 def test_loser_of_join_token_race_cannot_stay_by_removing_inviter() -> None:
