@@ -28,7 +28,7 @@ from colla.core.volumes.placement import describe_candidate
 from colla.model.contribution import LAN_ADDRESS, AgentKind, Contribution, PolicyRefusal
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
-from colla.model.runtimes import describe_missing_runtimes
+from colla.model.runtimes import find_missing_runtimes, format_missing_runtimes
 from colla.model.service import Service
 from colla.model.service_state import ServiceState
 from colla.model.volume import NO_POSITION, VolumeReplicaStatus, VolumeStatus
@@ -56,7 +56,6 @@ Blocker = Literal[
     "secrets",
     "links",
     "gateway",
-    "name_server",
     "dns",
     "unverified",
     "not_running",
@@ -75,13 +74,11 @@ class DomainAccess(msgspec.Struct, frozen=True):
 
     Attributes:
         dns_nodes: The nodes that could take a dead gateway out of DNS. None do if its records are manual.
-        is_own_zone: Whether `dns_nodes` are the domain's name servers, without which no name resolves.
         listed_gateways: All gateways in the domain's settings, including the offline ones.
     """
 
     gateways: tuple[NodeId, ...]
     dns_nodes: tuple[NodeId, ...]
-    is_own_zone: bool
     listed_gateways: tuple[NodeId, ...] = ()
 
 
@@ -278,17 +275,17 @@ def list_unsupported_nodes(context: Context, service: Service) -> list[tuple[Nod
     return [
         (offer.node, offer.platform)
         for offer in _list_offers(context, service)
-        if offer.platform.find_mismatch(platforms)
+        if not offer.platform.may_run(platforms)
     ]
 
 
 def list_missing_runtimes(context: Context, service: Service) -> list[tuple[NodeId, str]]:
     """Return the nodes, online or not, that lack a runtime of the service, each with what it lacks."""
     return [
-        (offer.node, missing)
+        (offer.node, format_missing_runtimes(missing))
         for offer in _list_offers(context, service)
         if (
-            missing := describe_missing_runtimes(
+            missing := find_missing_runtimes(
                 offer.contribution.runtimes, service.specification.runtimes or {}
             )
         )
@@ -331,7 +328,7 @@ def list_missed_nodes(
     presence = context.presence
     volume = observed.volumes.get(service.id)
     offline = [node.id for node in context.membership.nodes() if not presence.is_present(node.id)]
-    if blocker in ("gateway", "name_server", "dns"):
+    if blocker in ("gateway", "dns"):
         domains = observed.domains.get(service.id, ())
         return tuple(node for node in offline if any(node in domain.listed_gateways for domain in domains))
     if blocker and blocker not in NODE_BLOCKERS:
@@ -505,8 +502,6 @@ class _SurvivingGroup:
 
         for domain in self._observed.domains.get(service.id, ()):
             has_no_dns_node = all(node in self._failed for node in domain.dns_nodes)
-            if domain.is_own_zone and domain.dns_nodes and has_no_dns_node:
-                return "name_server"
             if loses_any(domain.gateways) and not any(node in users for node in domain.gateways):
                 return "gateway"
             if loses_any(domain.gateways) and self._strict and has_no_dns_node:
@@ -587,12 +582,12 @@ class _SurvivingGroup:
         return not unfit_reason(candidate, service.specification, owner.name if owner else "")
 
     def _is_excluded(self, service: Service, node: NodeId) -> bool:
-        return bool(self._platform(node).find_mismatch(service.specification.platforms))
+        return not self._platform(node).may_run(service.specification.platforms)
 
     def _has_runtimes(self, service: Service, node: NodeId) -> bool:
         installed = self._contribution(node).runtimes
         required = service.specification.runtimes or {}
-        return not describe_missing_runtimes((installed or ()) if self._strict else installed, required)
+        return not find_missing_runtimes((installed or ()) if self._strict else installed, required)
 
     def _frees_capacity(self, node: NodeId) -> bool:
         """Return whether a program on the surviving `node` would stop, because its volume would."""
@@ -663,7 +658,7 @@ class _SurvivingGroup:
 
     def _is_prepared(self, service: Service, node: NodeId) -> bool:
         report = self._report(node, service)
-        return not self._strict or (report is not None and not report.unprepared)
+        return not self._strict or (report is not None and report.is_prepared)
 
     def _is_proven(self, service: Service) -> bool:
         """Return whether the current version is known to start, which it is not after a failed update."""

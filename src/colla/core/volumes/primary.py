@@ -39,6 +39,9 @@ from colla.model.ids import NodeId
 from colla.model.service import Service
 from colla.model.volume import COUNT_MAX, CatchUp, Consistency, GateState, VolumeBlocker, VolumePosition
 
+ANNOUNCED_REFUSALS = ("paused", "draining", "not_contributed")
+"""The refusals that need not be remembered, because the node's announcements say when they begin and end."""
+
 
 class StandbyProgress(msgspec.Struct):
     """What a volume's primary knows about another node's replication. Times are boot clock seconds.
@@ -205,6 +208,10 @@ class PrimaryState:
             self.needs_replan |= self._peers[node].stored_segment < 0
             if self._peers[node].stored_segment < 0:
                 self._peers[node].catch_up = CatchUpMeter()
+                log = self._voter.log
+                stored = log.format_position(VolumePosition(self.ballot, number))
+                text = f"the standby {self._context.node_name(node)} has caught up to {stored}"
+                log.write_detail("volume_standby", text, text, now)
             self._peers[node].stored_segment = number
             self._copied_segment = max(self._copied_segment, number)
             self.on_transfer_progressed(node, now)
@@ -422,7 +429,8 @@ class PrimaryState:
             and self.is_configuration_committed
         )
 
-    def _stored_segments(self) -> dict[NodeId, int]:
+    def list_stored_segments(self) -> dict[NodeId, int]:
+        """Return the last segment of this primary that each node has on disk, or -1 for none."""
         return {node: peer.stored_segment for node, peer in self._peers.items()} | {
             self._context.me: self.last_segment
         }
@@ -454,7 +462,7 @@ class PrimaryState:
         configuration = self.configuration
         new, old = configuration.voter_sets
         accepted = self.is_accepted
-        have = [node for node, number in self._stored_segments().items() if number >= self._changed_at]
+        have = [node for node, number in self.list_stored_segments().items() if number >= self._changed_at]
         is_stored = quorum.may_finish_reconfiguration(new, old, have)
         if accepted and is_stored and quorum.has_min_replicas(configuration, have):
             self._issue_configuration(replace(configuration, previous=None), now)
@@ -495,7 +503,7 @@ class PrimaryState:
             return
         self.needs_replan = False
         updated = placement.update_min_replicas(
-            configuration, service, self._stored_segments(), self.confirmed
+            configuration, service, self.list_stored_segments(), self.confirmed
         )
         if updated != configuration:
             self._issue_configuration(updated, now)
@@ -700,7 +708,8 @@ class PrimaryState:
             peer = self._peers.get(node)
             if candidate is None or (self._is_gone(node, peer, now) if peer else self._lacks_link(node)):
                 continue
-            if node == self._moving_to and peer is not None and peer.trouble and not peer.leaving:
+            refusal = peer.trouble if peer is not None and not peer.leaving else None
+            if node == self._moving_to and refusal is not None and refusal.code not in ANNOUNCED_REFUSALS:
                 self._refused_s[node] = now.boot_s
             has_refused = now.boot_s - self._refused_s.get(node, NEVER) < self._config.site_wait_s
             if has_refused or not placement.may_receive_move(self._context, node, size_bytes, now.boot_s):
@@ -777,7 +786,7 @@ class PrimaryState:
         The call also advances `confirmed`, the last safely replicated segment, and recomputes the lease
         expiry.
         """
-        kept = self._stored_segments()
+        kept = self.list_stored_segments()
         awaited = [kept[node] for node in self._peers if self._is_awaited(node, now)]
         if quorum.has_joint_quorum(self.configuration, self._nodes_at_revision(0)):
             # Even if this node alone is a quorum, wait for a second disk as long as there is one.
@@ -895,7 +904,7 @@ class PrimaryState:
     @property
     def _lacks_second_disk(self) -> bool:
         """Whether `min_replicas` needs a standby, but none has the volume and stores new writes."""
-        storing = [node for node, number in self._stored_segments().items() if number >= 0]
+        storing = [node for node, number in self.list_stored_segments().items() if number >= 0]
         return not quorum.has_min_replicas(self.configuration, storing)
 
     def _is_unverified_after_sleep(self, now: Instant) -> bool:

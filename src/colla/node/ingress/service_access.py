@@ -148,7 +148,8 @@ class NodeResolver:
             return None
         if service.active:
             with contextlib.suppress(CollaError, TimeoutError):
-                await asyncio.wait_for(asyncio.shield(self._start_lookup(service.id, timeout_s)), timeout_s)
+                async with asyncio.timeout(timeout_s):
+                    await asyncio.shield(self._start_lookup(service.id, timeout_s))
         return self._describe_location(service)
 
     def _start_lookup(self, service: ServiceId, timeout_s: float) -> asyncio.Future[object]:
@@ -165,17 +166,17 @@ class NodeResolver:
         if not done.cancelled():
             done.exception()  # Mark the exception as retrieved, in case no waiter is left.
 
-    def explain_denial(self, service: ServiceId, port: int | None) -> str:
-        """Return why this node's member may not use a port of the service, or "" if they may."""
+    def find_denial(self, service: ServiceId, port: int | None) -> RequestRejectedError | TunnelError | None:
+        """Return why this node's member may not use a port of the service, or None if they may."""
         core = self._core()
         if (known := core.catalog.service(service)) is None:
-            return ""
+            return None
         header = TunnelHeader(service, ReplicaId(b""), MemberCaller(), port)
         try:
             authorize_tunnel(core, core.identity.node, header, _select_port(known, header))
         except (RequestRejectedError, TunnelError) as refusal:
-            return str(refusal)
-        return ""
+            return refusal
+        return None
 
     def expects_replica(self, service: ServiceId) -> bool:
         """Return whether the group is about to start a replica, and its volume does not prevent that."""
@@ -202,7 +203,7 @@ class NodeResolver:
         core = self._core()
         listed = []
         for service in core.catalog.services():
-            if self.explain_denial(service.id, None):
+            if self.find_denial(service.id, None):
                 continue
             name = core.display_name(service)
             owner = core.membership.member(service.owner)

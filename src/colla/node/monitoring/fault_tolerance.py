@@ -31,7 +31,6 @@ from colla.core.services.fault_tolerance import (
     list_unsupported_nodes,
 )
 from colla.core.volumes.requests import DescribeVolume
-from colla.model.domains import DNS_OWN_ZONE
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
@@ -47,6 +46,7 @@ from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.service import SnapshotService
+from colla.tasks import run_all
 
 NODES_ASKED_MAX: Final = 32
 """In a larger group, the other nodes count as silent, so no service is assumed to move there."""
@@ -64,7 +64,6 @@ STOP_REASONS: Final = {
     "disks": "its volume needs two disks for each write, and no second node would store them",
     "links": "some of the remaining nodes could not reach it",
     "gateway": "no other node serves it to the public",
-    "name_server": "its domain has no other name server",
 }
 DOUBT_REASONS: Final = {
     "dns": "nothing would take that gateway's address out of DNS, so some browsers would wait or give up",
@@ -109,7 +108,7 @@ async def describe_fault_tolerance(
         await asyncio.sleep(0)  # A large group must not stall the node.
     fragile = forecast_without_unstable_nodes(core.context, observed)
     services = [service for service in core.catalog.services() if service.id in by_service]
-    reports = await asyncio.gather(
+    reports = await run_all(
         *(
             _describe_tolerance(local, observed, service, by_service[service.id], fragile.get(service.id, ""))
             for service in services
@@ -272,7 +271,7 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
             return status
         return None
 
-    await asyncio.gather(*(locate(service) for service in active if not core.user.is_watching(service.id)))
+    await run_all(*(locate(service) for service in active if not core.user.is_watching(service.id)))
     locations = {service.id: tuple(at.node for at in core.user.locations(service.id)) for service in active}
     preferred = [
         *(node for nodes in locations.values() for node in nodes),
@@ -288,9 +287,9 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
     ]
     others = core.presence.present() if active else ()
     asked = list(dict.fromkeys((core.identity.node, *preferred, *relayed, *others)))[:NODES_ASKED_MAX]
-    reports, volumes = await asyncio.gather(
-        asyncio.gather(*map(local.replica_rpc.fetch_readiness, asked)),
-        asyncio.gather(*(describe(service) for service in active if service.volume_replicas)),
+    reports, volumes = await run_all(
+        run_all(*map(local.replica_rpc.fetch_readiness, asked)),
+        run_all(*(describe(service) for service in active if service.volume_replicas)),
     )
     statuses = {volume.service: volume for volume in volumes if volume is not None}
     return GroupObservation(
@@ -307,15 +306,11 @@ def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
     found: dict[ServiceId, tuple[DomainAccess, ...]] = {}
     for domain in core.domains.list_all():
         gateways = core.domains.list_gateways(domain)
-        is_own_zone = domain.settings.dns == DNS_OWN_ZONE
-        servers = [gateway.node for gateway in gateways if gateway.is_online and gateway.is_name_server]
         serving = tuple(gateway.node for gateway in core.domains.list_serving(domain, now()))
-        dns_nodes = tuple(servers if is_own_zone else list_writers(domain, gateways))
         access = DomainAccess(
             serving,
             # A tunnel's provider stops using a dead connector by itself.
-            serving if domain.is_tunneled else dns_nodes,
-            is_own_zone,
+            serving if domain.is_tunneled else tuple(list_writers(domain, gateways)),
             tuple(domain.settings.gateways),
         )
         hosted = [service.id for service in core.domains.list_hosts(domain).values()]
@@ -401,7 +396,8 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     if has_standby or "guarantee_pending" in by_code:
         codes += ["single_disk", "guarantee_pending"]
     shown = [by_code[code] for code in codes if code in by_code]
-    return [*over_limit, *shown]
+    halted = [finding for finding in volume.findings if finding.code == "volume_halted"]
+    return [*halted, *over_limit, *shown]
 
 
 def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:
@@ -424,7 +420,7 @@ def _describe_unprepared(core: Core, observed: GroupObservation, service: Servic
         )
         for node, report in observed.reports.items()
         for readiness in report.services
-        if readiness.service == service.id and readiness.accepts and readiness.unprepared
+        if readiness.service == service.id and readiness.accepts and not readiness.is_prepared
     )
     return "".join(f" {node}: {text}" for _, node, text in reasons[:NODES_NAMED_MAX])
 

@@ -25,18 +25,14 @@ from colla.capture.protocol import CaptureFrameDecoder, MalformedMessageError, V
 from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
-from colla.node.volumes import wire
+from colla.node.volumes import invariants, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.progress_meter import ByteCounter, ProgressMeter
 from colla.node.volumes.store import PageSpan, VolumeVersion, diff_inventories
-from colla.node.volumes.volume_replica import (
-    SESSION_ERRORS,
-    StorageRole,
-    VolumeReplica,
-    run_until_first_completes,
-)
+from colla.node.volumes.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
 from colla.node.volumes.wire import ReplicationChannel, SegmentChange
+from colla.tasks import race
 
 log = logging.getLogger(__name__)
 
@@ -150,9 +146,7 @@ class ReplicationSender:
             await caught_up.wait()
             await self._transfer.announce_to(self._node)
 
-        await run_until_first_completes(
-            self._receive_acks(channel, caught_up), self._send(channel), precopy()
-        )
+        await race(self._receive_acks(channel, caught_up), self._send(channel), precopy())
 
     async def _send(self, channel: ReplicationChannel) -> None:
         volume_replica = self._volume_replica
@@ -354,10 +348,17 @@ async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChan
 
         while await volume_replica.wait_until(is_synced):
             next_position = VolumePosition(ballot, volume_replica.synced.position.number + 1)
-            await channel.send(wire.SegmentAck(next_position.number - 1))
+            if volume_replica.ballot != ballot:
+                return  # A fence has come first, and its cancellation has not reached this task yet.
+            ack = wire.SegmentAck(next_position.number - 1)
+            with volume_replica.halt_on_violation():
+                invariants.check_segment_ack(
+                    VolumePosition(ballot, ack.number), volume_replica.synced.position
+                )
+            await channel.send(ack)
 
     await _send_local_state(transfer, channel, meter.advance)
-    await run_until_first_completes(receive(), acknowledge())
+    await race(receive(), acknowledge())
 
 
 async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePosition) -> None:
