@@ -73,13 +73,11 @@ from sim.disk import PersistOutcome, SimDisk
 from sim.environment import SimEnvironment
 from sim.network import (
     BROADBAND,
-    RELAY_PREFIX,
     NatSite,
     NatType,
     NetworkProfile,
     SimLinks,
     SimNetwork,
-    SimRelay,
 )
 from sim.node_process import SimProcess
 from sim.objects import SimObjectStore
@@ -99,19 +97,15 @@ CONTACT_RETRY_S = 10.0
 
 This and the two intervals above match the daemon's.
 """
-RELAY_REFRESH_S = 2.0
-RELAYS_MAX = 4
-"""The most relays that a node uses at once. This and `RELAY_REFRESH_S` match the daemon's values."""
 EXTERNAL_ADDRESSES_MAX = 4
 """The most public addresses, as observed by peers, that a host remembers. The oldest is dropped first."""
 
 
 class SimReachability:
-    """Tracks a host's addresses and relays, like `reachability` and `relays` in `node/links`.
+    """Tracks a host's addresses, like `node/links/reachability.py`.
 
-    A host behind NAT announces its private address, the public addresses that peers observed, and one relay.
-    Peers at the same site discover each other as they would by zeroconf. A relay that the owner contributes
-    runs as long as the node does and admits only group members.
+    A host behind NAT announces its private address and the public addresses that peers observed. Peers at the
+    same site discover each other as they would by zeroconf.
     """
 
     def __init__(self, host: SimHost) -> None:
@@ -119,9 +113,6 @@ class SimReachability:
         self._host = host
         self._network = host.network
         self._external: dict[str, None] = {}
-        self._relay: SimRelay | None = None
-        """The relay that runs on this host, if any."""
-        self._used_relays: dict[str, SimRelay] = {}
 
     def move_to_site(self, site: NatSite) -> None:
         """Move the host behind the NAT router of `site`, and tell the core its new addresses."""
@@ -153,10 +144,7 @@ class SimReachability:
         if site is None:
             return (host.address,)
         forwarded = (site.public_addresses[host.name],) if site.nat is NatType.FORWARDING else ()
-        relayed = tuple(RELAY_PREFIX + url for url in list(self._used_relays)[:1])
-        return tuple(
-            dict.fromkeys((*forwarded, *self._external, site.private_addresses[host.name], *relayed))
-        )
+        return tuple(dict.fromkeys((*forwarded, *self._external, site.private_addresses[host.name])))
 
     def make_addresses_event(self) -> AddressesChanged:
         """Return the event that tells the core its addresses and whether it is directly reachable."""
@@ -179,7 +167,7 @@ class SimReachability:
     # -- process lifecycle ----------------------------------------------------------------------------------
 
     def on_process_started(self, process: SimProcess) -> None:
-        """Tell a new process its addresses, discover the peers on its LAN, and set up relays."""
+        """Tell a new process its addresses, and discover the peers on its LAN."""
         process.post(self.make_addresses_event())
         site = self.site
         if site is not None:
@@ -188,62 +176,6 @@ class SimReachability:
                 if other is not None and other is not self._host and other.links is not None:
                     process.post(PeerFound(other.links.node, (site.private_addresses[name],)))
                     other.links.report_discovered(self._host.node, site.private_addresses[self._host.name])
-        self.update_own_relay()
-        self._refresh_relays(process)
-
-    def on_process_ended(self) -> None:
-        """Close the host's own relay and leave all others, because the node process has ended."""
-        if self._relay is not None:
-            self._network.close_relay(self._relay)
-            self._relay = None
-        self._leave_relays(dict(self._used_relays))
-
-    def update_own_relay(self) -> None:
-        """Start or stop the host's own relay to match its contribution settings."""
-        host = self._host
-        url = host.settings.contribution.relay if host.is_running else ""
-        if self._relay is not None and self._relay.url != url:
-            self._network.close_relay(self._relay)
-            self._relay = None
-        if url and self._relay is None:
-            self._relay = self._network.open_relay(
-                url, host, lambda node: host.is_running and host.core.membership.node(node) is not None
-            )
-
-    def _leave_relays(self, relays: dict[str, SimRelay]) -> None:
-        for url, relay in relays.items():
-            del self._used_relays[url]
-            relay.clients.pop(self._host.node, None)
-
-    def _refresh_relays(self, process: SimProcess) -> None:
-        host = self._host
-        if host.process is not process:
-            return
-        host.world.after(RELAY_REFRESH_S, self._refresh_relays, process)
-        if not (self._network.relays or self._used_relays) or self.site is None or not host.is_up:
-            return
-        before = list(self._used_relays)
-        self._leave_relays(
-            {url: relay for url, relay in self._used_relays.items() if not self._is_usable(relay)}
-        )
-        for url in self._get_offered_relays():
-            relay = self._network.relays.get(url)
-            if relay is not None and url not in self._used_relays and self._is_usable(relay):
-                self._used_relays[url] = relay
-                relay.clients[host.node] = host
-        if list(self._used_relays) != before:
-            self._post_addresses()
-
-    def _is_usable(self, relay: SimRelay) -> bool:
-        endpoint = relay.endpoint
-        host = self._host
-        return relay.running and relay.admits(host.node) and self._network.is_connected(host, endpoint)
-
-    def _get_offered_relays(self) -> list[str]:
-        presence = self._host.core.presence
-        entries = [presence.entry(node) for node in presence.present()]
-        urls = [entry.announcement.contribution.relay for entry in entries if entry is not None]
-        return sorted(dict.fromkeys(filter(None, urls)))[:RELAYS_MAX]
 
 
 class HostObserver:
@@ -425,7 +357,6 @@ class SimHost:
         self.objects.crash()
         self.volumes.crash()
         self.process = self.links = None
-        self.reachability.on_process_ended()
         for pending in list(self._pending_requests.values()):
             pending.answered = True
             pending.result = RequestRefusal("killed", "The node died.")
@@ -555,7 +486,6 @@ class SimHost:
     def contribute(self, contribution: Contribution) -> SimRequest:
         """Change the host's contribution in its settings, core and environments, and return the request."""
         self.settings.contribution = contribution
-        self.reachability.update_own_relay()
         pending = self.submit(SetContribution(contribution))
         self.world.after(ENVIRONMENTS_ATTACH_S, self._post_environments)
         return pending

@@ -74,10 +74,6 @@ It also applies after a partition heals.
 FRAMES_WAITING_MAX = 4096
 DATAGRAMS_WAITING_MAX = 16
 ADDRESSES_MAX = 16
-RELAY_PREFIX = "relay:"
-"""The prefix of an address that is a relay URL, as in `node/links`."""
-GO_DIRECT_AFTER_S = 0.3
-"""How soon a relayed link becomes direct if hole punching between its hosts is possible."""
 REPLACED_REASON = "a newer link replaced it"
 
 
@@ -308,17 +304,6 @@ class Uplink:
         self.free_s = 0.0
 
 
-@dataclass(slots=True, eq=False)
-class SimRelay:
-    """A relay server run by a member's node. `clients` are the nodes that can be reached through it."""
-
-    url: str
-    endpoint: NetworkEndpoint
-    admits: Callable[[NodeId], bool]
-    clients: dict[NodeId, NetworkEndpoint] = field(default_factory=dict)
-    running: bool = True
-
-
 class NetworkPath(msgspec.Struct):
     """The cached properties of the route from one host to another. `jitter_s` is a mean."""
 
@@ -334,7 +319,7 @@ class NetworkPath(msgspec.Struct):
 
 
 class SimNetwork:
-    """The simulated network: every host's address, NAT sites, relays, fault rules and traffic counters."""
+    """The simulated network: every host's address, NAT sites, fault rules and traffic counters."""
 
     def __init__(self, world: SimWorld) -> None:
         self.world = world
@@ -351,8 +336,6 @@ class SimNetwork:
         self._sites: dict[str, NatSite] = {}
         self._site_by_address: dict[str, NatSite] = {}
         self._site_count = 0
-        self.relays: dict[str, SimRelay] = {}
-        """The running relays, by URL."""
         self._links: dict[int, SimLink] = {}
         self._serial = 0
 
@@ -440,15 +423,8 @@ class SimNetwork:
             min(source_profile.upload_bytes_s, target_profile.download_bytes_s),
         )
 
-    def is_open(self, source: NetworkEndpoint, target: NetworkEndpoint, via: SimRelay | None = None) -> bool:
-        """Return whether packets can get from `source` to `target` now, ignoring random loss and NAT.
-
-        If `via` is given, the packets go through that relay.
-        """
-        if via is not None:
-            relay = via.endpoint
-            works = via.running and relay.links is not None
-            return works and self.is_open(source, relay) and self.is_open(relay, target)
+    def is_open(self, source: NetworkEndpoint, target: NetworkEndpoint) -> bool:
+        """Return whether packets can get from `source` to `target` now, ignoring random loss and NAT."""
         return source.is_awake and target.is_awake and not self.get_path(source, target).blocked
 
     def is_connected(self, first: NetworkEndpoint, other: NetworkEndpoint) -> bool:
@@ -477,42 +453,29 @@ class SimNetwork:
         """Whether any active rule inspects individual packets."""
         return bool(self._packet_filters)
 
-    def draw_delay_s(
-        self, source: NetworkEndpoint, target: NetworkEndpoint, via: SimRelay | None = None
-    ) -> float:
+    def draw_delay_s(self, source: NetworkEndpoint, target: NetworkEndpoint) -> float:
         """Return a random one-way latency for one packet, in seconds."""
-        if via is not None:
-            return self.draw_delay_s(source, via.endpoint) + self.draw_delay_s(via.endpoint, target)
         path = self.get_path(source, target)
         return path.delay_s + (self._rng.expovariate(1 / path.jitter_s) if path.jitter_s else 0.0)
 
-    def is_lost(self, source: NetworkEndpoint, target: NetworkEndpoint, via: SimRelay | None = None) -> bool:
+    def is_lost(self, source: NetworkEndpoint, target: NetworkEndpoint) -> bool:
         """Decide at random, using the path's loss rate, whether one packet is lost."""
-        if via is not None:
-            return self.is_lost(source, via.endpoint) or self.is_lost(via.endpoint, target)
         loss = self.get_path(source, target).loss
         return loss > 0.0 and self._rng.random() < loss
 
-    def draw_reliable_delay_s(
-        self, source: NetworkEndpoint, target: NetworkEndpoint, via: SimRelay | None = None
-    ) -> float:
+    def draw_reliable_delay_s(self, source: NetworkEndpoint, target: NetworkEndpoint) -> float:
         """Return a random one-way latency for one frame, in seconds, including retransmissions after loss."""
-        total_s = self.draw_delay_s(source, target, via)
+        total_s = self.draw_delay_s(source, target)
         again_s = RETRANSMIT_FIRST_S
-        while self.is_lost(source, target, via):
-            total_s += again_s + self.draw_delay_s(source, target, via)
+        while self.is_lost(source, target):
+            total_s += again_s + self.draw_delay_s(source, target)
             again_s = min(2 * again_s, RETRANSMIT_MAX_S)
         return total_s
 
     def transmit_datagram(
-        self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int, via: SimRelay | None = None
+        self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int
     ) -> float | None:
         """Queue a datagram on the sender's uplink, and return its delay in seconds, or None if lost."""
-        if via is not None:
-            queue_s = self.enqueue_upload(source, target, size_bytes, via)
-            lost = queue_s > QUEUE_S_MAX or self.is_lost(source, target, via)
-            open_now = self.is_open(source, target, via)
-            return queue_s + self.draw_delay_s(source, target, via) if open_now and not lost else None
         path = self._paths.get((source.name, target.name)) or self.get_path(source, target)
         queue_s = self._enqueue_on_uplink(path, size_bytes)
         if path.blocked or queue_s > QUEUE_S_MAX or not (source.is_awake and target.is_awake):
@@ -521,26 +484,16 @@ class SimNetwork:
             return None
         return queue_s + path.delay_s + (self._rng.expovariate(1 / path.jitter_s) if path.jitter_s else 0.0)
 
-    def transmit_frame(
-        self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int, via: SimRelay | None = None
-    ) -> float:
+    def transmit_frame(self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int) -> float:
         """Queue a frame on an open path, and return the seconds until it arrives, with retransmissions."""
-        if via is None:
-            path = self._paths.get((source.name, target.name)) or self.get_path(source, target)
-            if not path.loss:
-                jitter_s = self._rng.expovariate(1 / path.jitter_s) if path.jitter_s else 0.0
-                return self._enqueue_on_uplink(path, size_bytes) + path.delay_s + jitter_s
-        return self.enqueue_upload(source, target, size_bytes, via) + self.draw_reliable_delay_s(
-            source, target, via
-        )
+        path = self._paths.get((source.name, target.name)) or self.get_path(source, target)
+        if not path.loss:
+            jitter_s = self._rng.expovariate(1 / path.jitter_s) if path.jitter_s else 0.0
+            return self._enqueue_on_uplink(path, size_bytes) + path.delay_s + jitter_s
+        return self.enqueue_upload(source, target, size_bytes) + self.draw_reliable_delay_s(source, target)
 
-    def enqueue_upload(
-        self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int, via: SimRelay | None = None
-    ) -> float:
+    def enqueue_upload(self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int) -> float:
         """Queue `size_bytes` behind the sender's uploads, and return the seconds until all are sent."""
-        if via is not None:
-            there_s = self.enqueue_upload(source, via.endpoint, size_bytes)
-            return there_s + self.enqueue_upload(via.endpoint, target, size_bytes)
         return self._enqueue_on_uplink(self.get_path(source, target), size_bytes)
 
     def _enqueue_on_uplink(self, path: NetworkPath, size_bytes: int) -> float:
@@ -556,7 +509,7 @@ class SimNetwork:
         """Return a random number in [0, 1) from the network's random stream."""
         return self._rng.random()
 
-    # -- sites and relays -----------------------------------------------------------------------------------
+    # -- sites ----------------------------------------------------------------------------------------------
 
     def create_site(self, nat: NatType, network_profile: NetworkProfile = BROADBAND) -> NatSite:
         """Create an empty site behind a NAT router of the given type."""
@@ -609,16 +562,6 @@ class SimNetwork:
             target.name, source.name, port_known, self.world.now_s
         )
 
-    def can_hole_punch(self, first: NetworkEndpoint, other: NetworkEndpoint) -> bool:
-        """Return whether the hosts' NAT types let them connect by dialing each other simultaneously.
-
-        Fault rules are not considered.
-        """
-        sites = [site for endpoint in (first, other) if (site := self.get_site(endpoint)) is not None]
-        if len(sites) < 2 or sites[0] is sites[1] or any(site.nat is NatType.FORWARDING for site in sites):
-            return True
-        return all(site.nat is NatType.PORT_PRESERVING for site in sites)
-
     def get_observed_address(self, source: NetworkEndpoint, by: NetworkEndpoint) -> str:
         """Return the source address that the host `by` sees on packets from `source`."""
         site = self.get_site(source)
@@ -627,21 +570,6 @@ class SimNetwork:
         if self.get_site(by) is site:
             return site.private_addresses[source.name]
         return site.public_addresses.get(source.name) or site.allocate_address()
-
-    def open_relay(self, url: str, endpoint: NetworkEndpoint, admits: Callable[[NodeId], bool]) -> SimRelay:
-        """Start and return a relay at `url` on the given host.
-
-        It serves the nodes for which `admits` returns True.
-        """
-        self.relays[url] = relay = SimRelay(url, endpoint, admits)
-        return relay
-
-    def close_relay(self, relay: SimRelay) -> None:
-        """Stop a relay. Links that go through it receive nothing from now on."""
-        if self.relays.get(relay.url) is relay:
-            del self.relays[relay.url]
-        relay.running = False
-        self.notify_changed()
 
     # -- links ----------------------------------------------------------------------------------------------
 
@@ -691,14 +619,10 @@ class SimLinkEnd:
 class SimLink:
     """A simulated connection between two node processes.
 
-    `pending` is True until the dialer receives the handshake response. `via` is the relay, or None for a
-    direct link.
+    `pending` is True until the dialer receives the handshake response.
     """
 
-    def __init__(
-        self, network: SimNetwork, dialer: SimLinks, acceptor: SimLinks, via: SimRelay | None = None
-    ) -> None:
-        self.via = via
+    def __init__(self, network: SimNetwork, dialer: SimLinks, acceptor: SimLinks) -> None:
         self._network = network
         self._world = network.world
         self.pending = True
@@ -733,12 +657,12 @@ class SimLink:
             )
         for _ in range(verdict.copies):
             if datagram:
-                delay_s = network.transmit_datagram(sender, receiver, len(frame), self.via)
+                delay_s = network.transmit_datagram(sender, receiver, len(frame))
                 if delay_s is not None:
                     self._world.after(delay_s + verdict.delay_s, self._arrive, target, frame, -1)
                 continue
             target.frame_count += 1
-            if target.blocked_frames or not network.is_open(sender, receiver, self.via):
+            if target.blocked_frames or not network.is_open(sender, receiver):
                 self._hold(target, frame, target.frame_count)
                 self._acknowledge(target)
             else:
@@ -747,7 +671,7 @@ class SimLink:
     def _deliver(self, target: SimLinkEnd, frame: bytes, number: int, verdict: PacketVerdict = PASS) -> None:
         source = self.get_other_end(target).links.endpoint
         endpoint = target.links.endpoint
-        delay_s = self._network.transmit_frame(source, endpoint, len(frame), self.via) + verdict.delay_s
+        delay_s = self._network.transmit_frame(source, endpoint, len(frame)) + verdict.delay_s
         arrives_s = self._world.now_s + delay_s
         if verdict.in_order:
             arrives_s = target.last_arrival_s = max(target.last_arrival_s, arrives_s)
@@ -776,9 +700,7 @@ class SimLink:
         source = self.get_other_end(target)
         waiting_bytes = sum(len(frame) for _, frame in target.blocked_frames)
         if 0 < waiting_bytes <= WINDOW_BYTES and self.can_receive(target) and self.can_receive(source):
-            way_s = self._network.draw_reliable_delay_s(
-                source.links.endpoint, target.links.endpoint, self.via
-            )
+            way_s = self._network.draw_reliable_delay_s(source.links.endpoint, target.links.endpoint)
             self._world.after(2 * way_s, self._release, target)
 
     def close(self, source: SimLinkEnd, reason: str) -> None:
@@ -791,8 +713,8 @@ class SimLink:
         target = self.get_other_end(source)
         sender = source.links.endpoint
         receiver = target.links.endpoint
-        if target.up and self._network.is_open(sender, receiver, self.via):
-            delay_s = self._network.draw_reliable_delay_s(sender, receiver, self.via)
+        if target.up and self._network.is_open(sender, receiver):
+            delay_s = self._network.draw_reliable_delay_s(sender, receiver)
             target.last_arrival_s = max(target.last_arrival_s, self._world.now_s + delay_s)
             self._world.at(target.last_arrival_s, self._close_end, target, reason)
         else:
@@ -809,23 +731,10 @@ class SimLink:
         """Return whether packets from the other end can reach `end` now."""
         source = self.get_other_end(end)
         can_send = (source.up or self.pending) and source.links.alive
-        return can_send and self._network.is_open(source.links.endpoint, end.links.endpoint, self.via)
-
-    def go_direct(self) -> None:
-        """Switch a relayed link to a direct path if hole punching between its hosts is possible."""
-        first, other = (end.links.endpoint for end in self.ends)
-        if (
-            not self.is_closed
-            and self._network.can_hole_punch(first, other)
-            and self._network.is_connected(first, other)
-        ):
-            self.via = None
-            self.recheck_connectivity()
+        return can_send and self._network.is_open(source.links.endpoint, end.links.endpoint)
 
     def get_peer_address(self, by: SimLinks) -> str:
-        """Return the other end's address as the process `by` sees it, or the relay's address if relayed."""
-        if self.via is not None:
-            return RELAY_PREFIX + self.via.url
+        """Return the other end's address as the process `by` sees it."""
         return self._network.get_observed_address(
             self.get_other_end(self.get_end(by)).links.endpoint, by.endpoint
         )
@@ -964,7 +873,7 @@ class SimLinks:
     def _learn_own_address(self, link: SimLink) -> None:
         """Learn the address at which an accepted peer sees this node."""
         other = link.get_other_end(link.get_end(self)).links.endpoint
-        if self.on_address_observed is not None and link.via is None:
+        if self.on_address_observed is not None:
             self.on_address_observed(self._network.get_observed_address(self.endpoint, other))
 
     def close_link(self, peer: NodeId, reason: str) -> None:
@@ -1043,49 +952,32 @@ class SimLinks:
         if dial_attempt.finished or not self.alive:
             return
         for address in peer_state.addresses:
-            if address.startswith(RELAY_PREFIX):
-                if self._try_relay(peer, address.removeprefix(RELAY_PREFIX), dial_attempt):
-                    return
-                continue
             endpoint = self._network.get_endpoint(address)
             if endpoint is None or endpoint.links is None or endpoint.links.node != peer:
                 continue
             gets_in = self._network.send_unsolicited(self.endpoint, endpoint, address)
-            if gets_in and self._send_handshake(endpoint, dial_attempt, None):
+            if gets_in and self._send_handshake(endpoint, dial_attempt):
                 return
 
-    def _try_relay(self, peer: NodeId, url: str, dial_attempt: DialAttempt) -> bool:
-        relay = self._network.relays.get(url)
-        client = None if relay is None else relay.clients.get(peer)
-        if relay is None or client is None or not relay.admits(self.node):
-            return False
-        return (
-            client.links is not None
-            and client.links.node == peer
-            and self._send_handshake(client, dial_attempt, relay)
-        )
-
-    def _send_handshake(
-        self, endpoint: NetworkEndpoint, dial_attempt: DialAttempt, via: SimRelay | None
-    ) -> bool:
+    def _send_handshake(self, endpoint: NetworkEndpoint, dial_attempt: DialAttempt) -> bool:
         network = self._network
         here = self.endpoint
         links = endpoint.links
-        lost = network.is_lost(here, endpoint, via) or network.is_lost(endpoint, here, via)
+        lost = network.is_lost(here, endpoint) or network.is_lost(endpoint, here)
         if links is None or lost:
             return False
-        if not (network.is_open(here, endpoint, via) and network.is_open(endpoint, here, via)):
+        if not (network.is_open(here, endpoint) and network.is_open(endpoint, here)):
             return False
-        delay_s = sum(network.draw_delay_s(here, endpoint, via) for _ in range(3))
-        self._world.after(delay_s, links.on_handshake, self, dial_attempt, via)
+        delay_s = sum(network.draw_delay_s(here, endpoint) for _ in range(3))
+        self._world.after(delay_s, links.on_handshake, self, dial_attempt)
         return True
 
-    def on_handshake(self, dialer: SimLinks, dial_attempt: DialAttempt, via: SimRelay | None) -> None:
+    def on_handshake(self, dialer: SimLinks, dial_attempt: DialAttempt) -> None:
         """Accept an incoming dial with a new link, unless the dialer has one or is about to get one."""
         if (
             not self.alive
             or dial_attempt.finished
-            or not self._network.is_open(dialer.endpoint, self.endpoint, via)
+            or not self._network.is_open(dialer.endpoint, self.endpoint)
         ):
             return
         peer_state = self._peers.setdefault(dialer.node, SimPeerState())
@@ -1094,8 +986,8 @@ class SimLinks:
             theirs = old.get_other_end(old.get_end(self))
             if theirs.up or old.pending:
                 return
-        link = SimLink(self._network, dialer, self, via)
-        delay_s = self._network.draw_reliable_delay_s(self.endpoint, dialer.endpoint, via)
+        link = SimLink(self._network, dialer, self)
+        delay_s = self._network.draw_reliable_delay_s(self.endpoint, dialer.endpoint)
         self._world.after(delay_s, dialer._on_handshake_response, self.node, dial_attempt, link)
         self._install_link(dialer.node, peer_state, link)
 
@@ -1103,13 +995,11 @@ class SimLinks:
         link.pending = False
         peer_state = self._peers.get(peer)
         theirs = link.get_other_end(link.ends[0])
-        arrives = self._network.is_open(theirs.links.endpoint, self.endpoint, link.via)
+        arrives = self._network.is_open(theirs.links.endpoint, self.endpoint)
         if peer_state is None or not self.alive or dial_attempt.finished or not arrives or not theirs.up:
             link.recheck_connectivity()
         else:
             self._install_link(peer, peer_state, link)
-            if link.via is not None:
-                self._world.after(GO_DIRECT_AFTER_S, link.go_direct)
 
     def _install_link(self, peer: NodeId, peer_state: SimPeerState, link: SimLink) -> None:
         old = peer_state.link

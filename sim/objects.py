@@ -17,7 +17,7 @@ from colla.core.contract.effects import FetchObject
 from colla.core.contract.events import CoreEvent, FetchFailed, FetchProgressed, ObjectCorrupted, ObjectFetched
 from colla.model.ids import NodeId, ObjectId
 from sim.disk import SimDisk
-from sim.network import DIAL_TIMEOUT_S, NetworkEndpoint, SimNetwork, SimRelay
+from sim.network import DIAL_TIMEOUT_S, NetworkEndpoint, SimNetwork
 from sim.world import SimWorld
 
 HOLDERS_AT_ONCE = 4
@@ -194,7 +194,6 @@ class SimObjectStore:
         network = self._network
         if own is None or there is None:
             return False
-        via = self._get_relay(holder)
         if own.get_link(there.node) is None and (
             network.get_site(holder) or network.get_site(self._endpoint)
         ):
@@ -203,13 +202,7 @@ class SimObjectStore:
             own.dial(there.node, (), lambda up: None)
             return False
         here = self._endpoint
-        return network.is_open(here, holder, via) and network.is_open(holder, here, via)
-
-    def _get_relay(self, holder: ObjectHolder) -> SimRelay | None:
-        if self._endpoint.links is None or holder.links is None:
-            return None
-        link = self._endpoint.links.get_link(holder.links.node)
-        return None if link is None else link.via
+        return network.is_open(here, holder) and network.is_open(holder, here)
 
     def _retry(self, transfer: SimTransfer) -> None:
         if transfer.generation == self._generation:
@@ -243,7 +236,7 @@ class SimObjectStore:
             return
         rate = self._network.get_path(holder, self._endpoint).bytes_s
         piece = min(transfer.bytes_left, rate * PIECE_S)
-        queue_s = self._network.enqueue_upload(holder, self._endpoint, int(piece), self._get_relay(holder))
+        queue_s = self._network.enqueue_upload(holder, self._endpoint, int(piece))
         transfer.bytes_left -= piece
         if transfer.bytes_left < 1:
             transfer.bytes_left = 0.0

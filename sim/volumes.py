@@ -636,7 +636,7 @@ class SimVolumeReplica:
             return 0.0
         network.count_sent(size_bytes, datagram=False)
         verdict = network.filter_packet(SimPacket(here.name, there.name, SimSegment(), size_bytes, False))
-        seconds = network.transmit_frame(here, there, size_bytes, link.via)
+        seconds = network.transmit_frame(here, there, size_bytes)
         volume_replica = there.volumes.get_replica(self._service)
         for _ in range(verdict.copies):
             volume_replica._schedule(seconds + verdict.delay_s, arrive, volume_replica)

@@ -128,10 +128,6 @@ CONTRIBUTION = {
         "and `X-Forwarded-Proto` headers count."
     ),
     "vpn_addresses": "This node's own addresses in VPNs, at which `gateway` accepts access tokens.",
-    "relay": (
-        "The URL of the relay that this node runs for nodes that cannot connect directly, such as "
-        "`http://203.0.113.7:3340`. Empty disables it."
-    ),
     "denied_members": (
         "The members whose services never run here. It has the format of `allowed_members` and overrides it."
     ),

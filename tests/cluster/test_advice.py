@@ -404,16 +404,12 @@ def test_printed_advice_removes_the_problem(user: AdviceUser, name: str) -> None
 def test_refused_contribution_leaves_the_listeners(user: AdviceUser) -> None:
     with socket.create_server(("0.0.0.0", 0)) as taken:
         old = pick_port()
-        new = pick_port()
         used = taken.getsockname()[1]
         user.run(f"node contribute --gateway 127.0.0.1:{old}")
         before = user.get_contribution()
-        for gateway, relay in ((new, used), (used, new)):
-            user.run(f"node contribute --gateway 127.0.0.1:{gateway} --relay http://127.0.0.1:{relay}", 1)
-            assert user.get_contribution() == before
-            socket.create_connection(("127.0.0.1", old)).close()
-            with pytest.raises(ConnectionRefusedError):
-                socket.create_connection(("127.0.0.1", new))
+        user.run(f"node contribute --gateway 127.0.0.1:{used}", 1)
+        assert user.get_contribution() == before
+        socket.create_connection(("127.0.0.1", old)).close()
 
 
 @on_real_nodes
@@ -454,7 +450,7 @@ WITHOUT_CASE = {
         "join --public-relays", "group relays", "group relays --allow", "group relays --refuse",
         "node connect",
         "node contribute --address", "node contribute --forwarding", "node contribute --gateway",
-        "node contribute --relay", "deploy --internet", "deploy --public --domain",
+        "deploy --internet", "deploy --public --domain",
     ),
     "The problem needs a full disk, a missing sandbox, a compiler or edited settings.": (
         "node contribute --allow-member", "node contribute --disk", "node contribute --unsandboxed",

@@ -1,18 +1,19 @@
 """Nodes behind NAT join with one token each.
 
-A public node helps them connect directly, or relays for them.
+A public node helps them connect directly, or a relay carries their traffic.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import msgspec
 import pytest
 from namespaces import INTERNET, Network, fetch
+from public_relay import PublicRelay, RelayAuthority
 from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
 from waiting import eventually
 
@@ -26,13 +27,11 @@ pytestmark = [
     pytest.mark.nat,
 ]
 
-RELAY_PORT = 3340
 
-
-def no_executor(relay: str = "") -> Contribution:
+def no_executor() -> Contribution:
     """Return a full contribution without the executor, so that the test controls where replicas run."""
     agents = tuple(agent for agent in everything().agents if agent is not AgentKind.EXECUTOR)
-    return msgspec.structs.replace(everything(), agents=agents, relay=relay)
+    return msgspec.structs.replace(everything(), agents=agents)
 
 
 @asynccontextmanager
@@ -45,9 +44,9 @@ async def nodes_of(tmp_path: Path, places: dict[str, list[str]]) -> AsyncIterato
         await asyncio.gather(*(asyncio.to_thread(node.cut_power) for node in found.values()))
 
 
-async def join(node: RealNode, inviter: RealNode, contribution: Contribution) -> None:
+async def join(node: RealNode, inviter: RealNode, contribution: Contribution, role: str = "member") -> None:
     """Start a node that joins with a token from `inviter`."""
-    answer = await inviter.ask(lambda client: client.create_invite(InviteRequest()))
+    answer = await inviter.ask(lambda client: client.create_invite(InviteRequest(role=role)))
     node.prepare_to_join(answer.join_token, contribution, member=f"member-of-{node.name}")
     await node.up()
 
@@ -82,9 +81,11 @@ async def doctor(node: RealNode, subject: str) -> list[Finding]:
 
 
 async def is_reported_unreachable(node: RealNode, name: str) -> bool:
-    """Return whether `colla doctor` reports the named node as unreachable and suggests a relay."""
+    """Return whether `colla doctor` reports the named node as unreachable and suggests a forwarder."""
     lines = await doctor(node, "links")
-    return any(name in line.text and "--relay" in line.hint for line in lines if line.status == "warning")
+    return any(
+        name in line.text and "--forwarding" in line.hint for line in lines if line.status == "warning"
+    )
 
 
 def site_in(tmp_path: Path) -> Path:
@@ -95,11 +96,7 @@ def site_in(tmp_path: Path) -> Path:
 
 
 async def wait_until_served(node: RealNode, name: str) -> None:
-    """Wait until the node's own gateway serves the site.
-
-    This can be slow: after a relay outage, iroh backs off for up to 30 seconds, which cannot be observed or
-    configured.
-    """
+    """Wait until the node's own gateway serves the site."""
     try:
         page = await eventually(lambda: fetch(node, name), f"{name} is served at {node.name}")
     except AssertionError as error:
@@ -140,8 +137,6 @@ async def test_hole_punched_links_survive_loss_of_public_node(tmp_path: Path) ->
 
             (line,) = await doctor(b, "reachable")
             assert (line.status, "public" in line.text) == ("ok", True), line
-            (line,) = await doctor(public, "reachable")
-            assert f"--relay http://{network.addresses['public']}:" in line.hint, line
 
             public.cut_power()
             await expect(b, a1="direct", a2="direct")
@@ -157,22 +152,26 @@ async def test_hole_punched_links_survive_loss_of_public_node(tmp_path: Path) ->
             await wait_until_served(public, "web")
 
 
-async def test_members_relay_connects_symmetric_nat(tmp_path: Path) -> None:
-    with Network(INTERNET) as network:
+async def test_listed_relay_connects_symmetric_nat(tmp_path: Path) -> None:
+    with Network(INTERNET) as network, ExitStack() as stack:
         home_a = network.add_nat_site("home-a")
         home_b = network.add_nat_site("home-b", symmetric=True)
         places = {"public": network.add("public"), "a": home_a.add("a"), "b": home_b.add("b")}
-        relay = f"http://{network.addresses['public']}:{RELAY_PORT}"
+        relay = PublicRelay(RelayAuthority(tmp_path / "authority"), network.add("relay"), "relay.example")
+        stack.callback(relay.stop)
+        relay.start()
+        url = f"http://{network.addresses['relay']}"
         async with nodes_of(tmp_path, places) as by_name:
             public, a, b = by_name.values()
             public.create_group("circle", "hashing", no_executor())
             await public.up()
-            await join(a, public, everything())
+            await join(a, public, everything(), "administrator")
             await join(b, a, no_executor())
             await eventually(
                 lambda: is_reported_unreachable(a, "b"), "the doctor says that the homes are kept apart"
             )
-            await public.ask(lambda client: client.contribute(no_executor(relay)))
+            # The public node would refuse the relay, because they share a subnet.
+            await a.run_colla("group", "relays", url)
             await expect(a, public="direct", b="relayed")
             await expect(b, public="direct", a="relayed")
             await deploy(b, site_in(tmp_path), "web", 1)
@@ -180,9 +179,11 @@ async def test_members_relay_connects_symmetric_nat(tmp_path: Path) -> None:
             await wait_until_served(b, "web")
 
             public.cut_power()
+            relay.stop()
             for node in (a, b):
                 await eventually(lambda c=node: sees_nodes(c, 1), f"{node.name} is alone")
             public.start()
+            relay.start()
             await expect(a, public="direct", b="relayed")
             await expect(b, public="direct", a="relayed")
             await wait_until_served(b, "web")

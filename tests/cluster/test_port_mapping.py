@@ -165,11 +165,9 @@ async def test_both_sides_learn_that_a_group_without_relays_needs_a_reachable_no
 
 
 @pytest.mark.nightly
-async def test_port_mapped_node_relays_between_symmetric_nats(nat: NatNetwork) -> None:
+async def test_port_mapped_node_forwards_between_symmetric_nats(nat: NatNetwork) -> None:
     a = await nat.founder("PCP")
-    await a.ask(
-        lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, relay=f"http://{INTERNET}.1:3340"))
-    )
+    await a.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, forwarding=True)))
     b = nat.add_node("b", "symmetric")
     c = nat.add_node("c", "symmetric")
     for inviter, joiner in ((a, b), (b, c)):

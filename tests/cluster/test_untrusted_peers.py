@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import select
 import socket
@@ -12,7 +11,7 @@ from pathlib import Path
 import pytest
 from link_recorder import LinkRecorder
 from msgspec.structs import replace
-from real_nodes import RealNode, everything, sees_nodes
+from real_nodes import RealNode, everything
 from waiting import eventually
 from zeroconf import DNSText
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
@@ -150,26 +149,3 @@ async def test_join_refusals_redirect_to_a_bounded_number_of_addresses(
         await eventually(lambda: select.select(ports, [], [], 0)[0], "it follows her word")
         await mallory.until(lambda: bool(mallory.closed))  # The attempt is over.
         assert len(select.select(ports, [], [], 0)[0]) <= 12
-
-
-async def test_members_relay_url_cannot_target_private_networks(two: tuple[RealNode, RealNode]) -> None:
-    attic, cellar = two
-    asked: list[object] = []
-
-    def printer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        asked.append(reader)
-        writer.close()
-
-    async with await asyncio.start_server(printer, "127.0.0.1", 0) as listening:
-        url = f"http://localhost:{listening.sockets[0].getsockname()[1]}"
-        await attic.up()
-        cellar.prepare_to_join(await invite(attic), replace(NO_CONTRIBUTION, relay=url))
-        await cellar.up()
-        await eventually(lambda: sees_nodes(attic, 2), "both are online")
-
-        async def judged() -> bool:
-            lines = await attic.ask(lambda client: client.run_diagnostics())
-            return bool(asked) or any(url in line.text and "not used" in line.text for line in lines)
-
-        await eventually(judged, "the relay is used, or not")
-        assert not asked

@@ -46,7 +46,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
         version: The version of colla that the node runs.
         port: The UDP port for connections between nodes.
         gateway: The loopback `HOST:PORT` of the HTTP gateway through which the owner opens services.
-        addresses: Where other nodes can dial this one, as `HOST:PORT` or `relay:URL`.
+        addresses: Where other nodes can find this one, as `HOST:PORT` or `relay:URL`.
         contribution: The resources that the owner offers to the group.
         environments: The kinds of execution environment (runtime) that are available, such as `container`.
         replicas: The number of replicas on this node.

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
-from urllib.parse import urlsplit
 
 import msgspec
 import typer
@@ -131,8 +130,7 @@ class ContributionOptions:
         egress: Whether services on this node may reach the Internet.
         exec: Whether `colla exec` is allowed on this node.
         gateway: The address at which the node serves the group's services to other devices.
-        relay: The URL at which the node forwards traffic between nodes that cannot connect directly.
-        forwarding: Whether the node does the same over its own connections, which needs no open port.
+        forwarding: Whether the node passes on traffic between nodes that cannot connect directly.
     """
 
     preset: PresetOption = None
@@ -285,15 +283,6 @@ class ContributionOptions:
             "HOST[:PORT]",
         ),
     ] = None
-    relay: Annotated[
-        str | None,
-        _declare_option(
-            "--relay",
-            "Relay traffic between nodes that cannot connect directly. Specify this node's URL, such as "
-            "http://203.0.113.7:3340, or `none`.",
-            "URL",
-        ),
-    ] = None
     forwarding: Annotated[
         bool | None,
         _declare_option(
@@ -424,7 +413,6 @@ def apply_contribution_options(
             ("gateway", _parse_gateway(options.gateway)),
             ("trusted_proxies", _parse_trusted_proxies(options, result.trusted_proxies or ())),
             ("vpn_addresses", _parse_addresses(options.vpn_addresses, check_vpn_address, "--vpn-address")),
-            ("relay", _parse_relay(options.relay)),
             ("address", _parse_address(options.address)),
             ("denied_members", _parse_member_list(options.denied_members)),
             ("allowed_labels", _parse_label_list(options.allowed_labels, "--allow-label")),
@@ -614,21 +602,6 @@ def _parse_addresses(
         raise typer.BadParameter(f"{error.message} {error.hint}", param_hint=option) from None
 
 
-def _parse_relay(text: str | None) -> str | None:
-    if text is None or text == NONE:
-        return None if text is None else ""
-    url = urlsplit(text)
-    try:
-        valid = url.scheme == "http" and bool(url.hostname) and bool(url.port)
-    except ValueError:
-        valid = False
-    if not valid:
-        raise typer.BadParameter(
-            f"{text!r} must be an http URL with a port, such as http://203.0.113.7:3340", param_hint="--relay"
-        )
-    return text
-
-
 def _parse_address(text: str | None) -> str | None:
     """Validate a host name or IP address with an optional port. `none` becomes the empty string."""
     if text is None or text == NONE:
@@ -712,7 +685,6 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("trusted proxies", format_list(contribution.trusted_proxies or ())),
         ("VPN addresses", format_list(contribution.vpn_addresses or ())),
         ("https", _describe_https(contribution)),
-        ("relay", contribution.relay or "no"),
         ("forwarding", _describe_forwarding(contribution)),
         ("voting", "yes" if contribution.is_voting else "no"),
         ("address", contribution.address or "detected automatically"),

@@ -84,10 +84,9 @@ class Contribution(msgspec.Struct, frozen=True):
     Permissions: `egress` lets services that request it reach the Internet. Unset means no. `exec` lets a
     service's owner and administrators run commands in its replicas. Unset means only the service's owner.
 
-    Networking: `relay` is the URL of the relay that this node runs. `address` is the node's public address,
-    such as `example.org` or `203.0.113.7:4242`, for a node behind a router with a forwarded port.
-    `forwarding` lets the node pass encrypted packets between two of its neighbors that cannot reach each
-    other. Unset means no.
+    Networking: `address` is the node's public address, such as `example.org` or `203.0.113.7:4242`, for a
+    node behind a router with a forwarded port. `forwarding` lets the node pass encrypted packets between two
+    of its neighbors that cannot reach each other. Unset means no.
 
     HTTPS: `https` lets the owners of the group's domains make this node a gateway for them, which opens
     ports 80 and 443 to the Internet, also on the router. Unset means no. `https_ports` are the local ports
@@ -116,7 +115,6 @@ class Contribution(msgspec.Struct, frozen=True):
     replicas_max: Annotated[int, Meta(ge=0, le=CONTRIBUTED_REPLICAS_MAX)] = 64
     labels: tuple[tuple[str, str], ...] = ()
     gateway: str = ""
-    relay: str = ""
     address: str = ""
     draining: bool = False
     paused: bool = False

@@ -86,7 +86,7 @@ from colla.node.links.forwarding import FORWARDING_STREAMS, CoreForwardingPolicy
 from colla.node.links.iroh_links import IrohLinks
 from colla.node.links.peer_rpc import RPC_STREAM_PREFIX, PeerRpc
 from colla.node.links.port_mapping import PortMapper
-from colla.node.links.relays import RelayManager
+from colla.node.links.relay_policy import follow_public_relays
 from colla.node.logs import NodeEventLog
 from colla.node.memory import trim_periodically
 from colla.node.monitoring.service import MonitoringService
@@ -338,7 +338,6 @@ class NodeDaemon:
         )
         self.forwards = PortForwardManager(resolver, tunnels, SystemRandom())
         self._create_gateway(resolver, tunnels)
-        self.relaying = RelayManager(core, links, self.settings)
         self.jobs = JobService(self)
         self.replica_rpc = ReplicaRpc(
             core, links, self.rpc, replicas, core_client.submit, self.jobs.start_run
@@ -378,7 +377,7 @@ class NodeDaemon:
         self.custom_environments = CustomEnvironments(self.settings, replicas, self.contribute)
         self.joiner = GroupJoiner(self.settings, self.directory, core_client.submit)
         self.api = LocalApiServer(self.directory, ROUTES, self)
-        servers = (self.gateway, self.forwards, self.relaying, self.workload_api, self.egress_server)
+        servers = (self.gateway, self.forwards, self.workload_api, self.egress_server)
         for part in (self.files, self.snapshot_service, self.installer_server, *servers, self.api):
             stack.push_async_callback(part.close)
 
@@ -544,7 +543,9 @@ class NodeDaemon:
             self.tunnels.oidc.gateway_port = int(self.gateway.address.rpartition(":")[2])
             await self.gateway.contribute(contributed, may_open_later=settings.is_lan_port_automatic)
             self.https.start()
-            await self.relaying.start(contributed.relay)
+            spawn(
+                partial(follow_public_relays, lambda: self.core, self.settings, self.links.set_public_relays)
+            )
             spawn(self._resolve_configured_names)
             await self.monitoring.start()
             await self.api.start()
@@ -684,8 +685,8 @@ class NodeDaemon:
         Returns:
             The contribution now in effect, and the number of replicas that must still move or stop.
         Raises:
-            CollaError: `bad_contribution`, `bad_gateway`, `bad_relay`, `port_in_use` or `disk_full`. The
-                stored contribution, the gateway and the relay are then as before.
+            CollaError: `bad_contribution`, `bad_gateway`, `port_in_use` or `disk_full`. The
+                stored contribution and the gateway are then as before.
         """
         contribution = apply_platform_defaults(self._resolve_member_names(contribution))
         for name in contribution.unresolved_names:
@@ -696,12 +697,10 @@ class NodeDaemon:
         self.custom_environments.check_contributed_kinds(contribution)
         before = self.settings.current.contribution
         try:
-            # The relay goes first, because a refused relay changes nothing, so no connection is dropped.
-            await self.relaying.set_relay_url(contribution.relay)
             await self.gateway.contribute(contribution)
             self.settings.update(contribution=contribution)
         except CollaError:
-            await self._restore_listeners(before)
+            await self._restore_gateway(before)
             raise
         self.links.set_public_address(contribution.address)
         self.objects.quota_bytes = contribution.disk_bytes + OWN_OBJECTS_BYTES
@@ -709,16 +708,12 @@ class NodeDaemon:
         await self.replicas.set_kinds(contribution.environments)
         return result
 
-    async def _restore_listeners(self, contribution: Contribution) -> None:
-        """Reopen the gateway and the relay of `contribution` after a change that failed halfway."""
-        for what, restore in (
-            ("gateway", partial(self.gateway.contribute, contribution)),
-            ("relay", partial(self.relaying.set_relay_url, contribution.relay)),
-        ):
-            try:
-                await restore()
-            except CollaError as error:
-                log.warning("the previous %s could not be reopened: %s", what, error)
+    async def _restore_gateway(self, contribution: Contribution) -> None:
+        """Reopen the gateway of `contribution` after a change that failed halfway."""
+        try:
+            await self.gateway.contribute(contribution)
+        except CollaError as error:
+            log.warning("the previous gateway could not be reopened: %s", error)
 
     def _resolve_member_names(self, contribution: Contribution) -> Contribution:
         return contribution.map_members(

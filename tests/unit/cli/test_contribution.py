@@ -85,8 +85,6 @@ def test_new_agents_get_default_resources() -> None:
         (ContributionOptions(gateway="0.0.0.0:8080"), "gateway", "0.0.0.0:8080"),
         (ContributionOptions(gateway="lan:8642"), "gateway", "lan:8642"),
         (ContributionOptions(gateway="none"), "gateway", ""),
-        (ContributionOptions(relay="http://203.0.113.7:3340"), "relay", "http://203.0.113.7:3340"),
-        (ContributionOptions(relay="none"), "relay", ""),
         (ContributionOptions(forwarding=False), "forwarding", False),
         (
             ContributionOptions(label=["site=attic", "rack=", "room=2"]),
@@ -101,7 +99,6 @@ def test_only_the_specified_setting_changes(options: ContributionOptions, field:
         labels=(("rack", "1"), ("site", "home")),
         allowed_members=("zoe",),
         gateway="a:1",
-        relay="http://a:1",
         draining=True,
     )
     changed = apply_contribution_options(options, base, BIG)
@@ -239,9 +236,6 @@ def test_zero_and_false_count_as_specified() -> None:
         ContributionOptions(label=["home"]),
         ContributionOptions(gateway="8080"),
         ContributionOptions(gateway="a:0"),
-        ContributionOptions(relay="203.0.113.7:3340"),
-        ContributionOptions(relay="http://203.0.113.7"),
-        ContributionOptions(relay="http://a:port"),
     ],
 )
 def test_invalid_values_are_rejected(options: ContributionOptions) -> None:

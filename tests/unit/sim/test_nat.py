@@ -1,22 +1,16 @@
-"""Simulated NAT: connectivity depends on both NAT types, on introductions and on relays."""
+"""Simulated NAT: connectivity depends on both NAT types and on introductions."""
 
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
-from colla.core.contract.effects import FetchObject
-from colla.core.contract.events import CoreEvent, ObjectFetched
-from colla.model.ids import ObjectId
-from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.group import SimGroup
 from sim.host import SimHost
 from sim.network import NAT_MAPPING_TIMEOUT_S, NatSite, NatType
 
 KEEPING = NatType.PORT_PRESERVING
 SYMMETRIC = NatType.SYMMETRIC
 FORWARDING = NatType.FORWARDING
-BLOB = ObjectId(b"blob" * 8)
-RELAY = "http://203.0.113.7:3340"
 
 
 def test_port_preserving_nat_mapping_expires() -> None:
@@ -46,10 +40,9 @@ def link_between(host: SimHost, other: SimHost):
     return mine if mine is theirs else None
 
 
-def make_group_behind_nats(nats: list[NatType], *, relay: bool = False) -> tuple[SimGroup, list[SimHost]]:
+def make_group_behind_nats(nats: list[NatType]) -> tuple[SimGroup, list[SimHost]]:
     """Return a connected group with a public founder and one node behind each of these NATs."""
     group = SimGroup(seed=4)
-    group[0].contribute(replace(DEFAULT_CONTRIBUTION, relay=RELAY if relay else ""))
     inside = [group.join(site=group.network.create_site(nat)) for nat in nats]
     group.run(8.0)
     for host in inside:
@@ -69,45 +62,29 @@ def dial(group: SimGroup, host: SimHost, other: SimHost) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("nat_type", "other", "relay", "meets"),
+    ("nat_type", "other", "meets"),
     [
-        (KEEPING, KEEPING, False, True),
-        (KEEPING, SYMMETRIC, False, False),
-        (SYMMETRIC, SYMMETRIC, False, False),
-        (SYMMETRIC, FORWARDING, False, True),
-        (SYMMETRIC, SYMMETRIC, True, True),
-        (KEEPING, SYMMETRIC, True, True),
+        (KEEPING, KEEPING, True),
+        (KEEPING, SYMMETRIC, False),
+        (SYMMETRIC, SYMMETRIC, False),
+        (SYMMETRIC, FORWARDING, True),
     ],
 )
-def test_connectivity_by_nat_type_and_relay(
-    nat_type: NatType, other: NatType, relay: bool, meets: bool
-) -> None:
-    group, (a, b) = make_group_behind_nats([nat_type, other], relay=relay)
+def test_connectivity_by_nat_type(nat_type: NatType, other: NatType, meets: bool) -> None:
+    group, (a, b) = make_group_behind_nats([nat_type, other])
     assert dial(group, a, b) is meets
     link = link_between(a, b)
     assert (link is not None) is meets
-    if link is not None:
-        assert (link.via is not None) is relay, "only a relay carries what cannot meet"
 
 
-def test_direct_link_does_not_depend_on_relay(monkeypatch: pytest.MonkeyPatch) -> None:
-    group, (a, b) = make_group_behind_nats([KEEPING, KEEPING], relay=True)
+def test_direct_link_does_not_depend_on_public_node() -> None:
+    group, (a, b) = make_group_behind_nats([KEEPING, KEEPING])
     assert dial(group, a, b)
     link = link_between(a, b)
-    assert link is not None and link.via is None
+    assert link is not None
     group[0].power_off()
     group.run(40.0)
     assert link_between(a, b) is link, "what stands needs nobody else"
-
-
-def test_relayed_link_fails_with_its_relay() -> None:
-    group, (a, b) = make_group_behind_nats([SYMMETRIC, SYMMETRIC], relay=True)
-    assert dial(group, a, b)
-    group[0].kill()
-    group.run(40.0)
-    assert link_between(a, b) is None
-    group[0].start()
-    group.run_until(lambda: link_between(a, b) is not None, 90.0, "they meet again")
 
 
 def test_nodes_at_one_site_connect_without_public_node() -> None:
@@ -147,17 +124,6 @@ def test_connectivity_changes_when_node_moves() -> None:
     b.move_to_site(home)
     group.run(8.0)
     assert not dial(group, a, b)
-
-
-def test_objects_are_transferred_through_relay() -> None:
-    group, (a, b) = make_group_behind_nats([SYMMETRIC, SYMMETRIC], relay=True)
-    group[0].network_profile = replace(group[0].network_profile, upload_bytes_s=100_000.0)
-    a.put_object(BLOB, 500_000)
-    began_s = group.world.now_s
-    fetched: list[CoreEvent] = []
-    b.objects.fetch(FetchObject(1, BLOB, (a.node,)), fetched.append)
-    group.run_until(lambda: fetched[-1:] == [ObjectFetched(1, BLOB, 500_000)], 30.0)
-    assert group.world.now_s - began_s > 4.9, "as fast as the relay's line lets it"
 
 
 def test_group_behind_nats_runs_and_repairs_service() -> None:

@@ -48,12 +48,10 @@ class Role(enum.StrEnum):
     def restrict_contribution(self, contribution: Contribution) -> Contribution:
         """Return what a node is configured to offer to the group, without what its owner's role forbids.
 
-        For a guest, that removes every function except using services, and also relaying, forwarding and
-        HTTPS. For other roles, `contribution` is returned unchanged.
+        For a guest, that removes every function except using services, and also forwarding and HTTPS.
+        For other roles, `contribution` is returned unchanged.
         """
         agents = tuple(agent for agent in contribution.agents if self.allows_agent(agent))
-        if contribution.relay and not self.allows_agent(AgentKind.GROUP):
-            contribution = replace(contribution, relay="")
         if contribution.forwarding is True and not self.allows_agent(AgentKind.GROUP):
             contribution = replace(contribution, forwarding=False)
         if contribution.allows_https and not self.allows_agent(AgentKind.GROUP):

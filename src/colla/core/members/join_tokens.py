@@ -245,7 +245,7 @@ def choose_contacts(candidates: Sequence[JoinContact]) -> tuple[JoinContact, ...
     """Return the first four `candidates` that have a usable address, each with at most six addresses.
 
     That is as many as fit in an invite. Overlong addresses are omitted, and so are relay addresses, because
-    the members' relays do not serve nodes that have not joined yet, and the token lists the public ones.
+    the token lists the group's relays.
     """
     chosen: list[JoinContact] = []
     for contact in candidates:

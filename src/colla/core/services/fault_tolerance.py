@@ -448,9 +448,9 @@ class _SurvivingGroup:
             return True
         if self._has_public_relay(first) and self._has_public_relay(second):
             return True
-        spare = [node for node in self._nodes if node not in (first, second)]
-        if not self._strict and (not via or any(self._contribution(node).relay for node in spare)):
+        if not self._strict and not via:
             return True
+        spare = [node for node in self._nodes if node not in (first, second)]
         return any(
             self._contribution(node).is_forwarding
             and all(self._is_direct(node, end) for end in (first, second))

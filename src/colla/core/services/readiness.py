@@ -58,8 +58,8 @@ class ReadinessReport(msgspec.Struct, frozen=True):
 
     Attributes:
         platform: The operating system and processor architecture, such as `linux-x86_64`.
-        indirect_links: (peer, intermediary) for each connection that passes through a forwarder, a node that
-            runs a relay, or `PUBLIC_RELAY`. The intermediary is empty if it is not known.
+        indirect_links: (peer, intermediary) for each connection that passes through a forwarder or
+            `PUBLIC_RELAY`. The intermediary is empty if it is not known.
         has_public_relay: Whether the node is registered at a public relay now.
         obstacle: What the node has observed about its network that prevents direct links.
     """

@@ -42,10 +42,8 @@ from colla.node.api.diagnostics import (
     diagnose_tracking,
 )
 from colla.node.api.nat_traversal import (
-    RELAY_COMMAND,
     advise_joiner,
     check_reachability,
-    list_member_relays,
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.links.relay_policy import find_public_relays
@@ -281,15 +279,15 @@ def _describe_environment(node: NodeComponents, kind: str, command: tuple[str, .
 def _collect_doctor_checks(node: NodeComponents) -> list[Finding]:
     """Return the results of all health and connectivity checks of this node."""
     core = node.core
-    checks = (
-        _check_connections(node)
-        + _check_reachability(node)
-        + check_site(core, node.links)
-        + diagnose_core(core)
-        + diagnose_engines(node.replicas)
-        + diagnose_outdated_environments(node.replicas)
-        + node.corruption.doctor_checks(core, node.objects)
-    )
+    checks = [
+        *_check_connections(node),
+        check_reachability(node),
+        *check_site(core, node.links),
+        *diagnose_core(core),
+        *diagnose_engines(node.replicas),
+        *diagnose_outdated_environments(node.replicas),
+        *node.corruption.doctor_checks(core, node.objects),
+    ]
     for kind in core.contribution.environments:
         if (info := node.replicas.get_environment_info(kind)) is not None:
             checks.append(Finding("ok", f"environment_{kind}", "The environment is running."))
@@ -342,7 +340,7 @@ def _check_connections(node: NodeComponents) -> list[Finding]:
     if isolation is None or isolation.code != "udp_blocked":
         checks += describe_network(links.describe_network())
     paths = {info.name: path for info in online if (path := links.path(info.id)) is not None}
-    relayed = [name for name, path in paths.items() if not path.direct and not path.forwarded]
+    relayed = [name for name, path in paths.items() if path.public_relay]
     forwarded = sorted(name for name, path in paths.items() if path.forwarded)
     if forwarded:
         text = f"Connected through a forwarding node instead of directly: {', '.join(forwarded)}."
@@ -354,10 +352,7 @@ def _check_connections(node: NodeComponents) -> list[Finding]:
     unreachable = sorted(info.name for info in online if info.id in unreached)
     if unreachable:
         text = f"These nodes are online, but this node cannot connect to them: {', '.join(unreachable)}."
-        hint = (
-            f"{FORWARDING_HINT} Run `colla node contribute --forwarding`{ELSEWHERE}on that node. "
-            f"{_relay_hint(node)}"
-        )
+        hint = f"{FORWARDING_HINT} Run `colla node contribute --forwarding`{ELSEWHERE}on that node."
         checks.append(Finding("warning", "links", text, hint))
     if not relayed and not forwarded and not unreachable:
         checks.append(Finding("ok", "links", "All open connections are direct."))
@@ -382,25 +377,3 @@ def warn_about_missing_links(core: Core) -> list[Finding]:
     fixes = tuple(Fix("allow_forwarding", node=name) for name in forwarders)
     text = f"There is no link between {', or '.join(pairs)}{more}."
     return [Finding("warning", "missing_link", text, FORWARDING_HINT, fixes)]
-
-
-def _check_reachability(node: NodeComponents) -> list[Finding]:
-    """Check whether other nodes can connect to this node."""
-    checks = [check_reachability(node)]
-    for url in node.relaying.rejected_urls:
-        text = (
-            f"The relay {url} is not used because its address is not public or belongs to one of this "
-            "node's networks."
-        )
-        checks.append(
-            Finding("warning", "relay", text, f"Ask its owner to set a public address with {RELAY_COMMAND}.")
-        )
-    if node.relaying.problem:
-        checks.append(Finding("problem", "relay", node.relaying.problem, "The node retries automatically."))
-    return checks
-
-
-def _relay_hint(node: NodeComponents) -> str:
-    if list_member_relays(node):
-        return "They cannot reach the group's relays either, or have only just started to use them."
-    return f"A node with a public address can relay the traffic instead. Run {RELAY_COMMAND} on that node."

@@ -24,12 +24,10 @@ from colla.node.links.addresses import (
     host_names,
     is_on_lan,
     is_public_ip,
-    with_default_port,
 )
 from colla.node.links.relay_policy import find_group_relays, find_public_relays
 from colla.node.monitoring.connectivity import JOIN_ADVICE, SilenceFacts, diagnose_silence
 
-RELAY_COMMAND = "`colla node contribute --relay http://ITS-ADDRESS:3340`"
 ADVISE_AFTER_S = 10.0
 """A dial that can succeed, directly or through a relay, has succeeded within this time."""
 REGISTRATION_WAIT_S = 10.0
@@ -177,14 +175,7 @@ def check_reachability(node: NodeComponents) -> Finding:
                 "This node is reachable "
                 f"{'at ' + ', '.join(public_addresses) if public_addresses else 'from the Internet'}."
             )
-        own_address = (
-            with_default_port(configured_address, port)
-            if configured_address
-            else next(iter(public_addresses), "")
-        )
-        command = RELAY_COMMAND.replace("ITS-ADDRESS", own_address.rpartition(":")[0] or "ITS-ADDRESS")
-        hint = f"This node could relay traffic between nodes behind NAT: {command}."
-        return Finding("ok", "reachable", text, "" if list_member_relays(node) else hint)
+        return Finding("ok", "reachable", text)
     if others := _list_reachable_peers(node):
         outside = f" with the public address {', '.join(public_addresses)}" if public_addresses else ""
         text = f"This node is behind a router{outside}. New nodes can join through: {', '.join(others)}."
@@ -206,13 +197,6 @@ def check_reachability(node: NodeComponents) -> Finding:
     if opening.double_nat_ip:
         hint = "The only reliable fixes are a node with a public address, IPv6, or public relays."
     return Finding("warning", "reachable", text, hint)
-
-
-def list_member_relays(node: NodeComponents) -> list[str]:
-    """Return the URLs of the relays that online nodes of the group contribute."""
-    presence = node.core.presence
-    entries = [entry for node_id in presence.present() if (entry := presence.entry(node_id)) is not None]
-    return [relay for entry in entries if (relay := entry.announcement.contribution.relay)]
 
 
 def _explain_unreachable(node: NodeComponents) -> str:

@@ -61,7 +61,6 @@ from colla.node.links import Links
 from colla.node.links.forwarding import PacketForwarding
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.links.port_mapping import PortMapper
-from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
 from colla.node.monitoring.service import MonitoringService
 from colla.node.objects import ObjectStore
@@ -166,7 +165,6 @@ class NodeComponents(Protocol):
     forwards: PortForwardManager
     gateway: GatewayListeners
     https: HttpsService
-    relaying: RelayManager
     forwarding: PacketForwarding
     installer_server: InstallerServer
     monitoring: MonitoringService

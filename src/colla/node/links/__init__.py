@@ -27,7 +27,7 @@ DIAL_TIMEOUT_S = 5.0
 """The default dial timeout. iroh alone would try a dead address for 30 s."""
 
 RELAY_PREFIX = "relay:"
-"""The prefix of an address that is a relay URL, as in `relay:http://192.0.2.7:3340`."""
+"""The prefix of a relay's URL in a path or among a node's addresses. It is for diagnosis, not dialing."""
 
 
 class LinkError(ConnectionError):
@@ -46,7 +46,6 @@ class PathInfo(msgspec.Struct, frozen=True):
         rtt_ms: The smoothed round-trip time in milliseconds.
         forwarded: Whether they go through a neighbor of both nodes (see `forwarding.py`).
         forwarder: That neighbor, or None while another one is being sought.
-        public_relay: Whether they go through a relay outside the group.
     """
 
     direct: bool
@@ -54,7 +53,11 @@ class PathInfo(msgspec.Struct, frozen=True):
     rtt_ms: int
     forwarded: bool = False
     forwarder: NodeId | None = None
-    public_relay: bool = False
+
+    @property
+    def public_relay(self) -> bool:
+        """Whether the packets go through a relay."""
+        return not self.direct and not self.forwarded
 
 
 class RelayState(enum.Enum):
@@ -209,7 +212,7 @@ class Links(Protocol):
         ...
 
     def add_addresses(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
-        """Remember addresses of `peer`, newest first. Each is `ip:port`, `dns-name:port` or `relay:URL`."""
+        """Remember addresses of `peer`, newest first. Each is `ip:port` or `dns-name:port`."""
         ...
 
     async def dial(self, peer: NodeId, addresses: tuple[str, ...], timeout_s: float = DIAL_TIMEOUT_S) -> bool:

@@ -1,6 +1,6 @@
 """Parses and resolves node addresses, and finds this node's own IP addresses.
 
-An address is `ip:port`, `[ipv6]:port`, `dns-name:port` or `relay:URL`. Addresses come from other nodes and
+An address is `ip:port`, `[ipv6]:port` or `dns-name:port`. Addresses come from other nodes and
 from users, so parsing never raises. Unusable addresses are skipped.
 """
 
@@ -46,11 +46,10 @@ VIRTUAL_INTERFACES = (
 
 
 class DialTargets(msgspec.Struct, frozen=True):
-    """A peer's addresses, grouped into numeric addresses, DNS names with ports, and relay URLs."""
+    """A peer's addresses, grouped into numeric addresses and DNS names with ports."""
 
     numeric: tuple[str, ...] = ()
     names: tuple[tuple[str, int], ...] = ()
-    relays: tuple[str, ...] = ()
 
 
 def format_address(ip: str, port: int) -> str:
@@ -59,17 +58,11 @@ def format_address(ip: str, port: int) -> str:
 
 
 def classify_addresses(addresses: Iterable[str]) -> DialTargets:
-    """Group addresses into numeric addresses, DNS names and relays, skipping unusable ones."""
+    """Group addresses into numeric addresses and DNS names, skipping unusable ones."""
     numeric: dict[str, None] = {}
     names: dict[tuple[str, int], None] = {}
-    relays: dict[str, None] = {}
     for address in addresses:
         if len(address) > ADDRESS_CHARS_MAX:
-            continue
-        if address.startswith(RELAY_PREFIX):
-            url = normalize_relay_url(address.removeprefix(RELAY_PREFIX))
-            if url is not None:
-                relays[url] = None
             continue
         parts = _split(address)
         if parts is None:
@@ -80,7 +73,7 @@ def classify_addresses(addresses: Iterable[str]) -> DialTargets:
             numeric[format_address(ip, port)] = None
         elif ":" not in host and not host.replace(".", "").isdigit():
             names[(host, port)] = None
-    return DialTargets(tuple(numeric), tuple(names), tuple(relays))
+    return DialTargets(tuple(numeric), tuple(names))
 
 
 def with_default_port(text: str, port: int) -> str:

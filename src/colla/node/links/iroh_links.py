@@ -7,7 +7,7 @@ Invariants:
 - There is at most one link per peer, and `on_link_opened` and `on_link_closed` alternate for each peer.
 - A queued frame is either sent on the next link or dropped and counted.
 - Strangers cannot lock members out, whether they connect directly or through a relay.
-- No relay is dialed unless this node uses it, or it runs on the host of a node and is not a public relay.
+- A peer's addresses never decide which relay is contacted.
 """
 
 from __future__ import annotations
@@ -45,7 +45,6 @@ from colla.node.links import (
 from colla.node.links.addresses import (
     ADDRESSES_MAX,
     classify_addresses,
-    get_relay_host,
     has_internet_route,
     host_names,
     is_on_lan,
@@ -83,8 +82,6 @@ NEW_ADDRESS_WINDOW_S = 60.0
 """At most `ADDRESSES_MAX` unverified new addresses per peer are accepted in this window, so that nobody can
 use this node to scan a network.
 """
-OTHER_RELAYS_MAX = 2
-"""How many of a peer's relays that this node does not use are tried in one dial."""
 LINK_IDLE_S = 30.0
 CLOSE_TIMEOUT_S = 0.5
 DATAGRAMS_WAITING_MAX = 16
@@ -541,8 +538,6 @@ class IrohLinks:
         self.is_member: Callable[[NodeId], bool] = lambda _: False
         on_changed = events.on_addresses_changed
         self._relays = RelayClient(endpoint, secret, alpn, self._is_known, on_changed)
-        self._public_hosts: tuple[str, ...] = ()
-        """The hosts of all relays that are known to be public, whether or not this node may use them."""
         self._reachability = Reachability(endpoint, self._relays, host, port, on_changed)
         self._incarnation = secrets.token_bytes(INCARNATION_BYTES)
         self._next_serial = itertools.count(1).__next__
@@ -746,8 +741,7 @@ class IrohLinks:
         hop = self._relays.get_next_hop(peer)
         if hop in (FORWARDER, ""):
             return PathInfo(False, "", paths[0].rtt_ms, forwarded=True, forwarder=peer_state.forwarder)
-        is_public = hop in self._relays.public
-        return PathInfo(False, RELAY_PREFIX + hop, paths[0].rtt_ms, public_relay=is_public)
+        return PathInfo(False, RELAY_PREFIX + hop, paths[0].rtt_ms)
 
     def counters(self) -> LinkCounters:
         """Return a copy of the current traffic counters."""
@@ -796,26 +790,8 @@ class IrohLinks:
 
     # -- relays and addresses of this node ---------------------------------------------------------------
 
-    async def use_relay(self, url: str) -> bool:
-        """Register with the member's relay at `url`, through which nodes can reach this one indirectly.
-
-        Returns whether it is connected within five seconds. Attempts continue until `drop_relay` is called.
-        If the URL is invalid or eight relays are in use, nothing is added and the result is False.
-        """
-        return await self._relays.use_member_relay(url)
-
-    async def drop_relay(self, url: str) -> None:
-        """Stop using the member's relay at `url`."""
-        self._relays.drop_member_relay(url)
-
-    def set_public_relays(self, urls: Sequence[str], known: Iterable[str] = ()) -> None:
-        """Register at these public relays, look for peers at them, and leave all others.
-
-        Args:
-            urls: The normalized URLs of the relays that this node may use.
-            known: The URLs of other public relays, which are not dialed even if a peer names them.
-        """
-        self._public_hosts = tuple(map(get_relay_host, known))
+    def set_public_relays(self, urls: Sequence[str]) -> None:
+        """Register at the relays with these normalized URLs, look for peers there, and leave all others."""
         if tuple(urls) != self._relays.public:
             self._relays.set_public_relays(urls)
             for peer_state in self._peers.values():
@@ -952,10 +928,6 @@ class IrohLinks:
 
     def _plan_dial(self, peer_state: PeerLinkState) -> DialPlan:
         targets = classify_addresses(peer_state.addresses)
-        used = (*self._relays.member_relays, *self._relays.public)
-        unused = (url for url in targets.relays if url not in used and self._may_be_member_relay(url))
-        for url in itertools.islice(unused, OTHER_RELAYS_MAX):
-            self._relays.borrow_relay(url)
         if peer_state.forwarder is None and not self.has_relays:
             return DialPlan(targets.numeric, targets.names, None)
         return DialPlan(targets.numeric, targets.names, partial(self._open_relay, peer_state))
@@ -969,15 +941,6 @@ class IrohLinks:
             raise LinkError("the loopback relay is not ready")
         self._relays.search(peer_state.node_id)
         return self._relays.loopback_url
-
-    def _may_be_member_relay(self, url: str) -> bool:
-        """Return whether a relay that a peer has named runs on the host of a node, and is not a public one.
-
-        After a restart, such a relay may be the only way to the nodes that would announce it as theirs.
-        """
-        host = get_relay_host(url)
-        hosts = (name for peer in self._peers.values() for name in host_names(peer.addresses))
-        return host not in self._public_hosts and host in hosts
 
     def _dial_for_pending(self, peer_state: PeerLinkState) -> None:
         if peer_state.dial_task is not None:
@@ -1170,8 +1133,6 @@ class IrohLinks:
         if not peer_state.accepted:
             self._restrict_untrusted(peer_state, link)
         addresses = tuple(path.address for path in link.paths() if path.direct)
-        if (hop := self._relays.get_next_hop(peer_state.node_id)) in self._relays.member_relays:
-            addresses += (RELAY_PREFIX + hop,)
         peer_state.remember_addresses(addresses)
         if peer_state.forwarder is not None:
             self._events.on_addresses_changed()

@@ -29,7 +29,7 @@ from colla.node.links.relay_client import RelayClient
 ADVERTISED_MAX = 16
 """The limit on advertised addresses.
 
-Slots are reserved for the relays, so that many interfaces cannot displace them.
+A slot is reserved for the home relay, so that many interfaces cannot displace it.
 """
 EXTERNAL_MAX = 4
 """How many observed addresses are remembered.
@@ -91,7 +91,7 @@ class Reachability:
             own = tuple(dict.fromkeys((*self._list_discovered(), *seen, *local)))
         else:
             own = (format_address(self._bind_host, self._port),)
-        relayed = tuple(RELAY_PREFIX + url for url in self._relays.list_advertised())
+        relayed = (RELAY_PREFIX + self._relays.home,) if self._relays.home else ()
         mapping = self._mapping
         best = (
             self._configured_address,

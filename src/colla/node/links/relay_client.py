@@ -1,4 +1,4 @@
-"""Carries the packets that iroh cannot send directly, through a forwarder, a member's relay or a public one.
+"""Carries the packets that iroh cannot send directly, through a forwarder or a public relay.
 
 iroh knows only one relay, the *loopback relay* in this process, which admits only this node. It treats that
 path like any relayed one: it tries hole punching at once and then every minute, and moves the connection to a
@@ -10,7 +10,9 @@ peer go to the hop through which the peer's packets have last arrived, or to all
 lately. Now and then, a copy goes to the hops that are preferred to the current one.
 
 Invariants:
-- A forwarder is preferred to a member's relay, and that to a public relay.
+- Only the relays given to `set_public_relays` are contacted. A relay can pass on the login challenge of
+  another one, and so take this node's place there.
+- A forwarder is preferred to a relay.
 - A hop can forge the sender of a packet, but QUIC authenticates it. A hop under which a link has become
   silent, or whose packets complete no dial, is therefore ranked last for a while.
 - iroh gets only well-formed messages. It would disconnect from the loopback relay, and so from all hops.
@@ -38,7 +40,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.keys import SecretKey
 from colla.node.links import RelayState
-from colla.node.links.addresses import format_address, get_relay_host, normalize_relay_url
+from colla.node.links.addresses import format_address, get_relay_host
 from colla.node.links.link import LinkTokenBucket
 from colla.node.links.packet_streams import BATCH_HEADER_BYTES
 from colla.node.links.relay_connection import PacketHandler, RelayConnection
@@ -55,12 +57,8 @@ DISCOVERY_RELAYS_MAX = 2
 """iroh opens a connection to each of them every 20 to 26 s. It takes two to recognize a symmetric NAT."""
 REDISCOVERY_PAUSE_S = 10.0
 """The least time between two requests to repeat address discovery."""
-ONLINE_TIMEOUT_S = 5.0
 CONNECTING_S = 10.0
 """How long relays may stay silent before they count as not answering."""
-MEMBER_RELAYS_MAX = 8
-BORROWED_S = 60.0
-"""How long a relay that only a peer has named is used after the last dial or packet."""
 MAINTAIN_INTERVAL_S = 5.0
 LOOPBACK_TIMEOUT_S = 2.0
 LOOPBACK_REFRESH_S = 30.0
@@ -87,9 +85,8 @@ class HopRank(IntEnum):
     """The order in which hops are preferred, the lowest first."""
 
     FORWARDER = 0
-    MEMBER_RELAY = 1
-    PUBLIC_RELAY = 2
-    DISTRUSTED = 3
+    PUBLIC_RELAY = 1
+    DISTRUSTED = 2
 
 
 @dataclass(slots=True)
@@ -184,9 +181,6 @@ class RelayClient:
         self._is_known = is_known
         self._on_changed = on_changed
         self._clock = asyncio.get_running_loop().time
-        self._members: dict[str, None] = {}
-        self._borrowed_s: dict[str, float] = {}
-        """When each relay that only a peer has named was last needed."""
         self._registrations: dict[str, _Registration] = {}
         self._choices: dict[NodeId, _HopChoice] = {}
         self._stranger_quota = LinkTokenBucket(STRANGER_BYTES_BURST, STRANGER_BYTES_PER_S, self._clock())
@@ -202,7 +196,6 @@ class RelayClient:
         """When the public relays were last changed, or the first of them connected, or the last was lost."""
         self._was_registered = False
         self._is_dirty = asyncio.Event()
-        self._connection_changed = asyncio.Event()
         self._tasks = BackgroundTasks()
         self._tasks.spawn_restarting(self._maintain)
 
@@ -213,11 +206,6 @@ class RelayClient:
         await self._loopback.close()
 
     # -- which relays are used ------------------------------------------------------------------------------
-
-    @property
-    def member_relays(self) -> tuple[str, ...]:
-        """The normalized URLs of the members' relays in use."""
-        return tuple(self._members)
 
     @property
     def home(self) -> str:
@@ -238,39 +226,6 @@ class RelayClient:
         """Whether there has been time since the last change to connect and to discover the address."""
         return self._clock() - self._changed_s >= CONNECTING_S
 
-    def list_advertised(self) -> tuple[str, ...]:
-        """Return the URLs of one public relay and one member's relay at which this node is registered."""
-        return tuple(filter(None, (self.home, next(filter(self._is_connected, self._members), ""))))
-
-    async def use_member_relay(self, url: str) -> bool:
-        """Start to use a member's relay, whose URL is safe, and return whether it connects in five seconds.
-
-        If the URL is invalid or eight such relays are in use, nothing is added and the result is False.
-        """
-        wanted = normalize_relay_url(url)
-        if wanted is None or (wanted not in self._members and len(self._members) >= MEMBER_RELAYS_MAX):
-            return False
-        self._members[wanted] = None
-        self._update_registrations()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ONLINE_TIMEOUT_S):
-                while not self._is_connected(wanted):
-                    self._connection_changed.clear()
-                    await self._connection_changed.wait()
-                return await self.connect_loopback()
-        return False
-
-    def drop_member_relay(self, url: str) -> None:
-        """Stop using the member's relay at `url`."""
-        self._members.pop(normalize_relay_url(url) or "", None)
-        self._update_registrations()
-
-    def borrow_relay(self, url: str) -> None:
-        """Use a relay that a peer has named for a minute, if it is on the Internet and a limit allows it."""
-        if url in self._borrowed_s or len(self._borrowed_s) < MEMBER_RELAYS_MAX:
-            self._borrowed_s[url] = self._clock()
-            self._update_registrations()
-
     def set_public_relays(self, urls: Sequence[str]) -> None:
         """Use the public relays at these normalized URLs, in place of the earlier ones."""
         self.public = tuple(urls)
@@ -281,16 +236,13 @@ class RelayClient:
         return url in self._registrations and self._registrations[url].connection.is_connected
 
     def _update_registrations(self) -> None:
-        wanted = dict.fromkeys((*self.public, *self._members, *self._borrowed_s))
-        for url in [url for url in self._registrations if url not in wanted]:
+        for url in [url for url in self._registrations if url not in self.public]:
             self._registrations.pop(url).task.cancel()
             self._on_connection_changed()
-        for url in wanted:
+        for url in self.public:
             if url not in self._registrations and self._endpoint is not None:
                 on_packet = partial(self.deliver, url)
-                connection = RelayConnection(
-                    url, self._secret, on_packet, self._on_connection_changed, is_checked=url in self._members
-                )
+                connection = RelayConnection(url, self._secret, on_packet, self._on_connection_changed)
                 self._registrations[url] = _Registration(
                     connection, self._tasks.spawn_restarting(connection.run)
                 )
@@ -301,7 +253,6 @@ class RelayClient:
             self._was_registered = bool(self.home)
             self._changed_s = self._clock()
         self._is_dirty.set()
-        self._connection_changed.set()
         self._on_changed()
 
     async def _maintain(self) -> None:
@@ -311,11 +262,6 @@ class RelayClient:
                 async with asyncio.timeout(MAINTAIN_INTERVAL_S if self._registrations else None):
                     await self._is_dirty.wait()
             self._is_dirty.clear()
-            now_s = self._clock()
-            self._borrowed_s = {
-                url: at_s for url, at_s in self._borrowed_s.items() if now_s - at_s < BORROWED_S
-            }
-            self._update_registrations()
             for registration in self._registrations.values():
                 registration.connection.ping_if_quiet()
             if self._registrations:
@@ -441,8 +387,6 @@ class RelayClient:
         ):
             choice.hop = hop
             choice.heard_s = now_s
-        if hop in self._borrowed_s and self._is_known(source):
-            self._borrowed_s[hop] = now_s
         self._loopback.deliver(self._node_id, source, payload, is_batch=is_batch)
 
     def _on_own_packet(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
@@ -473,4 +417,4 @@ class RelayClient:
             return HopRank.DISTRUSTED
         if hop == FORWARDER:
             return HopRank.FORWARDER
-        return HopRank.PUBLIC_RELAY if hop in self.public else HopRank.MEMBER_RELAY
+        return HopRank.PUBLIC_RELAY

@@ -5,7 +5,7 @@ because there one relay that is down blocks the packets for all others, and a re
 
 Invariants:
 - `send` never waits. A relay that is slow or down loses only its own packets.
-- A relay that another party has named is checked with `resolve_public_relay` before each attempt.
+- The URL is checked with `resolve_public_relay` before each attempt, and no redirect is followed.
 
 Source: `iroh-relay/src/client.rs` and `iroh-relay/src/protos/handshake.rs`.
 """
@@ -92,22 +92,18 @@ class RelayConnection:
         secret: SecretKey,
         on_packet: PacketHandler,
         on_changed: Callable[[], None],
-        *,
-        is_checked: bool,
     ) -> None:
         """Create the connection without opening it.
 
         Args:
             url: The relay's normalized URL.
             on_changed: Called when `is_connected` changes.
-            is_checked: Whether the caller has made sure that `url` is safe to connect to.
         """
         self.url = url
         self.is_connected = False
         self._secret = secret
         self._on_packet = on_packet
         self._on_changed = on_changed
-        self._is_checked = is_checked
         self._clock = asyncio.get_running_loop().time
         self._queue = MessageQueue(QUEUE_BYTES_MAX)
         self._heard_s = 0.0
@@ -149,7 +145,7 @@ class RelayConnection:
             await asyncio.sleep(random.uniform(0.5, 1.0) * pause_s)
 
     async def _connect_and_read(self) -> None:
-        url = self.url if self._is_checked else await resolve_public_relay(self.url, LOOKUP_TIMEOUT_S)
+        url = await resolve_public_relay(self.url, LOOKUP_TIMEOUT_S)
         if url is None:
             raise LinkError("its name cannot be resolved, or it is not on the public Internet")
         async with contextlib.AsyncExitStack() as stack:

@@ -1,10 +1,7 @@
-"""Runs this node's relay server, and selects the relays that the node uses.
+"""The relay server behind the loopback relay of `relay_client.py`, and the constants of its protocol.
 
 A relay forwards encrypted packets between nodes that cannot connect directly, like TURN or Tailscale's DERP.
-`contribution.relay` is the URL at which others reach this node's relay, such as `http://203.0.113.7:3340`.
-The relay listens on that port on all interfaces and serves only members. A node uses the relays that online
-members offer, except those inside its own networks, unless its own member offers them. It also uses the
-public relays that `relay_policy` allows. A member cannot offer one of those as their own.
+The tests also use this server as a stand-in for a public relay.
 
 The server speaks versions 1 and 2 of iroh's relay protocol over a WebSocket. A client signs a challenge with
 its node key, a callback admits it by that key, and its datagrams are then forwarded to the client that they
@@ -20,37 +17,21 @@ import asyncio
 import contextlib
 import logging
 import os
-import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Protocol
-from urllib.parse import urlsplit
+from collections.abc import Awaitable, Callable
 
 import msgspec
 from aiohttp import WSMessage, WSMsgType, web
 from blake3 import blake3
 
-from colla.core.node import Core
 from colla.fair_pool import MEMBERS, UNIDENTIFIED, FairPool, PooledConnection
 from colla.http.server import RedactingAppRunner
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SIGNATURE_BYTES, verify
-from colla.node.links.addresses import get_relay_host, normalize_relay_url, resolve_public_relay
-from colla.node.links.port_mapping import PortMapper
-from colla.node.links.relay_policy import find_public_relays, list_known_public_relays
-from colla.node.storage.settings import SettingsStore
-from colla.tasks import BackgroundTasks, spawn_linked
+from colla.tasks import spawn_linked
 
 logger = logging.getLogger("colla.relay")
 
-RECONCILE_INTERVAL_S = 2.0
-RELAYS_MAX = 4
-"""How many relays of members are used at once."""
-LEAVE_PUBLIC_RELAY_S = 5.0
-"""How long a relay is still used after it has left the group's list, so that the change can pass through."""
-OFFERS_MAX = 16
-"""How many offered relays are checked per `CHECK_CACHE_S`, no matter how often the offers change."""
-CHECK_CACHE_S = 60.0
 CLIENTS_MAX = 256
 HANDSHAKES_MAX = 64
 """The connections allowed beyond `CLIENTS_MAX`. Strangers cannot hold them against another address."""
@@ -147,9 +128,9 @@ class _RelaySession(MessageQueue):
 class RelayServer:
     """An iroh-compatible relay server that forwards encrypted packets between nodes, on one TCP port.
 
-    `is_allowed` authorizes each client when it connects, and again in `disconnect_disallowed`. If there is an
-    `on_remote_packet`, it gets the destination, the payload and whether that is a batch, for each message to
-    a node that is not a client. `has_client` is set while a client is connected.
+    `is_allowed` authorizes each client when it connects. If there is an `on_remote_packet`, it gets the
+    destination, the payload and whether that is a batch, for each message to a node that is not a client.
+    `has_client` is set while a client is connected.
     """
 
     def __init__(
@@ -186,7 +167,7 @@ class RelayServer:
             raise CollaError(
                 "port_in_use",
                 f"The relay cannot listen on TCP {host}:{port}: {error.strerror or error}.",
-                "Stop the program that uses the port, or choose another port for the relay.",
+                "Stop the program that uses the port.",
             ) from error
         self._runner = runner
         self.port = int(self._listener.sockets[0].getsockname()[1])
@@ -213,11 +194,6 @@ class RelayServer:
             self._counters.dropped += 1
             return False
         return True
-
-    async def disconnect_disallowed(self) -> None:
-        """Disconnect the clients that are no longer allowed, as after their removal from the group."""
-        removed = [client for client in self._clients.values() if not self._is_allowed(client.node_id)]
-        await asyncio.gather(*(client.socket.close() for client in removed))
 
     # -- one client -------------------------------------------------------------------------------------
 
@@ -266,7 +242,7 @@ class RelayServer:
             await _deny(socket, "the signature is invalid")
             return None
         if not self._is_allowed(NodeId(key)):
-            await _deny(socket, "this relay serves members only")
+            await _deny(socket, "this key is not allowed")
             return None
         await socket.send_bytes(bytes((CONFIRMED,)))
         return NodeId(key)
@@ -366,184 +342,3 @@ async def _handle_ping(_: web.Request) -> web.Response:
 
 async def _handle_connectivity_check(_: web.Request) -> web.Response:
     return web.Response(status=204)
-
-
-# -- using relays --------------------------------------------------------------------------------------------
-
-
-class RelayUser(Protocol):
-    """The network layer's methods to start and stop using a relay server, which forwards packets."""
-
-    async def use_relay(self, url: str) -> bool: ...
-    async def drop_relay(self, url: str) -> None: ...
-    def set_public_relays(self, urls: Sequence[str], known: Iterable[str]) -> None: ...
-
-
-class RelayManager:
-    """Runs this node's relay server, if any, and connects the node to the members' and the public relays.
-
-    A relay forwards encrypted packets between nodes that cannot connect directly, like TURN.
-    """
-
-    def __init__(self, core: Callable[[], Core], links: RelayUser, settings: SettingsStore) -> None:
-        self._settings = settings
-        self._port_mapper: PortMapper | None = None
-        self._core = core
-        self._links = links
-        self._relay: RelayServer | None = None
-        self._url = ""
-        self._used: dict[str, None] = {}
-        self._tasks = BackgroundTasks()
-        self._public_wanted_s: dict[str, float] = {}
-        """When each public relay in use was last allowed."""
-        self._checked_urls: dict[str, str | None] = {}
-        """Maps each offered relay to the URL at which it is contacted, or to None if it is not public."""
-        self._checked_s = time.monotonic()
-        self.rejected_urls: list[str] = []
-        """The offered relays that are not used because they are not on the public Internet."""
-        self.problem = ""
-        """Why this node's contributed relay is not running, or "" if there is no problem."""
-
-    async def start(self, url: str) -> None:
-        """Start the background tasks that connect this node to its relays.
-
-        If `url` is not empty, this node also runs a relay server, on that URL's port. If the server cannot
-        start, for example because the port is taken, no error is raised. It is retried periodically, and
-        `problem` gives the reason.
-        """
-        self._url = url
-        await self._ensure_server()
-        self._tasks.spawn_restarting(self._follow_public_relays)
-        self._tasks.spawn_restarting(self._reconcile_loop)
-
-    async def set_relay_url(self, url: str) -> None:
-        """Change the URL of this node's relay, starting or restarting it as needed. An empty URL stops it.
-
-        Raises:
-            CollaError: `bad_relay` or `port_in_use`. Nothing is changed in that case.
-        """
-        if url == self._url and not self.problem:
-            return
-        port = relay_port(url) if url else 0
-        old = None
-        if self._relay is None or self._relay.port != port:
-            new = await self._start_server(port) if url else None
-            old = self._relay
-            self._relay = new
-        # Set this before closing the old relay, which can be slow. Otherwise `_reconcile_loop` would restart
-        # it.
-        self._url = url
-        self.problem = ""
-        if old is not None:
-            await old.close()
-
-    async def close(self) -> None:
-        """Stop looking for relays, remove the router's port mapping, and stop this node's relay."""
-        await self._tasks.cancel_and_wait()
-        await self._map_port(0)
-        if self._relay is not None:
-            await self._relay.close()
-
-    async def _map_port(self, port: int) -> None:
-        """Map this TCP port on the router and remove any other mapping of the relay. Port 0 maps nothing."""
-        if self._port_mapper is not None and self._port_mapper.port != port:
-            await self._port_mapper.close()
-            self._port_mapper = None
-        if self._port_mapper is None and port and self._settings.current.port_mapping:
-            self._port_mapper = PortMapper(port, "TCP", self._core().identity.secret.seed)
-            self._port_mapper.start()
-
-    async def _start_server(self, port: int) -> RelayServer:
-        relay = RelayServer(self._is_allowed)
-        await relay.start("0.0.0.0", port)
-        return relay
-
-    async def _ensure_server(self) -> None:
-        """Start the contributed relay if it is not running."""
-        if not self._url or self._relay is not None:
-            return
-        try:
-            self._relay = await self._start_server(relay_port(self._url))
-        except CollaError as error:
-            if str(error) != self.problem:
-                logger.error("cannot start the relay: %s", error)
-            self.problem = str(error)
-        else:
-            self.problem = ""
-
-    def _is_allowed(self, node: NodeId) -> bool:
-        return self._core().membership.node(node) is not None
-
-    async def _reconcile_loop(self) -> None:
-        while True:
-            await self._ensure_server()
-            await self._map_port(self._relay.port if self._relay is not None else 0)
-            wanted = await self._select_relays()
-            for url in [url for url in self._used if url not in wanted]:
-                del self._used[url]
-                await self._links.drop_relay(url)
-            for url in [url for url in wanted if url not in self._used]:
-                # A relay that does not respond yet is recorded too. The links retry it until it is dropped.
-                self._used[url] = None
-                if not await self._links.use_relay(url):
-                    logger.info("the relay %s is not responding yet", url)
-            if self._relay is not None:
-                await self._relay.disconnect_disallowed()
-            await asyncio.sleep(RECONCILE_INTERVAL_S)
-
-    async def _follow_public_relays(self) -> None:
-        while True:
-            core = self._core()
-            settings = self._settings.current
-            allowed = find_public_relays(core, settings)
-            now_s = time.monotonic()
-            grace_s = 0.0 if allowed.state == "refused" else LEAVE_PUBLIC_RELAY_S
-            leaving = {url: at_s for url, at_s in self._public_wanted_s.items() if now_s - at_s < grace_s}
-            self._public_wanted_s = leaving | dict.fromkeys(allowed.urls, now_s)
-            self._links.set_public_relays(
-                list(self._public_wanted_s), list_known_public_relays(core, settings)
-            )
-            await asyncio.sleep(RECONCILE_INTERVAL_S)
-
-    async def _select_relays(self) -> Sequence[str]:
-        offered = self._offered_relays()
-        before = self._checked_urls
-        if time.monotonic() - self._checked_s > CHECK_CACHE_S:
-            self._checked_urls = {}
-            self._checked_s = time.monotonic()
-        for url in offered:
-            if url not in self._checked_urls and len(self._checked_urls) < OFFERS_MAX:
-                # A single DNS failure must not remove a relay.
-                self._checked_urls[url] = await resolve_public_relay(url) or before.get(url)
-        resolved = {
-            url: self._checked_urls.get(url) or (url if own else None) for url, own in offered.items()
-        }
-        self.rejected_urls = [url for url in resolved if resolved[url] is None and url in self._checked_urls]
-        return list(dict.fromkeys(filter(None, resolved.values())))[:RELAYS_MAX]
-
-    def _offered_relays(self) -> dict[str, bool]:
-        """Map online nodes' sorted relays to whether this member offers each."""
-        core = self._core()
-        me = core.identity.node
-        owner_of = core.membership.owner_of
-        public_hosts = list(map(get_relay_host, list_known_public_relays(core, self._settings.current)))
-        urls: dict[str, bool] = {}
-        for node in core.presence.present():
-            entry = core.presence.entry(node)
-            url = entry.announcement.contribution.relay if entry is not None else ""
-            if url and get_relay_host(normalize_relay_url(url) or "") in public_hosts:
-                continue
-            # If this node's relay is not running, another program may be listening on its port.
-            if url and not (node == me and self.problem):
-                urls[url] = urls.get(url, False) or owner_of(node) == owner_of(me)
-        return dict(sorted(urls.items()))
-
-
-def relay_port(url: str) -> int:
-    """Return the TCP port of a relay URL. Raises `CollaError` (`bad_relay`) if it is not an HTTP(S) URL."""
-    parts = urlsplit(url)
-    if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise CollaError(
-            "bad_relay", f"{url!r} is not a valid relay URL.", "Use a URL such as http://203.0.113.7:3340."
-        )
-    return parts.port or (443 if parts.scheme == "https" else 80)

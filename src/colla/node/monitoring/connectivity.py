@@ -112,7 +112,8 @@ def _was_on_lan(core: Core, node: NodeId, addresses: Sequence[str]) -> bool:
     is_same_site = bool(site) and site == core.own.announced.site
     targets = classify_addresses(addresses)
     has_public_address = any(map(is_public_ip, host_names(targets.numeric)))
-    return is_same_site or not (has_public_address or targets.names or targets.relays)
+    was_at_relay = any(address.startswith(RELAY_PREFIX) for address in addresses)
+    return is_same_site or not (has_public_address or targets.names or was_at_relay)
 
 
 def choose_cause(causes: Iterable[OfflineCause]) -> OfflineCause:

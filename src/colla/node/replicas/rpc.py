@@ -24,7 +24,6 @@ import msgspec
 
 from colla.api.services import ReplicaStatsInfo, ServiceExecOutput, ServiceLogLine
 from colla.core.contract.constraints import ExecutorCapacity
-from colla.core.members.join_tokens import RELAY_PREFIX
 from colla.core.messaging.group_events import AuditExec
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
@@ -509,12 +508,6 @@ class ReplicaRpc:
 
     async def _read_readiness(self, caller: NodeId, request: None) -> ReadinessReport:
         core = self._core()
-        entries = filter(None, map(core.presence.entry, core.presence.present()))
-        relays = {
-            url.rstrip("/"): entry.announcement.node
-            for entry in entries
-            if (url := entry.announcement.contribution.relay)
-        }
         indirect = []
         for peer in core.context.online_peers():
             path = self._links.path(peer)
@@ -522,11 +515,8 @@ class ReplicaRpc:
                 continue
             if path.forwarded:
                 indirect.append((peer, path.forwarder or NodeId(b"")))
-            elif path.public_relay:
-                indirect.append((peer, PUBLIC_RELAY))
             else:
-                url = path.address.removeprefix(RELAY_PREFIX).rstrip("/")
-                indirect.append((peer, relays.get(url, NodeId(b""))))
+                indirect.append((peer, PUBLIC_RELAY))
         network = self._links.describe_network()
         obstacle: NetworkObstacle = ""
         if network.udp is UdpState.BLOCKED:

@@ -454,10 +454,10 @@ def test_unauthenticated_peer_learns_nothing_and_is_ignored() -> None:
 
 
 @pytest.mark.parametrize("agents", [DEFAULT_CONTRIBUTION.agents, DEFAULT_CONTRIBUTION.agents[:1]])
-def test_guest_neither_forwards_nor_relays_whichever_agents_it_offers(agents) -> None:
+def test_guest_does_not_forward_whichever_agents_it_offers(agents) -> None:
     group, _ = make_connected_group()
     ada, bob = group.hosts
-    offer = {"agents": agents, "forwarding": True, "relay": "http://192.0.2.1:3340"}
+    offer = {"agents": agents, "forwarding": True}
     bob.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, **offer))
 
     def announced():
@@ -465,14 +465,5 @@ def test_guest_neither_forwards_nor_relays_whichever_agents_it_offers(agents) ->
 
     group.run_until(lambda: announced().is_forwarding, 5.0)
     group.call(ada, SetMemberRole(group.get_owner(bob).id, Role.GUEST))
-    assert not announced().is_forwarding and not announced().relay
+    assert not announced().is_forwarding
     group.run_until(lambda: not bob.core.contribution.is_forwarding, 5.0)
-
-
-def test_relay_offered_by_guest_is_ignored() -> None:
-    group, _ = make_connected_group()
-    ada, bob = group.hosts
-    bob.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, relay="http://192.0.2.1:3340"))
-    group.run_until(lambda: bool(ada.core.presence.entry(bob.node).announcement.contribution.relay), 5.0)
-    group.call(ada, SetMemberRole(group.get_owner(bob).id, Role.GUEST))
-    assert not ada.core.presence.entry(bob.node).announcement.contribution.relay

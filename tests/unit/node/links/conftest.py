@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 from link_recorder import LinkRecorder
+from waiting import eventually
 
 from colla.model.keys import SecretKey
 from colla.node.links.iroh_links import IrohLinks
@@ -31,3 +32,16 @@ async def bind() -> AsyncIterator:
     yield make
     for links in bound:
         await links.close()
+
+
+@pytest.fixture
+def register(monkeypatch: pytest.MonkeyPatch):
+    """Return an async function that gives links their relays and waits for one. Loopback counts as public."""
+    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda ip, own: True)
+
+    async def register_at(links: IrohLinks, *urls: str) -> None:
+        links.set_public_relays(urls)
+        await eventually(lambda: links.describe_network().home_relay, "a relay has answered")
+        await eventually(links.connect_loopback_relay)
+
+    return register_at

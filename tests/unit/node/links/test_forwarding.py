@@ -66,7 +66,7 @@ class MeshNode:
     def path(self, peer: NodeId) -> PathInfo | None:
         pair = frozenset((self.name, chr(peer[0])))
         if pair in self.mesh.relayed_links:
-            return PathInfo(False, "relay:https://relay.example/", 1, public_relay=True)
+            return PathInfo(False, "relay:https://relay.example/", 1)
         is_forwarded = pair in self.mesh.forwarded_links
         return PathInfo(not is_forwarded, "", 1, is_forwarded) if pair in self.mesh.links else None
 

@@ -1,4 +1,4 @@
-"""The choice among a forwarder, members' relays and public relays, and relays that misbehave."""
+"""The choice among a forwarder and public relays, and relays that misbehave."""
 
 from __future__ import annotations
 
@@ -35,7 +35,6 @@ SECRET = SecretKey(bytes(32))
 PEER = NodeId(b"p" * 32)
 NEAR = "https://near.example/"
 FAR = "https://far.example/"
-MEMBER = "http://member.example/"
 
 
 class Hops:
@@ -50,7 +49,7 @@ class Hops:
         self.client._loopback.deliver = lambda _, source, __, is_batch: self.delivered.append(source)
         self.client.forward = partial(self._record, FORWARDER)
         self.client.public = (NEAR, FAR)
-        for url in (NEAR, FAR, MEMBER):
+        for url in (NEAR, FAR):
             connection = SimpleNamespace(is_connected=True, send=partial(self._record, url))
             self.client._registrations[url] = SimpleNamespace(connection=connection)
 
@@ -76,22 +75,22 @@ async def hops() -> AsyncIterator[Hops]:
 
 
 async def test_first_hop_that_answers_is_kept_until_it_is_silent(hops: Hops) -> None:
-    assert hops.send() == [FORWARDER, NEAR, FAR, MEMBER]
+    assert hops.send() == [FORWARDER, NEAR, FAR]
     hops.hear(NEAR, FAR)
-    assert hops.send() == [NEAR, FORWARDER, MEMBER], "the preferred hops get a copy"
+    assert hops.send() == [NEAR, FORWARDER], "the preferred hops get a copy"
     assert hops.send() == [NEAR]
     hops.now_s += SEARCH_AFTER_S + 0.1
-    assert hops.send() == [FORWARDER, NEAR, FAR, MEMBER]
+    assert hops.send() == [FORWARDER, NEAR, FAR]
     hops.hear(FAR)
     assert hops.send()[0] == FAR
     hops.client._registrations[FAR].connection.is_connected = False
-    assert hops.send() == [FORWARDER, NEAR, MEMBER]
+    assert hops.send() == [FORWARDER, NEAR]
 
 
-async def test_forwarder_is_preferred_to_a_members_relay_and_that_to_a_public_one(hops: Hops) -> None:
-    hops.hear(NEAR, MEMBER, NEAR)
-    assert hops.send() == [MEMBER, FORWARDER]
-    hops.hear(FORWARDER, MEMBER, NEAR)
+async def test_forwarder_is_preferred_to_a_relay(hops: Hops) -> None:
+    hops.hear(NEAR)
+    assert hops.send() == [NEAR, FORWARDER]
+    hops.hear(FORWARDER, NEAR)
     hops.now_s += UPGRADE_INTERVAL_S
     assert hops.send() == [FORWARDER]
 
@@ -154,7 +153,7 @@ async def test_relay_is_found_although_the_resolver_is_slow(monkeypatch, caplog)
     monkeypatch.setattr(aiohttp.ClientSession, "ws_connect", connect)
     monkeypatch.setattr(relay_connection, "RETRY_FIRST_S", 0.001)
     caplog.set_level("INFO", "colla.relay")
-    connection = RelayConnection(NEAR, SECRET, print, lambda: None, is_checked=False)
+    connection = RelayConnection(NEAR, SECRET, print, lambda: None)
     running = asyncio.create_task(connection.run())
     await eventually(lambda: len(timeouts_s) > 2)
     running.cancel()
@@ -178,6 +177,7 @@ async def test_flood_of_strangers_costs_a_member_neither_packets_nor_its_hop(hop
 async def test_connection_to_a_misbehaving_relay_is_retried(fault: str, monkeypatch) -> None:
     monkeypatch.setattr(relay_connection, "RETRY_FIRST_S", 0.01)
     monkeypatch.setattr(relay_connection, "PONG_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda ip, own: True)
     paths: list[str] = []
 
     async def serve(request: web.BaseRequest) -> web.StreamResponse:
@@ -202,7 +202,7 @@ async def test_connection_to_a_misbehaving_relay_is_retried(fault: str, monkeypa
 
     async with RawTestServer(serve) as server:
         url = f"http://127.0.0.1:{server.port}/"
-        connection = RelayConnection(url, SECRET, print, lambda: None, is_checked=True)
+        connection = RelayConnection(url, SECRET, print, lambda: None)
         running = asyncio.create_task(connection.run())
         await eventually(has_retried)
         assert not running.done() and set(paths) == {"/relay"}

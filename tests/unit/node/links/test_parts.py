@@ -49,7 +49,6 @@ def test_addresses_are_sorted_by_kind() -> None:
     assert classify_addresses(given_) == DialTargets(
         numeric=("192.0.2.7:4100", "[2001:db8::1]:4100", "192.0.2.8:4100"),
         names=(("home.example.org", 4100), ("localhost", 4100)),
-        relays=("http://192.0.2.7:3340/",),
     )
 
 
@@ -71,10 +70,7 @@ def test_addresses_are_sorted_by_kind() -> None:
         "0.0.0.0:4100",
         "a b:4100",
         "relay:",
-        "relay:ftp://x/",
-        "relay:http://u:p@x/",
-        "relay:http://[::1/",
-        "relay:http://x:99999/",
+        "relay:http://x:80",
         "x" * 400 + ":1",
     ],
 )

@@ -38,20 +38,15 @@ async def wait_for_state(links: IrohLinks, state: RelayState) -> None:
     await eventually(lambda: links.describe_network().relay_state is state, f"the relay state is {state}")
 
 
-async def register(links: IrohLinks, *urls: str) -> None:
-    links.set_public_relays(urls)
-    await wait_for_state(links, RelayState.CONNECTED)
-
-
-async def test_peer_is_found_at_any_relay_although_its_addresses_are_stale(relays, bind) -> None:
+async def test_peer_is_found_at_any_relay_although_its_addresses_are_stale(relays, bind, register) -> None:
     first, second = relays
     (a, _) = await bind(1)
     (b, _) = await bind(2)
     await asyncio.gather(register(b, second), register(a, first, second))
-    await eventually(lambda: a.dial(b.node_id, (STALE, f"relay:{first}")))
+    await eventually(lambda: a.dial(b.node_id, (STALE,)))
 
 
-async def test_state_follows_the_relay(relays, bind, monkeypatch) -> None:
+async def test_state_follows_the_relay(relays, bind, register, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.relay_client.CONNECTING_S", 0.0)
     url = next(iter(relays))
     a, _ = await bind(1)
@@ -65,7 +60,7 @@ async def test_state_follows_the_relay(relays, bind, monkeypatch) -> None:
     await wait_for_state(a, RelayState.CONNECTED)
 
 
-async def test_removed_relay_is_left_at_once_and_the_link_stays(relays, bind) -> None:
+async def test_removed_relay_is_left_at_once_and_the_link_stays(relays, bind, register) -> None:
     url = next(iter(relays))
     (a, _) = await bind(1)
     (b, b_heard) = await bind(2)
@@ -75,7 +70,7 @@ async def test_removed_relay_is_left_at_once_and_the_link_stays(relays, bind) ->
     await eventually(lambda: a.dial(b.node_id, ()))
     await eventually(lambda: a.path(b.node_id).direct, "hole punching succeeds")
 
-    a.set_public_relays((), known=(url,))
+    a.set_public_relays(())
     await eventually(lambda: relays[url].counters().clients == 1, "only b is connected")
     a.send(b.node_id, b"directly", datagram=False)
     assert await b_heard.frames_from(a.node_id, 1) == [b"directly"]
@@ -92,32 +87,25 @@ async def test_relay_inside_the_nodes_networks_is_not_contacted(bind, monkeypatc
     await relay.close()
 
 
-@pytest.mark.parametrize(("address", "is_known"), [("127.0.0.1:9", True), ("127.0.0.2:9", False)])
-async def test_node_without_public_relays_dials_none_that_a_peer_names(
-    relays, bind, monkeypatch, address: str, is_known: bool
+async def test_iroh_does_not_follow_a_peer_to_its_home_relay(relays, bind, register) -> None:
+    listed, unlisted = relays
+    (a, _) = await bind(1)
+    await register(a, listed)
+    secret = SecretKey(bytes([8]) * 32)
+    peer, port = await bind_endpoint(secret, 0, ALPN, "127.0.0.1")
+    await peer.insert_relay(iroh.RelayConfig(url=unlisted))
+    await eventually(lambda: relays[unlisted].counters().clients == 1, "the peer is at its home relay")
+    address = iroh.EndpointAddr(iroh.EndpointId.from_bytes(a.node_id), unlisted, [f"127.0.0.1:{a.port}"])
+    connection = await peer.connect(address, ALPN)
+    assert not await a.dial(NodeId(secret.public), (f"127.0.0.1:{port}", f"relay:{unlisted}"), timeout_s=1.0)
+    assert a.node_id not in relays[unlisted]._clients
+    connection.close(0, b"")
+    await peer.close()
+
+
+async def test_silent_strangers_at_a_relay_leave_handshakes_for_members(
+    relays, bind, register, monkeypatch
 ) -> None:
-    """The relay is either known to be public, or runs on no node's host."""
-    url = next(iter(relays))
-    (a, _) = await bind(1)
-    (b, _) = await bind(2)
-    assert await b.use_relay(url)
-    if is_known:
-        a.set_public_relays((), known=(url,))
-    assert not await a.dial(b.node_id, (address, f"relay:{url}"), timeout_s=1.0)
-    assert relays[url].counters().clients == 1
-
-
-async def test_members_relay_stays_connected_beside_a_public_one(relays, bind) -> None:
-    public, contributed = relays
-    (a, _) = await bind(1)
-    (refusing, _) = await bind(2)
-    await register(a, public)
-    assert await a.use_relay(contributed) and await refusing.use_relay(contributed)
-    assert a.describe_network().home_relay == public
-    await eventually(lambda: refusing.dial(a.node_id, (f"relay:{contributed}",)))
-
-
-async def test_silent_strangers_at_a_relay_leave_handshakes_for_members(relays, bind, monkeypatch) -> None:
     for name, value in (
         ("HANDSHAKES_MAX", 2),
         ("HANDSHAKES_PER_ADDRESS_MAX", 2),
@@ -128,27 +116,29 @@ async def test_silent_strangers_at_a_relay_leave_handshakes_for_members(relays, 
     (target, _) = await bind(1)
     (member, _) = await bind(2)
     target.is_member = lambda node: node == member.node_id
-    assert await target.use_relay(url) and await member.use_relay(url)
+    await asyncio.gather(register(target, url), register(member, url))
     address = iroh.EndpointAddr(iroh.EndpointId.from_bytes(target.node_id), url, [])
     strangers = [
         (await bind_endpoint(SecretKey(bytes([seed]) * 32), 0, ALPN, "127.0.0.1"))[0] for seed in (8, 9)
     ]
     held = [await stranger.connect(address, ALPN) for stranger in strangers]
-    assert await member.dial(target.node_id, (f"relay:{url}",))
+    assert await member.dial(target.node_id, ())
     assert any(connection.close_reason() is None for connection in held)
     await asyncio.gather(*(stranger.close() for stranger in strangers))
 
 
-async def test_linked_strangers_leave_room_for_members_and_direct_joiners(relays, bind, monkeypatch) -> None:
+async def test_linked_strangers_leave_room_for_members_and_direct_joiners(
+    relays, bind, register, monkeypatch
+) -> None:
     monkeypatch.setattr(iroh_links, "UNTRUSTED_LINKS_MAX", 2)
     monkeypatch.setattr(iroh_links, "UNTRUSTED_SECONDS_MAX", 600)
     url = next(iter(relays))
     target, member, joiner, *strangers = [(await bind(seed))[0] for seed in range(1, 6)]
     target.is_member = lambda node: node == member.node_id
-    assert all(await asyncio.gather(*(links.use_relay(url) for links in (target, member, *strangers))))
-    assert [await links.dial(target.node_id, (f"relay:{url}",)) for links in strangers] == [True, False]
+    await asyncio.gather(*(register(links, url) for links in (target, member, *strangers)))
+    assert [await links.dial(target.node_id, ()) for links in strangers] == [True, False]
     assert await joiner.dial(target.node_id, (f"127.0.0.1:{target.port}",))
-    assert await member.dial(target.node_id, (f"relay:{url}",))
+    assert await member.dial(target.node_id, ())
 
 
 async def test_dialed_node_learns_each_new_address_and_keeps_its_link(bind, monkeypatch) -> None:
@@ -181,12 +171,12 @@ async def test_dialed_node_learns_each_new_address_and_keeps_its_link(bind, monk
     ],
 )
 async def test_malformed_message_of_one_hop_leaves_the_others_working(
-    relays, bind, source: bytes | None, payload: bytes, is_batch: bool
+    relays, bind, register, source: bytes | None, payload: bytes, is_batch: bool
 ) -> None:
     url = next(iter(relays))
     (a, _) = await bind(1)
     (b, _) = await bind(2)
-    assert await a.use_relay(url) and await b.use_relay(url)
+    await asyncio.gather(register(a, url), register(b, url))
     sessions = a._relays._loopback._clients
     session = sessions[a.node_id]
     a.deliver_forwarded(NodeId(source or SecretKey(bytes(32)).public), payload, is_batch)

@@ -152,13 +152,13 @@ async def test_peer_is_listed_as_unreached_until_link_opens(bind, silent, monkey
     assert a.unreachable_peers() == ()
 
 
-async def test_relay_address_is_advertised_despite_many_interfaces(bind, monkeypatch) -> None:
+async def test_relay_address_is_advertised_despite_many_interfaces(bind, register, monkeypatch) -> None:
     relay = RelayServer(lambda _: True)
     await relay.start("127.0.0.1", 0)
     url = f"http://127.0.0.1:{relay.port}/"
     a, _ = await bind(1, host="0.0.0.0")
     set_local_ips(monkeypatch, *(f"10.0.0.{number}" for number in range(40)))
-    assert await a.use_relay(url)
+    await register(a, url)
     addresses = a.my_addresses()
     await relay.close()
     assert len(addresses) <= PresenceConfig().addresses_max

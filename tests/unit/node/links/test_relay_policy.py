@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 from colla.core.members.public_relays import DEFAULT_RELAYS
 from colla.node.links.relay_policy import (
     DEFAULT_RELAYS_VARIABLE,
     PublicRelays,
     find_public_relays,
-    list_known_public_relays,
+    follow_public_relays,
 )
 from colla.node.storage.settings import NodeSettings
 
@@ -70,6 +72,17 @@ def test_the_invites_list_applies_only_until_the_signed_one_arrives() -> None:
     assert find((), initial_relays=OWN_RELAY) == PublicRelays("group_off")
 
 
-def test_a_node_that_refuses_knows_which_relays_to_avoid() -> None:
-    known = list_known_public_relays(*make_inputs(OWN_RELAY, public_relays=False))
-    assert known == (*OWN_RELAY, *find(DEFAULT_RELAYS).urls)
+async def test_public_relay_outlasts_its_removal_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("colla.node.links.relay_policy.RECONCILE_INTERVAL_S", 0.01)
+    monkeypatch.setattr("colla.node.links.relay_policy.LEAVE_PUBLIC_RELAY_S", 600.0)
+    core, settings = make_inputs(OWN_RELAY)
+    store: Any = SimpleNamespace(current=settings)
+    used: list[object] = []
+    following = asyncio.create_task(follow_public_relays(lambda: core, store, used.append))
+    await eventually(lambda: [*OWN_RELAY] in used)
+    core, _ = make_inputs(("https://192.88.99.3/",))
+    await eventually(lambda: used[-1] == [*OWN_RELAY, "https://192.88.99.3/"])
+    _, store.current = make_inputs(None, public_relays=False)
+    await eventually(lambda: not used[-1], "the owner's refusal takes effect at once")
+    following.cancel()
+    await asyncio.wait((following,))
