@@ -21,6 +21,16 @@ BRANCHES_REPORTED_MAX = 32
 NEARLY_FULL = 0.8
 """The fraction of a volume's size limit at which users are warned."""
 VOLUME_RESERVE_BYTES = 256 << 20
+REWRITTEN_SPACE_FACTOR = 7
+"""How many times its size a volume needs on a node if all its data are rewritten again and again.
+
+The program's plain files, the store and two protected snapshots are four copies. An upload that replaces the
+data adds its spool and its chunks. The rest is for the store's indexes and the node's reserves.
+"""
+GROWING_SPACE_FACTOR = 3
+"""The same for data that only grow, so that their snapshots take no space."""
+STORE_SLACK_BYTES = 16 << 20
+"""What a store's files may take beyond its content: the write-ahead log and free pages."""
 
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 ReasonText = Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
@@ -65,14 +75,25 @@ def add_reserve(size_bytes: int) -> int:
     return size_bytes + max(size_bytes // 20, min(size_bytes, VOLUME_RESERVE_BYTES))
 
 
-def choose_default_size(contributed_bytes: Iterable[int], replicas: int) -> int:
+def compute_space_needed(size_bytes: int, *, only_grows: bool = False) -> int:
+    """Return the contributed bytes with which a node never refuses a write within the volume's size."""
+    factor = GROWING_SPACE_FACTOR if only_grows else REWRITTEN_SPACE_FACTOR
+    return factor * size_bytes + STORE_SLACK_BYTES
+
+
+def compute_fitting_size(space_bytes: int, *, only_grows: bool = False) -> int:
+    """Return the inverse of `compute_space_needed` in bytes, rounded down to whole MiB, and at least one."""
+    factor = GROWING_SPACE_FACTOR if only_grows else REWRITTEN_SPACE_FACTOR
+    return max(1, (space_bytes - STORE_SLACK_BYTES) // factor >> 20) << 20
+
+
+def choose_default_size(contributed_bytes: Iterable[int], replicas: int, *, only_grows: bool = False) -> int:
     """Return the size limit of a new volume in bytes, or 0 if no node contributes disk space.
 
-    It is half of what the smallest of the `replicas` largest contributions holds, in whole MiB. The other
-    half is for the reserve, snapshots and other services, so that the volume is full before its nodes are.
+    It is what fits into each of the `replicas` largest contributions.
     """
     largest = sorted(filter(None, contributed_bytes), reverse=True)[:replicas]
-    return max(1, largest[-1] // 2 >> 20) << 20 if largest else 0
+    return compute_fitting_size(largest[-1], only_grows=only_grows) if largest else 0
 
 
 class VolumeBallot(msgspec.Struct, frozen=True, array_like=True, order=True):

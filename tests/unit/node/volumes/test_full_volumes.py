@@ -17,7 +17,7 @@ from waiting import eventually
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
-from colla.model.volume import add_reserve, choose_default_size
+from colla.model.volume import add_reserve, choose_default_size, compute_space_needed
 from colla.node.links import LinkError
 from colla.node.volumes import size_limit
 from colla.node.volumes.request_bodies import VolumeRequestPolicy
@@ -196,6 +196,8 @@ async def test_full_node_refuses_uploads_and_stays_primary(server: FileServer, l
 
 
 def test_default_size_fits_on_the_nodes_that_will_store_the_volume() -> None:
-    assert choose_default_size([8 << 30, 0, 2 << 40, 1 << 30, 500 << 30], 3) == 4 << 30
-    assert choose_default_size([2 << 40, 0], 3) == 1 << 40
+    size_bytes = choose_default_size([8 << 30, 0, 2 << 40, 1 << 30, 500 << 30], 3)
+    assert compute_space_needed(size_bytes) <= 8 << 30 < compute_space_needed(size_bytes + (1 << 20))
+    assert choose_default_size([8 << 30, 0], 3) == size_bytes
+    assert choose_default_size([8 << 30], 3, only_grows=True) > 2 * size_bytes
     assert choose_default_size([0], 3) == 0
