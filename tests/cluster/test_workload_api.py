@@ -127,7 +127,7 @@ async def check_keys(creator: WorkloadApiClient, updater: WorkloadApiClient) -> 
     assert status == 200 and second["object"] != first["object"]
     status, listed, _ = await updater.ask("GET", "keys?prefix=notes/")
     assert [(entry["key"], entry["size_bytes"]) for entry in listed["keys"]] == [("notes/a.txt", 6)]
-    for wrong in ("keys/../../other/a.txt", "keys/%2e%2e/x", "keys/a%5Cb", "keys/.history/0"):
+    for wrong in ("keys/../../other/a.txt", "keys/%2e%2e/x", "keys/a%5Cb"):
         assert (await updater.ask("PUT", wrong, "x"))[0] in (400, 404)
     assert (await updater.ask("DELETE", "keys/notes/a.txt", If_Match=tag))[0] == 412
     assert (await updater.ask("DELETE", "keys/notes/a.txt", If_Match=f'"{second["object"]}"'))[0] == 200

@@ -11,14 +11,7 @@ import time
 from pathlib import Path
 
 import msgspec
-from golden_files import (
-    DATA_DIRECTORY_NAME,
-    EXPECTED_NAME,
-    GOLDEN,
-    SAMPLES_NAME,
-    codec_for,
-    serialized_types,
-)
+from golden_files import DATA_DIRECTORY_NAME, EXPECTED_NAME, GOLDEN, SAMPLES_NAME, codec_for, serialized_types
 from golden_values import SampleBuilder
 from real_nodes import RealNode, deploy, fetch_front_page, sees_nodes
 from waiting import eventually
@@ -200,9 +193,9 @@ async def fill_group(node: RealNode, guest: RealNode, base: Path, target: Path) 
         await client.publish("golden", {"number": 7})
         await client.export_volume("notes", target / "export.tar")
         snapshot = next(
-            snapshot.name
-            for snapshot in (await client.get_volume("notes")).snapshots
-            if snapshot.trigger == "update"
+            snapshot.id
+            for snapshot in (await client.list_snapshots("notes")).snapshots
+            if snapshot.reason == "update"
         )
     await guest.stop()
     await node.stop()

@@ -72,7 +72,11 @@ class GoldenDirectory:
 
         await eventually(is_volume_open, "the node opens its volume replica")
         target = self.base / f"export-{snapshot}"
-        await client.export_volume("notes", target.with_suffix(".tar"), snapshot)
+        if snapshot:
+            (row,) = (row for row in (await client.list_snapshots("notes")).snapshots if row.id == snapshot)
+            await client.export_snapshot(row, target.with_suffix(".tar"))
+        else:
+            await client.export_volume("notes", target.with_suffix(".tar"))
         with tarfile.open(target.with_suffix(".tar")) as archive:
             archive.extractall(target)
         with contextlib.closing(sqlite3.connect(target / "data/notes.db")) as database:

@@ -13,7 +13,7 @@ from colla.core.services.requests import RemoveService, SetActive, SetAllowedNod
 from colla.core.volumes.messages import BallotRange, LeaseRenew
 from colla.model.service import AllowedNodes, SecretText
 from colla.model.volume import VolumeBallot
-from colla.node.api.restore_points import list_takeover_warnings
+from colla.node.api.snapshots import list_takeover_warnings
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 

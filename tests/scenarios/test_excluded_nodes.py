@@ -53,8 +53,8 @@ class SharedWiki:
         assert not isinstance(response, RequestRefusal), response
         return response
 
-    def status(self, **options: bool) -> VolumeStatus:
-        status = self.request(DescribeVolume(self.service, **options))
+    def status(self) -> VolumeStatus:
+        status = self.request(DescribeVolume(self.service))
         assert isinstance(status, VolumeStatus)
         return status
 
@@ -131,12 +131,11 @@ def test_writes_of_a_disallowed_node_become_a_branch_that_the_owner_sees(how: Ex
         friend.start()
     branch, notes = wiki.await_branch(friend)
     group.run(3.0)
-    ((node, listed),) = wiki.status(asks_excluded=True).excluded_branches
-    assert (node, listed.name, listed.answers) == (friend.node, branch.name, branch.answers)
+    assert wiki.controller(friend).voter.contents.branches == (branch,)
     assert len(wiki.list_events("volume_branched")) == 1
     # The node has received nothing newer, does not count as a copy, and keeps the branch.
     assert friend.volumes.get_state(wiki.service).notes == notes
-    assert friend.node not in [replica.node for replica in wiki.status(asks_excluded=True).replicas]
+    assert friend.node not in [replica.node for replica in wiki.status().replicas]
     assert not wiki.controller(friend).deleted_ms
 
 
@@ -153,7 +152,7 @@ def test_removed_node_stops_when_it_learns_of_its_removal() -> None:
     wiki.group.heal()
     wiki.group.run_until(lambda: not wiki.clients.is_exempt(wiki.friend), 120.0, "it learns of its removal")
     wiki.clients.settle()
-    assert not wiki.status(asks_excluded=True).excluded_branches
+    assert wiki.friend.node not in wiki.owner.core.context.online_peers()
 
 
 def test_checker_fails_a_node_that_serves_after_it_has_learned(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,20 +246,6 @@ def test_consistent_volume_needs_an_excluded_quorum_to_be_written_elsewhere() ->
     assert list_possible_writers(wiki, first) == [], "the second one gets every write"
     wiki.exclude("remove", first)
     assert list_possible_writers(wiki, second) == [second.name]
-
-
-def test_branch_of_an_excluded_node_cannot_pose_as_a_time() -> None:
-    wiki = SharedWiki()
-    wiki.exclude("guest", wiki.friend)
-    wiki.group.run(4.0)
-    voter = wiki.controller(wiki.friend).voter
-    claimed = [
-        VolumeBranch(name, voter.contents.position, 1, "Restore me.") for name in ("yesterday", "branch-1")
-    ]
-    voter.contents = replace(voter.contents, branches=tuple(claimed))
-    assert not wiki.status().excluded_branches
-    ((_, listed),) = wiki.status(asks_excluded=True).excluded_branches
-    assert listed.name == "branch-1" and "Restore me" not in listed.why
 
 
 RETURNING_LAPTOP = """

@@ -31,6 +31,7 @@ from colla.core.node import Core
 from colla.core.objects import names
 from colla.core.records.record_set import OwnLogState
 from colla.core.services import catalog_records, name_claims
+from colla.core.services.manual_snapshots import ManualSnapshotsBody
 from colla.core.services.ownership_watch import ServiceLoss
 from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.replicas import StoredReplica
@@ -63,9 +64,7 @@ from colla.node.objects import materializer, transfer
 from colla.node.replicas import rpc as replica_rpc
 from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes import import_service, store, wire
-from colla.node.volumes.snapshots import entries, retention, rpc
-from colla.node.volumes.snapshots import holders as restore_points
-from colla.node.volumes.snapshots.index import SnapshotIndex
+from colla.node.volumes.snapshots import entries, rpc
 from colla.project.app_catalog import AppCatalog
 
 GOLDEN = Path(__file__).parents[1] / "golden"
@@ -91,6 +90,7 @@ _TYPES: dict[str, Any] = {
     "record/alert-problem": problems.ProblemBody,
     "record/alert-backup-deadline": problems.BackupDeadlineBody,
     "record/job-history": JobHistory,
+    "record/manual-snapshots": ManualSnapshotsBody,
     "record/public-relays": PublicRelaysBody,
     "record/release": ReleaseBody,
     "record/specification": catalog_records.SpecificationBody,
@@ -121,18 +121,18 @@ _TYPES: dict[str, Any] = {
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
     "volume/snapshots": entries.HistoryRecord,
-    "snapshot/index": SnapshotIndex,
-    "snapshot/metadata": retention.SnapshotMetadata,
     "stream/replication-span": store.PageSpan,
     "stream/replication-chunk": store.ChunkWrite,
     "stream/tunnel": TunnelHeader,
     "rpc/volume-request": rpc.VolumeRequest,
-    "rpc/volume-read-request": rpc.VolumeReadRequest,
     "rpc/snapshot-request": rpc.SnapshotRequest,
     "rpc/snapshot-response": rpc.SnapshotResponse,
-    "rpc/restore-point-query": restore_points.RestorePointQuery,
-    "rpc/restore-point-listing": restore_points.RestorePointListing,
-    "rpc/restore-point-request": restore_points.RestorePointRequest,
+    "rpc/snapshot-query": rpc.SnapshotQuery,
+    "rpc/snapshot-listing": rpc.SnapshotListing,
+    "rpc/snapshot-ref": rpc.SnapshotRef,
+    "rpc/take-snapshot": rpc.TakeSnapshotRequest,
+    "rpc/retain-version": rpc.RetainVersionRequest,
+    "rpc/snapshot-taken": rpc.SnapshotTaken,
     "rpc/service-definition": entries.ServiceDefinition,
     "rpc/import-call": import_service.ImportCall,
     "rpc/backup-file": backup_host.LIST_FILES.request,

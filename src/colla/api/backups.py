@@ -184,7 +184,7 @@ class BackupRestoreRequest(msgspec.Struct, frozen=True):
     Attributes:
         id: The start of the backup's ID. Defaults to the newest backup in `source` that is not damaged.
         name: The new service's name. Defaults to the name in the backup.
-        replace: If a service of the caller has that name, rename it and move it to the trash.
+        replace: If a service of the caller has that name, rename it and remove it.
     """
 
     source: BackupListRequest

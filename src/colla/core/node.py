@@ -104,6 +104,7 @@ from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
 from colla.core.services.job_runs import JobRunRegistry, register_job_runs
+from colla.core.services.manual_snapshots import ManualSnapshotRegistry, register_manual_snapshots
 from colla.core.services.messages import REQUIRED_SENDER_AGENT
 from colla.core.services.ownership_watch import OwnershipWatch
 from colla.core.services.release_phase import ReleasePhaseCoordinator
@@ -392,6 +393,7 @@ class Core:
             key_distributor.send_to_standby,
         )
         self.jobs = JobRunRegistry(context, self.catalog, self.writes, self.sessions)
+        self.manual_snapshots = ManualSnapshotRegistry(context, self.catalog, self.writes)
         holdings.volume_bytes = self.volumes.disk_bytes
         self.release_phases = ReleasePhaseCoordinator(
             context,
@@ -415,6 +417,7 @@ class Core:
             key_distributor,
             self.release_phases,
             self.jobs,
+            self.manual_snapshots,
         )
 
     # State that the runtime and the API read.
@@ -739,5 +742,6 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     register_releases(record_set)
     register_public_relays(record_set)
     register_alerts(record_set)
+    register_manual_snapshots(record_set, quotas)
     register_job_runs(record_set, quotas)
     return record_set

@@ -29,6 +29,7 @@ TOPIC_RELEASES = "releases"
 TOPIC_DOMAINS = "domains"
 TOPIC_ALERTS = "alerts"
 TOPIC_JOBS = "jobs"
+TOPIC_SNAPSHOTS = "snapshots"
 TOPIC_SETTINGS = "settings"
 
 

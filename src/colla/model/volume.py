@@ -53,7 +53,7 @@ def unsent_writes_warning(service_name: str, node_name: str) -> Finding:
     """Return the warning for the last writes of a stopped program that are only on the node that ran it."""
     text = (
         f"The last writes of {service_name} were not sent, and are only on {node_name}. If the service "
-        "continues without them, they are kept there as a branch that does not expire."
+        "continues without them, they are kept there as a snapshot that does not expire."
     )
     fix = Fix("show_diverged", service_name)
     return Finding("warning", "unsent_writes", text, "", (fix,), service_name, node_name)
@@ -326,7 +326,6 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         min_replicas: How many disks must hold a write now before a response acknowledges it.
         single_disk_warning: Says that new writes are acknowledged from one disk, or is "" if they are not.
         silent_nodes: The nodes that may have the volume or vote on it, but are offline or did not respond.
-        excluded_branches: If they were requested, the branches on nodes that may not store the volume.
         catch_up: The standby that will end `blocker` by catching up, as long as it advances.
     """
 
@@ -342,7 +341,6 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     min_replicas: int = 1
     single_disk_warning: str = ""
     silent_nodes: tuple[NodeId, ...] = ()
-    excluded_branches: tuple[tuple[NodeId, VolumeBranch], ...] = ()
     catch_up: CatchUp | None = None
 
     @property

@@ -74,11 +74,7 @@ from colla.node.ingress.token_lookup import NodeAccessTokens
 from colla.node.install.installer_server import InstallerServer
 from colla.node.install.pruning import UnusedFilePruner
 from colla.node.install.upgrades.release_store import ReleaseStore
-from colla.node.install.upgrades.start_check import (
-    IdleCoreRunner,
-    is_start_check,
-    pass_start_check,
-)
+from colla.node.install.upgrades.start_check import IdleCoreRunner, is_start_check, pass_start_check
 from colla.node.install.upgrades.upgrader import NodeUpgrader
 from colla.node.links import LinkStream
 from colla.node.links.discovery import LanDiscovery
@@ -111,14 +107,12 @@ from colla.node.sleep_inhibitor import hand_over_on_sleep
 from colla.node.storage.durable_files import has_free_space, ignore_disk_full, translate_disk_errors
 from colla.node.storage.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.storage.record_store import DATABASE, RecordStore
-from colla.node.storage.settings import (
-    SettingsStore,
-    apply_platform_defaults,
-    read_node_key,
-)
+from colla.node.storage.settings import SettingsStore, apply_platform_defaults, read_node_key
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.import_service import ImportService
-from colla.node.volumes.snapshots.holders import RestorePointService, ServiceDefinitions
+from colla.node.volumes.snapshots.client import SnapshotClient
+from colla.node.volumes.snapshots.held import HeldSnapshots, ServiceDefinitions
+from colla.node.volumes.snapshots.maintenance import SnapshotMaintenance
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity
@@ -353,17 +347,8 @@ class NodeDaemon:
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
         )
         self.import_service = ImportService(core, self.volumes, self.rpc)
-        self.snapshot_service = SnapshotService(
-            self.directory / "snapshot-indexes",
-            core,
-            self.volumes,
-            self.objects,
-            self.files,
-            self.rpc,
-            core_client,
-            self.runner.post,
-            self.node_events.publish,
-        )
+        self.snapshots = SnapshotClient(core, self.rpc)
+        self.snapshot_service = SnapshotService(core, self.volumes, self.snapshots, self.rpc)
         self.egress_server = EgressServer(
             core,
             replicas,
@@ -420,11 +405,14 @@ class NodeDaemon:
         with translate_disk_errors(directory := self.directory / HOSTED_BACKUPS_NAME):
             store = await asyncio.to_thread(HostedRepositoryStore, directory)
         self.backup_host = BackupHost(store, core, self.rpc, self.runner.post)
-        self.restore_points = RestorePointService(
+        self.held_snapshots = HeldSnapshots(
             self.directory, core, self.volumes, self.objects, self.files, self.rpc, self.runner.post
         )
-        stack.push_async_callback(self.restore_points.stateless.save, with_clock=True)
-        self.objects.is_needed = self.restore_points.needs_object
+        stack.push_async_callback(self.held_snapshots.stateless.save, with_clock=True)
+        self.objects.is_needed = self.held_snapshots.needs_object
+        self.snapshot_maintenance = SnapshotMaintenance(
+            core, self.held_snapshots, self.snapshots, self.core_client, self.runner.post
+        )
 
     def _create_release_phase_runner(self, stack: contextlib.AsyncExitStack) -> None:
         runner = ReleasePhaseRunner(
@@ -583,12 +571,12 @@ class NodeDaemon:
         spawn(self._discover)
         if not self.settings.current.site:
             spawn(self._choose_site)
-        spawn(self.snapshot_service.run)
-        spawn(self.restore_points.open_stores)
-        spawn(self.restore_points.follow_stateless_services)
-        spawn(self.restore_points.report_usage)
-        spawn(self.restore_points.fetch_programs)
-        spawn(self.restore_points.fetch_values)
+        spawn(self.snapshot_maintenance.run)
+        spawn(self.held_snapshots.open_stores)
+        spawn(self.held_snapshots.follow_stateless_services)
+        spawn(self.held_snapshots.report_usage)
+        spawn(self.held_snapshots.fetch_programs)
+        spawn(self.held_snapshots.fetch_values)
         spawn(self.backups.run)
         spawn(self.backup_host.run)
         spawn(self.recovery.run_escrow)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes, Service, SignedSpecification
 from colla.model.service_settings import ServiceSettings
-from colla.node.api import restore_points, services
+from colla.node.api import restore, services
 
 SPECIFICATION = SignedSpecification("diary", "process", owner=b"anna", version=1, object=b"1", object_bytes=0)
 DIARY = Service(b"id", SPECIFICATION, True, 1)
@@ -51,9 +51,11 @@ async def test_a_deploy_fails_if_access_was_changed_while_it_waited(
 async def test_a_restore_keeps_the_access_that_was_set_while_it_waited(
     monkeypatch: pytest.MonkeyPatch, restriction: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(restore_points, "wait_for_primary", AsyncMock())
+    monkeypatch.setattr(restore, "wait_for_primary", AsyncMock())
     call = make_call(restriction)
     definition = Mock(specification=OTHER_PROGRAM, secrets=())
     with pytest.raises(SubmittedError):
-        await restore_points._restore_in_place(call, DIARY, Mock(), Mock(), definition, {})
+        await restore._restore_in_place(
+            call, restore.PreparedRestore(Mock(), Mock(), DIARY, definition, {}), DIARY
+        )
     assert call.submit.call_args.args[0].settings.specification == replace(OTHER_PROGRAM, **restriction)

@@ -32,7 +32,6 @@ READ_ROUTES = {
     "GET domains",
     "GET fault-tolerance",
     "GET health",
-    "GET trash",
     "GET services/{name}/uptime",
     "GET services/{name}/why",
     "GET services/{name}/rollback",
@@ -40,7 +39,7 @@ READ_ROUTES = {
     "GET services/{name}/jobs",
 }
 LOCAL_ROUTES = {
-    "DELETE local-restore-points/{id}",
+    "DELETE local-snapshots/{id}",
     "DELETE recovery/warnings/{id}",
     "POST recovery/draft",
     "POST recovery/files",
@@ -99,13 +98,12 @@ WRITE_ROUTES = {
     # Volumes
     "POST services/{name}/snapshots",
     "POST services/{name}/volume/resize",
-    "POST services/{name}/volume/restore",
     "POST services/{name}/volume/clone",
     "POST services/{name}/volume/failover",
-    "DELETE services/{name}/snapshots/{id}",
-    "GET restore-points",
-    "GET local-restore-points",
-    "POST restore-points/{id}/restore",
+    "DELETE snapshots/{id}",
+    "GET snapshots",
+    "POST snapshots/{id}/restore-plan",
+    "POST snapshots/{id}/restore",
     # Members, invites and access tokens
     "POST members/{name}/role",
     "DELETE members/{name}",
@@ -287,7 +285,9 @@ async def test_a_read_only_session_reaches_only_the_read_only_routes(tmp_path: P
 
 
 @pytest.mark.parametrize("read_only", [True, False])
-async def test_no_remote_browser_frees_or_exports_a_restore_point(tmp_path: Path, read_only: bool) -> None:
+async def test_no_remote_browser_frees_or_exports_a_protected_snapshot(
+    tmp_path: Path, read_only: bool
+) -> None:
     calls = []
 
     async def answer(call: ApiCall[Any]) -> EmptyResponse:
@@ -296,11 +296,11 @@ async def test_no_remote_browser_frees_or_exports_a_restore_point(tmp_path: Path
 
     node: Any = SimpleNamespace(directory=tmp_path)
     server = DashboardServer([dataclasses.replace(route, handler=answer) for route in ROUTES], node)
-    deletion = "/api/local-restore-points/point-1"
+    deletion = "/api/local-snapshots/point-1?service_id=00"
     for method, target in (
         ("DELETE", deletion),
-        ("DELETE", "/api/local%2Drestore-points/point-1"),
-        ("GET", "/api/restore-point-archive?service_id=00&id=point-1"),
+        ("DELETE", "/api/local%2Dsnapshots/point-1"),
+        ("GET", "/api/snapshot-archive?service_id=00&id=point-1"),
     ):
         request = make_mocked_request(method, target, DASHBOARD_HEADERS)
         assert (await server.handle_remote_request(request, target, "anna", read_only)).status == 403, target

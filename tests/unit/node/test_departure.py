@@ -16,15 +16,8 @@ from colla.core.node import Core
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
-from colla.model.volume import (
-    VolumeBallot,
-    VolumeBranch,
-    VolumeContents,
-    VolumePosition,
-    VolumeReplicaStatus,
-    VolumeStatus,
-)
-from colla.node.api.departure import has_other_copy, list_last_branches
+from colla.model.volume import VolumeBallot, VolumeContents, VolumePosition, VolumeReplicaStatus, VolumeStatus
+from colla.node.api.departure import has_other_copy
 from colla.node.daemon import NodeDaemon
 from colla.node.operations import ApiOperation
 from colla.node.storage.group_directory import create_group
@@ -60,18 +53,6 @@ def test_only_a_current_copy_on_a_staying_node_counts(
     replicas = (VolumeReplicaStatus(ME, "voter", own), VolumeReplicaStatus(OTHER, role, contents))
     status = VolumeStatus(ServiceId(b""), "consistent", ME, own.position, replicas)
     assert has_other_copy(status, own.position, staying, as_voter=as_voter) == expected
-
-
-def test_only_a_lasting_branch_without_another_copy_keeps_the_node() -> None:
-    position = at(1, 5).position
-    alone, shared = (
-        VolumeBranch(name, position, made_ms=0, why="", answers=1) for name in ("alone", "shared")
-    )
-    unacknowledged = replace(alone, name="expiring", answers=0, until_ms=1)
-    other = VolumeReplicaStatus(OTHER, "voter", replace(at(2, 7), branches=(shared,)))
-    status = VolumeStatus(ServiceId(b""), "consistent", ME, position, (other,))
-    assert list_last_branches([alone, shared, unacknowledged], status, [OTHER]) == ["alone"]
-    assert list_last_branches([shared], status, []) == ["shared"]
 
 
 @pytest.fixture

@@ -24,7 +24,6 @@ from colla.node.storage.group_directory import create_group
 from colla.node.storage.record_store import RecordStore
 from colla.node.storage.settings import read_settings
 from colla.node.storage.sqlite_salvage import WriteAheadLog
-from colla.node.volumes.snapshots.index import SnapshotIndex, decode_index
 from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
 from colla.node.volumes.store import VolumeStore
 from colla.project.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
@@ -103,13 +102,6 @@ async def test_record_database_of_another_version_is_not_repaired(
     with refused(tmp_path, version):
         store.load()
     await store.close()
-
-
-@other_versions
-def test_snapshot_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
-    assert SnapshotIndex().format_version == 4
-    with refused(tmp_path, version):
-        decode_index(msgspec.msgpack.encode({"format_version": version, "secrets": "other"}))
 
 
 def test_newer_encrypted_object_is_refused() -> None:

@@ -390,7 +390,7 @@ class ConditionEvaluator:
         for service, loss in self._ownership.list_purges(now):
             text = (
                 f"{loss.purged_by} purged it. To get it back, run `colla restore {loss.name}` within seven "
-                f"days, or `colla backup restore {loss.name}`. The dashboard lists it under Restore points."
+                f"days, or `colla backup restore {loss.name}`. The dashboard lists its snapshots too."
             )
             key = make_alert_key("purged", service)
             yield AlertCondition(key, "purged", service, loss.name, loss.owners, True, 0.0, text)

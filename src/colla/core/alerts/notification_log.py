@@ -39,6 +39,7 @@ TITLES = {
     "redundancy": ("The writes of {} are on only one disk", "The writes of {} are on two disks again"),
     "disk": ("The disk of {} is filling up", "The disk of {} has enough space again"),
     "unsent": ("The last writes of {} were not sent", "The unsent writes of {} need no more attention"),
+    "snapshot": ("A snapshot of {} was lost", "The lost snapshot of {} needs no more attention"),
     "purged": ("{} was purged by someone else", "The purge of {} needs no more attention"),
     "backup": ("The backup of {} failed", "The backup of {} no longer fails"),
     "overdue": ("The backup of {} is overdue", "The backup of {} is no longer overdue"),

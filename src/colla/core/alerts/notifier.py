@@ -506,6 +506,7 @@ class AlertNotifier:
             and not (service.trashed_ms or self._conditions.has_stopped_backups(service, now)),
             "certificate": True,
             "upgrade": True,
+            "snapshot": service is not None,
             "unsent": service is not None,
         }.get(entry.cause, False)
         text = ""

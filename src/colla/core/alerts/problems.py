@@ -9,8 +9,8 @@ due, as a dead man's switch that any sender can watch.
 
 Invariants:
 - Only a change between failure and success is written.
-- A problem of a node counts only from that node, a backup only from the service's owner, and a job only from
-  a node that may run the service.
+- A problem of a node counts only from that node, a backup or a snapshot only from the service's owner, and a
+  job only from a node that may run the service.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from colla.core.contract.events import (
     JobOutcomeReported,
     NodeInspected,
     RecordsChanged,
+    SnapshotLossReported,
 )
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.roles import Permission
@@ -47,7 +48,7 @@ from colla.model.volume import Count
 KIND_PROBLEM = "problem"
 KIND_BACKUP_DEADLINE = "deadline"
 NODE_CAUSES = ("disk", "certificate", "upgrade", "unsent")
-SERVICE_CAUSES = ("job", "backup")
+SERVICE_CAUSES = ("job", "backup", "snapshot")
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253
 PROBLEMS_PER_NODE_MAX = 32
@@ -181,7 +182,7 @@ class ProblemRegistry:
         service = self._context.catalog.service(ServiceId(body.subject))
         if service is None or body.cause not in SERVICE_CAUSES:
             return False
-        if body.cause == "backup":
+        if body.cause in ("backup", "snapshot"):
             return author.member == service.owner
         return author.role.has_permission(Permission.OFFER) and service.allows_node(node, author.member)
 
@@ -199,6 +200,10 @@ class ProblemRegistry:
     @handles(BackupOutcomeReported)
     def on_backup_outcome(self, service: ServiceId, failure: str, now: Instant) -> None:
         self._publish([ProblemBody("backup", service, "", failure)], now)
+
+    @handles(SnapshotLossReported)
+    def on_snapshot_loss(self, service: ServiceId, snapshot: str, text: str, now: Instant) -> None:
+        self._publish([ProblemBody("snapshot", service, snapshot, text)], now)
 
     @handles(BackupScheduled)
     def on_backup_scheduled(

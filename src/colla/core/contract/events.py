@@ -92,6 +92,14 @@ class JobOutcomeReported(CoreEvent, frozen=True):
     is_missed: bool = False
 
 
+class SnapshotLossReported(CoreEvent, frozen=True):
+    """No node has this manual snapshot. `text` tells the owner, or is "" if it is back or deleted."""
+
+    service: ServiceId
+    snapshot: str
+    text: str = ""
+
+
 class BackupOutcomeReported(CoreEvent, frozen=True):
     """A backup of a service has ended on this node, or was disabled.
 

@@ -945,7 +945,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
         case SetActive(service=service, active=False) if request.trashed_ms:
             return GroupEvent(
                 "deactivated",
-                f"{who} moved {_service_name(context, service)} to the trash",
+                f"{who} removed {_service_name(context, service)}, which keeps its volume for now",
                 service,
                 member=me,
             )

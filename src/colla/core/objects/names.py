@@ -54,8 +54,6 @@ KIND_ENDED = "ended"
 """A tombstone, whose subject is just the service id."""
 SERVICES_DIRECTORY = ".services/"
 SERVICE_PATTERN = re.compile(re.escape(SERVICES_DIRECTORY) + "([0-9a-f]{32})/")
-SNAPSHOTS_DIRECTORY = ".history/"
-"""The directory for volume snapshots among a service's names. It is hidden from the service itself."""
 NOTE_BYTES_MAX = 512
 ENCRYPTED_KEY_BYTES = CONTENT_KEY_BYTES + TAG_BYTES
 SUBJECT_BYTES = 16
@@ -235,7 +233,7 @@ class ObjectNames:
     def list_key_values(self, service: ServiceId) -> list[ObjectNameBody]:
         """Return the current entries of the service's key-value store, sorted by path."""
         entries = [self._entries[key] for key in self.service_name_keys(service) if key in self._entries]
-        bindings = [entry.current.binding for entry in entries if not is_snapshot_path(entry.path)]
+        bindings = [entry.current.binding for entry in entries]
         return sorted(filter(None, bindings), key=lambda binding: binding.path)
 
     def keys_used(self, service: ServiceId) -> list[bytes]:
@@ -582,15 +580,6 @@ def service_of(path: str) -> ServiceId | None:
     """
     found = SERVICE_PATTERN.match(path)
     return ServiceId(bytes.fromhex(found[1])) if found else None
-
-
-def is_snapshot_path(path: str) -> bool:
-    """Return whether the object name `path` belongs to the snapshots of a service's volume.
-
-    Such names start with `.services/ID/.history/`.
-    """
-    found = SERVICE_PATTERN.match(path)
-    return found is not None and path.startswith(SNAPSHOTS_DIRECTORY, found.end())
 
 
 def _service_of_key(key: RecordKey) -> ServiceId:

@@ -48,7 +48,7 @@ from colla.core.objects.copies import (
     StoreCopyRequest,
     StoreCopyResponse,
 )
-from colla.core.objects.names import ObjectNames, is_snapshot_path, service_of
+from colla.core.objects.names import ObjectNames
 from colla.core.services.authority import authorized_records
 from colla.core.services.catalog_records import KIND_SPEC, decode_spec
 from colla.model.contribution import AgentKind
@@ -344,12 +344,7 @@ class ObjectReferences:
         uses = [f"the service {service.name}" for service in services]
         if any(released == object_id for released, _, _ in self._release_objects()):
             uses.append("a release of colla")
-        return uses + list(dict.fromkeys(map(self._describe_path, paths)))
-
-    def _describe_path(self, path: str) -> str:
-        service = service_of(path) if is_snapshot_path(path) else None
-        known = self._catalog.service(service) if service else None
-        return f"part of a snapshot of {known.name}" if known else repr(path)
+        return uses + list(dict.fromkeys(map(repr, paths)))
 
     def _collect_service_objects(self) -> dict[ObjectId, int]:
         return {specification.object: specification.object_bytes for specification in self._specifications()}

@@ -9,12 +9,10 @@ from colla.model.ids import NodeId, ServiceId
 class DescribeVolume(CoreRequest, frozen=True):
     """A request for a volume's status. It works on any node, even for a removed service.
 
-    Response: `VolumeStatus`, as soon as all online nodes have replied, or after two seconds. With
-    `asks_excluded`, the nodes that may not store the volume are asked too, but only for their branches.
+    Response: `VolumeStatus`, as soon as all online nodes have replied, or after two seconds.
     """
 
     service: ServiceId
-    asks_excluded: bool = False
 
 
 class ForceFailover(WriteRequest, frozen=True):

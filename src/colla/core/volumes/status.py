@@ -6,7 +6,6 @@ no replica, and users trigger them. The results are informational and grant no r
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal
 
@@ -41,7 +40,6 @@ from colla.model.volume import (
     Consistency,
     VolumeBallot,
     VolumeBlocker,
-    VolumeBranch,
     VolumeReplicaStatus,
     VolumeStatus,
     halted_warning,
@@ -51,8 +49,6 @@ from colla.model.volume import (
 GUARANTEE_NOT_IN_FORCE = (
     "the guarantee that no acknowledged write is lost is not yet in force: min_replicas is 1."
 )
-BRANCH_NAME_PATTERN = re.compile(r"branch[-0-9a-f]+")
-EXCLUDED_BRANCH_REASON = "it was saved by a node that is not allowed to store the volume now"
 
 
 def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
@@ -274,14 +270,12 @@ class StatusQueryRound(msgspec.Struct):
     """A query in progress that asks all eligible online nodes about their copies of a service's volume.
 
     `queried` lists the nodes that were asked, and `answers` holds their responses so far. `request` is the id
-    of the API request that waits for the result, or None for a background refresh. `excluded` lists those
-    of the queried nodes that may not store the volume.
+    of the API request that waits for the result, or None for a background refresh.
     """
 
     service: ServiceId
     queried: list[NodeId]
     request: int | None
-    excluded: list[NodeId]
     answers: dict[NodeId, VolumeStatusReply] = {}
 
 
@@ -402,25 +396,16 @@ class VolumeStatusCollector:
         if catalog.service(request.service) is None and not catalog.is_removed(request.service):
             raise CollaError("not_found", "There is no such service.", "Run `colla ls` to list the services.")
         wait_s = self._config.describe_timeout_s
-        self._ask(request.service, request_id, wait_s, now, asks_excluded=request.asks_excluded)
+        self._ask(request.service, request_id, wait_s, now)
 
-    def _ask(
-        self,
-        service: ServiceId,
-        request: int | None,
-        wait_s: float,
-        now: Instant,
-        *,
-        asks_excluded: bool = False,
-    ) -> None:
+    def _ask(self, service: ServiceId, request: int | None, wait_s: float, now: Instant) -> None:
         context = self._context
         outbox = self._context.outbox
         eligible = eligible_online_nodes(context, service)
-        excluded = [node for node in context.presence.present() if asks_excluded and node not in eligible]
-        asked = list(filter(context.can_reach, (*eligible, *excluded)))
+        asked = list(filter(context.can_reach, eligible))
         nonce = outbox.new_id()
         primaries = _claimed_primaries(self._cache.get(service, (NEVER, {}))[1])
-        self._rounds[nonce] = StatusQueryRound(service, asked, request, excluded)
+        self._rounds[nonce] = StatusQueryRound(service, asked, request)
         for node in asked:
             query = VolumeStatusQuery(
                 service, nonce, tuple(primaries[:VOLUME_REPLICAS_MAX]) if len(primaries) > 1 else ()
@@ -454,14 +439,13 @@ class VolumeStatusCollector:
         ended = self._rounds.pop(nonce)
         since_s = now.boot_s - self._config.lease_s
         self._cache = {service: cache for service, cache in self._cache.items() if cache[0] > since_s}
-        answers = {node: answer for node, answer in ended.answers.items() if node not in ended.excluded}
+        answers = dict(ended.answers)
         self._cache[ended.service] = (now.boot_s, answers)
         if ended.request is not None:
             status = self._build_status(ended.service, answers)
             status = msgspec.structs.replace(
                 status,
                 silent_nodes=self._list_silent_nodes(ended, status.consistency, answers),
-                excluded_branches=_list_excluded_branches(ended),
             )
             self._context.outbox.put(Respond(ended.request, status, unbarriered=True))
         return [VolumeStatusReceived()]
@@ -631,21 +615,6 @@ class VolumeWarnings:
         count = str(placement.CONSISTENT_VOTERS_MIN) if action == "scale_volume" else ""
         text = f"{GUARANTEE_NOT_IN_FORCE} Its volume becomes consistent automatically, but {why}"
         return self._warn("guarantee_pending", text, *([Fix(action, value=count)] if action else []))
-
-
-def _list_excluded_branches(ended: StatusQueryRound) -> tuple[tuple[NodeId, VolumeBranch], ...]:
-    """Return the branches that excluded nodes have reported.
-
-    The owner does not trust those nodes. Their text is therefore not passed on, and neither is a name that a
-    command could take for a time, such as `yesterday`.
-    """
-    return tuple(
-        (node, msgspec.structs.replace(branch, why=EXCLUDED_BRANCH_REASON))
-        for node, answer in ended.answers.items()
-        if node in ended.excluded
-        for branch in answer.status.contents.branches
-        if BRANCH_NAME_PATTERN.fullmatch(branch.name)
-    )
 
 
 def _describe_replicas(

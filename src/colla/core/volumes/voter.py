@@ -646,8 +646,8 @@ class VolumeVoter:
             me = self._context.me
             if loss.needs_attention and service is not None:
                 text = (
-                    f"{service.name}: the data on {self._context.node_name(me)} was saved as a branch, "
-                    f"because {loss.why}. Run `colla volume inspect {service.name}` to see it"
+                    f"{service.name}: the data on {self._context.node_name(me)} was saved as a snapshot, "
+                    f"because {loss.why}. Run `colla snapshot ls {service.name}` to see it"
                 )
                 self._context.outbox.notify("volume_branched", text, service=self.service, node=me)
 

@@ -461,7 +461,7 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
     name = check_name("service", call.body.name or manifest.specification.name)
     taken = call.core.catalog.by_name(name)
     if taken and not (call.body.replace and taken.owner == call.core.context.require_member()):
-        text = f"The group already has a service named {name}, possibly in the trash."
+        text = f"The group already has a service named {name}, possibly a removed one."
         hint = (
             "Choose another name for the restored service with `--name`. If that service has lost all its "
             f"data, remove it first with `colla rm {name} --purge`."
@@ -518,7 +518,7 @@ def _warn_about_empty_backup(backup: BackupInfo, backups: list[BackupInfo]) -> F
 
 @contextlib.asynccontextmanager
 async def _setting_aside(call: ApiContext, service: Service | None) -> AsyncIterator[list[Finding]]:
-    """Free the name and the domains of a service by moving it to the trash. A failure brings it back."""
+    """Free the name and the domains of a service by removing it. A failure brings it back."""
     if service is None:
         yield []
         return
@@ -526,7 +526,7 @@ async def _setting_aside(call: ApiContext, service: Service | None) -> AsyncIter
     await call.submit(ModifyService(service.id, replace(service.specification, name=name, domains=())))
     try:
         await call.submit(SetActive(service.id, False, now().wall_ms))
-        text = f"The service that had this name is now {name}, in the trash."
+        text = f"The service that had this name was renamed to {name} and removed."
         yield [Finding("ok", "service_replaced", text)]
     except CollaError:
         await call.submit(ModifyService(service.id, service.specification))

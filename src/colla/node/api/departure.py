@@ -1,13 +1,13 @@
 """Takes a node out of its group without losing data that only it stores.
 
-The node drains, waits until other nodes have its volumes, snapshots and objects, gives up its roles in
+The node drains, waits until other nodes have its volumes and objects, gives up its roles in
 volumes, checks again, and only then tells the group.
 
 Invariants:
 - A copy counts only if an online node reports it now. A draining node's copy does not count, because that
   node may be leaving at the same time and counting on this one.
 - A volume's store that this node has not read counts as the last copy, because its content is unknown.
-- Branches are never copied. One that would be kept forever refuses the departure at once.
+- Snapshots are never copied. One that would be kept forever refuses the departure at once.
 - Without `force`, the last check happens after this node's programs with volumes have stopped.
 - A departure that is refused or canceled leaves the node's contribution as it was.
 """
@@ -31,13 +31,16 @@ from colla.core.volumes.status import is_draining
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId, short_id
 from colla.model.service import Service
-from colla.model.volume import VolumeBranch, VolumePosition, VolumeStatus
+from colla.model.volume import VolumePosition, VolumeStatus
 from colla.node.api.routes import NodeComponents
 from colla.node.objects.service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
 from colla.node.runner import now
 from colla.node.shutdown import ShutdownTimer
 from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.client import may_keep
+from colla.node.volumes.snapshots.rpc import SnapshotRef
+from colla.node.volumes.snapshots.timeline import shorten_id
 from colla.node.volumes.volume_replica import STORE_FILE
 
 log = logging.getLogger(__name__)
@@ -73,33 +76,17 @@ def has_other_copy(
     )
 
 
-def list_last_branches(
-    own: Sequence[VolumeBranch], status: VolumeStatus, others: Sequence[NodeId]
-) -> list[str]:
-    """Return the names of the branches in `own` that none of the nodes `others` stores.
-
-    A branch that expires is left out, because it holds no acknowledged write.
-    """
-    reported = (
-        volume_replica.contents
-        for volume_replica in status.replicas
-        if volume_replica.node in others and volume_replica.contents
-    )
-    elsewhere = [branch.name for contents in reported for branch in contents.branches]
-    return [branch.name for branch in own if not branch.until_ms and branch.name not in elsewhere]
-
-
 def _make_refusal(
-    last_copies: Sequence[str], branches: Sequence[str] = (), hosted: Sequence[str] = ()
+    last_copies: Sequence[str], snapshots: Sequence[str] = (), hosted: Sequence[str] = ()
 ) -> CollaError:
     """Return the `last_copy` error.
 
     Args:
         last_copies: Descriptions of data that other nodes could take over.
-        branches: Branches, written as SERVICE@BRANCH.
+        snapshots: Snapshots, written as SERVICE@ID.
         hosted: The names of the members whose backups this node stores.
     """
-    listed = [*last_copies, *(f"the branch {branch}" for branch in branches)]
+    listed = [*last_copies, *(f"the snapshot {snapshot}" for snapshot in snapshots)]
     hints = []
     listed += [f"the backups of {member}" for member in hosted]
     more = f" and {len(listed) - LISTED_MAX} more" if len(listed) > LISTED_MAX else ""
@@ -108,11 +95,11 @@ def _make_refusal(
             "Start or invite a node that contributes disk space and is not draining, or remove what you no "
             "longer need."
         )
-    if branches:
-        service, _, name = branches[0].rpartition("@")
+    if snapshots:
+        service, _, name = snapshots[0].rpartition("@")
         hints.append(
-            f"A branch stays on its node. Save it with `colla volume export {service}@{name}` if you "
-            f"need it, and delete it with `colla snapshot rm {branches[0]}`."
+            f"A snapshot stays on its node. Save it with `colla volume export {service}@{name}` if you "
+            f"need it, and delete it with `colla snapshot rm {snapshots[0]}`."
         )
     if hosted:
         hints.append(f"Tell the owner of the backups, then run `colla backup hosted {hosted[0]} --remove`.")
@@ -152,19 +139,19 @@ class GroupDeparture:
             and time.time() - node.started_s < PEERS_WAIT_S
         ):
             await asyncio.sleep(POLL_S)
-        branches = await self._list_last_branches()
+        snapshots = await self._list_last_snapshots()
         hosted = sorted(map(node.core.member_name, node.backup_host.store.used_bytes.copy()))
         try:
             self._check_administrators()
         except CollaError as error:
             # The user may answer with --force, and must know everything that it overrides.
-            if (last_copies := await self._list_last_copies(copy=False)) or branches or hosted:
-                text = f"{error.message} {_make_refusal(last_copies, branches, hosted).message}"
+            if (last_copies := await self._list_last_copies(copy=False)) or snapshots or hosted:
+                text = f"{error.message} {_make_refusal(last_copies, snapshots, hosted).message}"
                 raise CollaError(error.code, text, error.hint) from None
             raise
         last_copies = [] if self._has_receiver() else await self._list_last_copies(copy=False)
-        if last_copies or branches or hosted:
-            raise _make_refusal(last_copies, branches, hosted)
+        if last_copies or snapshots or hosted:
+            raise _make_refusal(last_copies, snapshots, hosted)
 
     def _check_administrators(self) -> None:
         """Raise `last_administrator` unless the other members verifiably keep an administrator's key."""
@@ -236,11 +223,11 @@ class GroupDeparture:
             await ShutdownTimer().wait_for("the volume handover", handover, DRAIN_WAIT_S)
         if not (force and skip_drain):
             await self._wait_for_copies(SETTLE_S, force)
-        branches = await self._list_last_branches()  # The handover itself may have made one.
-        if branches and not force:
-            raise _make_refusal((), branches)
-        if self._last_copies or branches:
-            log.warning("%s%s", STOPPING_LOG_PREFIX, _make_refusal(self._last_copies, branches).message)
+        snapshots = await self._list_last_snapshots()  # The handover itself may have made one.
+        if snapshots and not force:
+            raise _make_refusal((), snapshots)
+        if self._last_copies or snapshots:
+            log.warning("%s%s", STOPPING_LOG_PREFIX, _make_refusal(self._last_copies, snapshots).message)
 
     async def _wait_for_copies(self, stall_s: float, force: bool) -> None:
         """Wait until others have all that this node stores now. Raise `last_copy` if not, unless `force`."""
@@ -281,7 +268,7 @@ class GroupDeparture:
             if service.id in unread:
                 found.append(f"the volume of {service.name}")
             elif service.id in core.volumes.controllers or service.id in self._node.volumes.services():
-                found += await self._list_last_volume_copies(service, copy)
+                found += await self._list_last_volume_copies(service)
         found += [
             f"the volume {short_id(service_id)}"
             for service_id in unread
@@ -305,20 +292,21 @@ class GroupDeparture:
                 found.append(service)
         return found
 
-    async def _list_last_branches(self) -> list[str]:
-        """Return the lasting branches that only this node stores, each as SERVICE@BRANCH."""
-        core = self._node.core
+    async def _list_last_snapshots(self) -> list[str]:
+        """Return the snapshots that do not expire and that only this node stores, each as SERVICE@ID."""
+        node = self._node
+        others = [peer for peer in self._list_staying_nodes() if may_keep(node.core, peer)]
         found = []
-        for service in core.catalog.services():
-            controller = core.volumes.controllers.get(service.id)
-            own = controller.voter.contents.branches if controller else ()
-            if any(not branch.until_ms for branch in own):
-                status: VolumeStatus = await self._submit(DescribeVolume(service.id))
-                names = list_last_branches(own, status, self._list_staying_nodes())
-                found += [f"{core.display_name(service)}@{name}" for name in names]
+        for history in node.volumes.list_histories():
+            service = node.core.catalog.service(history.service)
+            if service is None:
+                continue
+            for snapshot_id in dict.fromkeys(entry.id for entry in history.entries if entry.is_lasting):
+                if not await node.snapshots.is_kept_on(others, SnapshotRef(service.id, snapshot_id)):
+                    found.append(f"{node.core.display_name(service)}@{shorten_id(snapshot_id)}")
         return found
 
-    async def _list_last_volume_copies(self, service: Service, copy: bool) -> list[str]:
+    async def _list_last_volume_copies(self, service: Service) -> list[str]:
         node = self._node
         found = []
         status: VolumeStatus = await self._submit(DescribeVolume(service.id))
@@ -334,8 +322,8 @@ class GroupDeparture:
         if own is None and controller:
             own = controller.voter.contents
         if own is None:
-            has_only_restore_points = retention.is_removed(node.volumes.get_history(service.id).points)
-            return [] if has_only_restore_points else [f"the volume of {service.name}"]
+            has_only_snapshots = retention.is_removed(node.volumes.get_history(service.id).entries)
+            return [] if has_only_snapshots else [f"the volume of {service.name}"]
         wanted = self._wanted.setdefault(service.id, own.position)
         # A primary keeps the only vote of a volume with one replica until it has stopped the program.
         if wanted.number and not has_other_copy(status, wanted, others, as_voter=node.core.own.leaving):
@@ -343,21 +331,11 @@ class GroupDeparture:
         elif node.core.own.leaving and controller and controller.voter.has_unsent_writes:
             # A successor's state has a higher position even if it lacks these writes.
             found.append(f"the last writes of {service.name}")
-        holders = await node.snapshot_service.find_holders(status)
-        retained = node.volumes.get_snapshots(service.id).digests
-        snapshots = [
-            f"the snapshot {snapshot.name} of {service.name}"
-            for snapshot in node.snapshot_service.list_snapshots(service.id)
-            if snapshot.metadata.digest in retained
-            and not any(peer in others for peer in holders.get_nodes(snapshot.metadata.digest))
-        ]
-        if snapshots and copy:
-            node.snapshot_service.start_reconciling(service, time.monotonic())
-        for peer, contents in reported.items() if found or snapshots else ():
+        for peer, contents in reported.items() if found else ():
             if peer in others:
                 key = (service.id, peer)
                 self._received[key] = max(self._received.get(key, 0), contents.disk_bytes)
-        return found + snapshots
+        return found
 
     async def _list_last_objects(self, copy: bool) -> list[ObjectId]:
         core = self._node.core

@@ -21,11 +21,13 @@ from colla.model.ids import MemberId, NodeId
 from colla.model.service import AllowedNodes, Service
 from colla.model.volume import VolumeStatus
 from colla.node.api.routes import ApiContext
+from colla.node.volumes.snapshots.rpc import SnapshotRef
+from colla.node.volumes.snapshots.timeline import shorten_id
 from colla.tasks import run_all
 
 IF_REMOVED = "The group never receives such writes from a removed node."
 IF_DISALLOWED = (
-    "When the node is back, it keeps such writes as a branch, and `colla status` reports them. They are "
+    "When the node is back, it keeps such writes as a snapshot, and `colla status` reports them. They are "
     "lost if you remove the node first."
 )
 
@@ -40,9 +42,26 @@ async def warn_about_removal(call: ApiContext, nodes: Collection[NodeId]) -> tup
             name = names[problem.name]
             node = core.node_name(NodeId(problem.subject))
             text = f"Some writes to {name} are only on {node}. {IF_REMOVED}"
-            hint = f"Run `colla volume inspect {name}` while that node is online."
+            hint = f"Run `colla snapshot ls {name}` while that node is online."
             findings.append(Finding("warning", "unsent_writes", text, hint, service=name, node=node))
-    return tuple(findings)
+    return (*findings, *await _warn_about_manual_snapshots(call, nodes))
+
+
+async def _warn_about_manual_snapshots(call: ApiContext, removed: Collection[NodeId]) -> list[Finding]:
+    core = call.core
+    findings = []
+    for service in core.catalog.services():
+        name = core.display_name(service)
+        for manual in core.manual_snapshots.read(service.id).listed:
+            if not any(node in removed for node in manual.nodes):
+                continue
+            others = [node for node in manual.nodes if node not in removed and core.presence.is_present(node)]
+            if not await call.node.snapshots.is_kept_on(others, SnapshotRef(service.id, manual.id)):
+                reference = f"{name}@{manual.name or shorten_id(manual.id)}"
+                text = f"No other online node has the manual snapshot {reference}."
+                hint = f"To keep its data, first run `colla volume export {reference}`."
+                findings.append(Finding("warning", "last_snapshot_copy", text, hint, service=name))
+    return findings
 
 
 async def warn_about_role(call: ApiContext, member: MemberId, role: Role) -> tuple[Finding, ...]:

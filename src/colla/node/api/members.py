@@ -68,13 +68,9 @@ from colla.node.api.local_node import (
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.recovery import describe_ended_file, list_recovery_warnings
-from colla.node.api.restore_points import (
-    list_purge_warnings,
-    list_restore_point_warnings,
-    list_takeover_warnings,
-)
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
+from colla.node.api.snapshots import list_loss_warnings, list_purge_warnings, list_takeover_warnings
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
 from colla.node.install.upgrades.report import (
     check_accepted_releases,
@@ -123,7 +119,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *_check_ownership_and_writes(core),
         *await list_capture_warnings(call),
         *list_unsent_write_warnings(core),
-        *await list_restore_point_warnings(call),
+        *list_loss_warnings(core),
         *secret_rotation_warnings(core),
         *list_name_conflicts(core),
         *(finding for schedule in node.backups.list_schedules() for finding in schedule.findings),

@@ -23,13 +23,7 @@ from colla.api.objects import (
     ObjectVersionsQuery,
     TransferInfo,
 )
-from colla.core.objects.names import (
-    NO_OBJECT,
-    ObjectNameEntry,
-    ObjectNameVersion,
-    is_snapshot_path,
-    service_of,
-)
+from colla.core.objects.names import NO_OBJECT, ObjectNameEntry, ObjectNameVersion, service_of
 from colla.core.services.catalog import may_change
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId
@@ -108,7 +102,7 @@ async def _list_objects(call: ApiCall[ObjectListQuery]) -> tuple[NamedObjectInfo
     body = call.body
     entries: list[ObjectNameEntry] = []
     for entry in call.core.names.entries(body.prefix):
-        is_hidden = is_snapshot_path(entry.path) or (entry.path.startswith(BACKUP_NAMES) and not body.prefix)
+        is_hidden = entry.path.startswith(BACKUP_NAMES) and not body.prefix
         if entry.path > body.after and not is_hidden:
             entries.append(entry)
         if len(entries) >= body.limit:

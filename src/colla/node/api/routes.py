@@ -75,7 +75,8 @@ from colla.node.storage.group_directory import GroupJoiner
 from colla.node.storage.settings import SettingsStore
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.import_service import ImportService
-from colla.node.volumes.snapshots.holders import RestorePointService
+from colla.node.volumes.snapshots.client import SnapshotClient
+from colla.node.volumes.snapshots.held import HeldSnapshots
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.local_http import LocalSocketSite
 from colla.tasks import NamedLocks, TaskFailureLog, TaskScope, describe_error, format_traceback
@@ -156,7 +157,8 @@ class NodeComponents(Protocol):
     releases: ReleaseStore
     upgrader: NodeUpgrader
     snapshot_service: SnapshotService
-    restore_points: RestorePointService
+    snapshots: SnapshotClient
+    held_snapshots: HeldSnapshots
     import_service: ImportService
     volumes: VolumeManager
     backups: BackupService

@@ -125,7 +125,7 @@ from colla.node.monitoring.connectivity import check_network, explain_isolation
 from colla.node.monitoring.fault_tolerance import assess_fault_tolerance
 from colla.node.runner import now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
-from colla.node.volumes.snapshots.service import purge_at_s
+from colla.node.volumes.snapshots.maintenance import purge_at_s
 from colla.project.diagnosis import NO_OUTPUT, diagnose_failure, no_capacity_error
 from colla.project.home_page import has_home_page
 from colla.tasks import run_all
@@ -167,16 +167,16 @@ async def _refresh_volume_status(call: ApiContext, service: Service) -> None:
 
 @routes.get("services")
 async def _list_services(call: ApiCall[None]) -> tuple[ServiceInfo, ...]:
-    """List all services, except those in the trash.
+    """List all services, except the removed ones.
 
-    The trash holds removed services that can still be restored. The result is sorted by name. For active
+    Those are listed with the snapshots. The result is sorted by name. For active
     services whose replica locations this node has not cached, the group is asked first.
     """
     return await list_services(call)
 
 
 async def list_services(call: ApiContext) -> tuple[ServiceInfo, ...]:
-    """Describe all services outside the trash, sorted by name."""
+    """Describe all services that are not removed, sorted by name."""
     core = call.core
     for service in core.catalog.services():
         # Look up the locations of services that this node does not watch yet.
@@ -628,7 +628,7 @@ async def _get_stats(call: ApiCall[None]) -> tuple[ReplicaStatsInfo, ...]:
     "bad_job",
     "bad_domain",
     "domain_taken",
-    "in_trash",
+    "service_removed",
     "not_supported",
     "canceled",
     *_SERVICE_WRITE_ERRORS,
@@ -642,7 +642,7 @@ async def _deploy(call: ApiCall[DeployRequest]) -> ServiceChangeResponse:
     the previous one. A request that changes nothing restarts nothing.
 
     Raises:
-        CollaError: For example `bad_replicas`, or `in_trash` if the service was removed and must be restored
+        CollaError: For example `bad_replicas`, or `service_removed` if the service must be restored
             or deleted permanently first.
     """
     return await deploy_service(call, call.body)
@@ -772,7 +772,7 @@ async def _update_service(
             f"Restore it first with `colla restore {name}`, or delete it permanently with `colla rm "
             f"{name} --purge`."
         )
-        raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)
+        raise CollaError("service_removed", f"{name} was removed, but still has its volume.", hint)
     core.catalog.require_changeable(existing.id, core.context.require_member())
     _check_generated_secrets(body, existing)
     written = ServiceWritten(existing.id, 1)
@@ -939,7 +939,7 @@ async def _release_domain(call: ApiCall[None]) -> ServiceChangeResponse:
 
 @routes.delete("services/{name}", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _remove_service(call: ApiCall[RemoveServiceQuery]) -> ServiceChangeResponse:
-    """Remove a service. A stateful service moves to the trash unless `purge` is set."""
+    """Remove a service. A stateful service keeps its volume for 30 days unless `purge` is set."""
     service = call.resolve_service()
     if service.specification.volume and not call.body.purge:
         return _build_change_response(call, await call.submit(SetActive(service.id, False, now().wall_ms)))

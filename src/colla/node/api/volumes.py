@@ -1,4 +1,4 @@
-"""API routes for volumes: status, snapshots, restore, export and forced failover (decision 0077).
+"""API routes for volumes: status, replacing the contents, rollback, export and forced failover.
 
 Every route works on any authorized node. An operation that needs a volume replica or the primary is sent to
 that node as an RPC.
@@ -15,27 +15,20 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from colla.api.protocol import EmptyResponse
 from colla.api.services import RollbackRequest, RollbackResponse, ServiceChangeResponse
 from colla.api.volumes import (
-    BranchInfo,
-    SnapshotCreatedResponse,
-    SnapshotInfo,
-    TrashEntryInfo,
     VolumeCloneRequest,
     VolumeExportRequest,
     VolumeExportResponse,
     VolumeFailoverRequest,
     VolumeImportRequest,
     VolumeReplicaInfo,
-    VolumeRestoreRequest,
     VolumeRestoreResponse,
     VolumeStatusResponse,
 )
 from colla.capture.protocol import FileChange
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
-from colla.core.services.catalog import with_program
 from colla.core.services.requests import (
     CreateService,
     RemoveService,
@@ -45,17 +38,14 @@ from colla.core.services.requests import (
     UpdateService,
 )
 from colla.core.volumes.requests import DescribeVolume, ForceFailover
-from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
-from colla.model.secret_encryption import decrypt_value, unwrap_content_key
 from colla.model.service import SecretText, Service, SignedSpecification, Specification, VolumeSpec
-from colla.model.service_ports import keep_opened_ports, make_ports_private
+from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import ACCESS_SETTINGS, ServiceSettings, format_setting
 from colla.model.text import ELSEWHERE
 from colla.model.volume import (
-    VolumeBranch,
     VolumeContents,
     VolumeReplicaStatus,
     VolumeStatus,
@@ -68,10 +58,16 @@ from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
-from colla.node.volumes.snapshots.names import SnapshotTrigger, VolumeSnapshot
-from colla.node.volumes.snapshots.placement import SnapshotHolders
-from colla.node.volumes.snapshots.rpc import SnapshotRequest, authorize_request
-from colla.node.volumes.snapshots.service import purge_at_s
+from colla.node.volumes.snapshots.maintenance import purge_at_s
+from colla.node.volumes.snapshots.rpc import (
+    RequestedReason,
+    SnapshotQuery,
+    SnapshotRef,
+    SnapshotRequest,
+    TakeSnapshotRequest,
+    authorize_request,
+)
+from colla.node.volumes.snapshots.timeline import shorten_id
 from colla.node.volumes.snapshots.tree_stream import TreeStream
 from colla.tasks import run_all
 
@@ -88,17 +84,10 @@ _UNCONFIRMED_ERRORS = ("no_primary", "volume_unavailable", "unreachable")
 
 
 class VolumeSource(NamedTuple):
-    """A state of a volume to read from.
-
-    Attributes:
-        node: The node through which it is read.
-        name: The name of a snapshot or branch (a saved, diverged state), or empty for the current contents.
-        snapshot: The snapshot's details, or None if `name` is not a snapshot.
-    """
+    """A snapshot, and the node from which it is read."""
 
     node: NodeId
-    name: str
-    snapshot: VolumeSnapshot | None = None
+    ref: SnapshotRef
 
 
 def _require_volume(service: Service) -> VolumeSpec:
@@ -110,18 +99,27 @@ def _require_volume(service: Service) -> VolumeSpec:
     return service.specification.volume
 
 
-def _resolve_owned_service(call: ApiCall[Any]) -> Service:
+def resolve_owned_service(call: ApiCall[Any]) -> Service:
+    """Return the service in the path, if it has a volume that this node may manage."""
     service = call.resolve_service()
     _require_volume(service)
     authorize_request(call.core, service, call.core.identity.node)
     return service
 
 
-async def _fetch_volume_status(
-    call: ApiContext, service: Service, *, all_branches: bool = False
-) -> VolumeStatus:
-    status: VolumeStatus = await call.submit(DescribeVolume(service.id, asks_excluded=all_branches))
+async def fetch_volume_status(call: ApiContext, service: Service) -> VolumeStatus:
+    """Ask the volume's nodes for its status."""
+    status: VolumeStatus = await call.submit(DescribeVolume(service.id))
     return status
+
+
+def list_storing_nodes(status: VolumeStatus) -> list[NodeId]:
+    """Return the nodes that are meant to store the volume now."""
+    return [
+        volume_replica.node
+        for volume_replica in status.replicas
+        if volume_replica.role in ("voter", "non_voter")
+    ]
 
 
 def _replicas_with_data(status: VolumeStatus) -> dict[NodeId, VolumeContents]:
@@ -134,7 +132,8 @@ def _replicas_with_data(status: VolumeStatus) -> dict[NodeId, VolumeContents]:
     return dict(sorted(found, key=lambda pair: (pair[0] == status.primary, pair[1].position), reverse=True))
 
 
-def _find_most_recent_node(service: Service, status: VolumeStatus) -> NodeId:
+def find_most_recent_node(service: Service, status: VolumeStatus) -> NodeId:
+    """Return the primary, or else the online node with the latest data. Raises `unreachable`."""
     for node in (status.primary, *_replicas_with_data(status)):
         if node:
             return node
@@ -142,74 +141,12 @@ def _find_most_recent_node(service: Service, status: VolumeStatus) -> NodeId:
     raise CollaError("unreachable", f"No online node has the volume of {service.name}.", hint)
 
 
-def _collect_branches(status: VolumeStatus) -> dict[str, tuple[list[NodeId], VolumeBranch]]:
-    """Map each branch name to the nodes that hold the branch and its details, newest first.
-
-    Allowed nodes come first, so that a branch is read from an excluded node only if no other has it.
-    """
-    reported = [
-        (volume_replica.node, branch)
-        for volume_replica in status.replicas
-        if volume_replica.contents
-        for branch in volume_replica.contents.branches
-    ]
-    found: dict[str, tuple[list[NodeId], VolumeBranch]] = {}
-    for node, branch in (*reported, *status.excluded_branches):
-        found.setdefault(branch.name, ([], branch))[0].append(node)
-    return dict(sorted(found.items(), key=lambda item: -item[1][1].made_ms))
-
-
-async def _locate_snapshot(call: ApiCall[Any], service: Service, snapshot: VolumeSnapshot) -> VolumeSource:
-    status = await _fetch_volume_status(call, service)
-    nodes = (await call.node.snapshot_service.find_holders(status)).get_nodes(snapshot.metadata.digest)
-    if not nodes:
-        text = f"No online node stores snapshot {snapshot.name} of {service.name}."
-        hint = (
-            f"Start the nodes that `colla volume inspect {service.name}` lists, or choose another snapshot."
-        )
-        raise CollaError("unreachable", text, hint)
-    return VolumeSource(status.primary if status.primary in nodes else nodes[0], snapshot.name, snapshot)
-
-
-async def _find_source(call: ApiCall[Any], service: Service, state: str) -> VolumeSource:
-    for snapshot in call.node.snapshot_service.list_snapshots(service.id):
-        if snapshot.name == state:
-            return await _locate_snapshot(call, service, snapshot)
-    status = await _fetch_volume_status(call, service, all_branches=bool(state))
-    if not state:
-        return VolumeSource(_find_most_recent_node(service, status), "")
-    if branch := _collect_branches(status).get(state):
-        return VolumeSource(branch[0][0], state)
-    hint = (
-        f"Run `colla snapshot ls {service.name}` to list them. A branch is listed only while its "
-        "node is online."
-    )
-    raise CollaError("not_found", f"{service.name} has no snapshot or branch named {state!r}.", hint)
-
-
-async def _read_secrets(
-    call: ApiCall[Any], service: Service, snapshot: VolumeSnapshot | None
-) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Read the secrets stored with `snapshot`, or the current secrets if it is None.
-
-    Returns:
-        The values that the owner can decrypt on this node, and the names of the other secrets.
-    """
-    core = call.core
-    identity = call.core.identity
-    encrypted = (
-        (await call.node.snapshot_service.load_index(snapshot)).secrets if snapshot else service.secrets
-    )
-    current = dict(core.keyring.decrypt_all(service.id))
-    key = DecryptionKey(identity.secret.seed)
+def read_secrets(core: Core, service: Service) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Return the current secrets that the owner can decrypt on this node, and the names of the others."""
     values = {}
-    for secret in encrypted if core.context.require_member() == service.owner else ():
-        old = decrypt_value(
-            secret, unwrap_content_key(identity.group, service.id, secret, identity.node, key)
-        )
-        if value := current.get(secret.name) if secret in service.secrets else old:
-            values[secret.name] = value.text
-    return values, tuple(secret.name for secret in encrypted if secret.name not in values)
+    if core.context.require_member() == service.owner:
+        values = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
+    return values, tuple(secret.name for secret in service.secrets if secret.name not in values)
 
 
 async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str, str]) -> None:
@@ -255,20 +192,15 @@ def list_unsent_write_warnings(core: Core) -> list[Finding]:
 
 @routes.get("services/{name}/volume", "not_found", "no_volume", dashboard="read")
 async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
-    """Get the status of a volume: its replicas, replication lag, snapshots and branches."""
+    """Get the status of a volume: its replicas and their replication lag."""
     core = call.core
     service = call.resolve_service()
     volume = _require_volume(service)
-    volume_status = await _fetch_volume_status(call, service, all_branches=True)
+    volume_status = await fetch_volume_status(call, service)
     newest = next(iter(_replicas_with_data(volume_status).values()), VolumeContents())
-    number = max(newest.position.number, volume_status.confirmed.number)
-    # The names are read first, because a snapshot is stored before it gets its name.
-    snapshots = call.node.snapshot_service.list_snapshots(service.id)
-    holders = await call.node.snapshot_service.find_holders(volume_status)
-    snapshots = [snapshot for snapshot in snapshots if not holders.is_lost(snapshot.metadata.digest)]
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, volume_status.primary)
     before = core.catalog.previous_specification(service.id, with_volume=True)
-    rollback_snapshot = _find_rollback_snapshot(call, service)
+    rollback_snapshot = await _find_rollback_snapshot(call, service, volume_status)
     return VolumeStatusResponse(
         service=core.display_name(service),
         consistency=volume_status.consistency,
@@ -280,28 +212,13 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
             _describe_volume_replica(call, volume_status, volume_replica)
             for volume_replica in volume_status.replicas
         ),
-        snapshots=tuple(_describe_snapshot(call, snapshot, number, holders) for snapshot in snapshots),
-        snapshots_bytes=max(0, newest.disk_bytes - newest.size_bytes) if snapshots else 0,
-        branches=tuple(
-            BranchInfo(
-                name,
-                tuple(map(core.node_name, nodes)),
-                branch.made_ms / 1000,
-                branch.why,
-                branch.answers,
-                branch.size_bytes,
-                branch.until_ms / 1000,
-            )
-            for name, (nodes, branch) in _collect_branches(volume_status).items()
-        ),
+        snapshots_bytes=max(0, newest.disk_bytes - newest.size_bytes),
         capture_mode=capture.name,
         capture_reason=capture.text,
         error=volume_status.trouble,
         findings=(*volume_status.findings, *check_capture(core.display_name(service), capture)),
         rollback_version=before.version if before else 0,
-        rollback_snapshot=rollback_snapshot.name
-        if rollback_snapshot and rollback_snapshot in snapshots
-        else "",
+        rollback_snapshot=shorten_id(rollback_snapshot.ref.id) if rollback_snapshot else "",
         purge_at_s=purge_at_s(service),
         min_replicas=volume_status.min_replicas,
         key_count=len(core.names.list_key_values(service.id)),
@@ -326,72 +243,38 @@ def _describe_volume_replica(
     )
 
 
-def _describe_snapshot(
-    call: ApiCall[Any], snapshot: VolumeSnapshot, number: int, holders: SnapshotHolders
-) -> SnapshotInfo:
-    note = snapshot.metadata
-    since = max(0, number - note.position.number)
-    nodes = tuple(map(call.core.node_name, holders.get_nodes(note.digest)))
-    return SnapshotInfo(
-        snapshot.name, note.at_s, note.trigger, note.version, snapshot.binding.size_bytes, since, nodes
-    )
-
-
-@routes.get("trash", dashboard="read")
-async def _list_trash(call: ApiCall[None]) -> tuple[TrashEntryInfo, ...]:
-    """List the removed services whose volumes are still in the trash. Activating one restores it."""
-    core = call.core
-    trashed = sorted(
-        (service for service in core.catalog.services() if service.trashed_ms), key=core.display_name
-    )
-    return tuple(
-        TrashEntryInfo(core.display_name(service), core.member_name(service.owner), purge_at_s(service))
-        for service in trashed
-    )
-
-
 # -- restore and rollback ------------------------------------------------------------------------------------
 
 
 async def snapshot_before_change(
-    call: ApiContext, service: Service, trigger: SnapshotTrigger
+    call: ApiContext, service: Service, reason: RequestedReason
 ) -> tuple[str, tuple[Finding, ...]]:
     """Try to take a snapshot of the service's volume, so that an update, restore or import can be undone.
 
-    `trigger` names that operation and is stored with the snapshot. A failure yields a warning instead of an
+    `reason` names that operation and is stored with the snapshot. A failure yields a warning instead of an
     error, so that a broken service can still be repaired.
 
     Returns:
-        The name of the snapshot, and a warning if it failed. The name is also empty if the volume is empty or
-        the snapshot is still being stored.
+        The ID of the snapshot, and a warning if it failed. The ID is also empty if the volume is empty.
     """
     try:
-        status = await _fetch_volume_status(call, service)
+        status = await fetch_volume_status(call, service)
         if all(volume_replica.contents for volume_replica in status.replicas) and not (
             _replicas_with_data(status) or status.confirmed.number
         ):
             return "", ()
-        rpc = SnapshotRequest(service.id, "snapshot", trigger=trigger, version=service.specification.version)
-        return (await call.node.snapshot_service.call(_find_most_recent_node(service, status), rpc)).name, ()
+        request = TakeSnapshotRequest(service.id, reason, service.specification.version)
+        taken = await call.node.snapshot_service.take(find_most_recent_node(service, status), request)
+        return shorten_id(taken.id), ()
     except CollaError as error:
         text = f"Could not take a snapshot of the volume before the change. {error}"
         return "", (warn_about_service(call.core.display_name(service), "no_undo_snapshot", text),)
 
 
-@routes.post("services/{name}/snapshots", "busy", *READ_ERRORS, *WRITE_ERRORS, dashboard="write")
-async def _create_snapshot(call: ApiCall[None]) -> SnapshotCreatedResponse:
-    """Create a snapshot of the volume of a service."""
-    service = _resolve_owned_service(call)
-    node = _find_most_recent_node(service, await _fetch_volume_status(call, service))
-    request = SnapshotRequest(service.id, "snapshot", trigger="manual", version=service.specification.version)
-    response = await call.node.snapshot_service.call(node, request)
-    return SnapshotCreatedResponse(call.core.display_name(service), response.name)
-
-
 async def wait_for_primary(call: ApiContext, service: Service) -> NodeId:
     """Return the primary once the volume is writable. Raises `CollaError` (`no_primary`) after a minute."""
     deadline_s = time.monotonic() + PRIMARY_WAIT_S
-    while not (status := await _fetch_volume_status(call, service)).primary or status.blocker:
+    while not (status := await fetch_volume_status(call, service)).primary or status.blocker:
         call.operation.check()
         if time.monotonic() > deadline_s:
             text = (
@@ -408,7 +291,7 @@ async def wait_for_primary(call: ApiContext, service: Service) -> NodeId:
 
 
 async def _replace_contents(call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream) -> str:
-    """Replace the volume's contents and return the name of the branch that preserves the old ones.
+    """Replace the volume's contents and return the ID of the snapshot that preserves the old ones.
 
     The service then restarts with the specification version that this node knows.
     """
@@ -418,25 +301,11 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
     rpc = SnapshotRequest(service.id, "replace", version=version)
     if not isinstance(source, VolumeSource):
         reply = await snapshot_service.call(primary, rpc, source)
-    elif source.name and source.node == primary:
-        reply = await snapshot_service.call(primary, replace(rpc, snapshot=source.name))
+    elif source.node == primary:
+        reply = await snapshot_service.call(primary, replace(rpc, snapshot=source.ref.id))
     else:
-        reply = await snapshot_service.call(
-            primary, rpc, snapshot_service.read(source.node, service.id, source.name)
-        )
-    return reply.name
-
-
-@routes.post("services/{name}/volume/restore", *RESTORE_ERRORS, dashboard="write")
-async def _restore_snapshot(call: ApiCall[VolumeRestoreRequest]) -> VolumeRestoreResponse:
-    """Restore a volume from a snapshot or branch. The current contents are preserved."""
-    service = _resolve_owned_service(call)
-    found = await _find_source(call, service, call.body.snapshot)
-    secrets: dict[str, str] = {}
-    if found.snapshot and found.snapshot.metadata.trigger == "import":
-        secrets, missing = await _read_secrets(call, service, found.snapshot)
-        _check_readable(missing)
-    return await restore_from(call, service, found, secrets)
+        reply = await snapshot_service.call(primary, rpc, call.node.snapshots.read(source.node, source.ref))
+    return shorten_id(reply.name)
 
 
 @routes.post("services/{name}/volume/import", "bad_archive", "too_large", *RESTORE_ERRORS)
@@ -444,7 +313,7 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
     """Restore a volume and its secrets from a local tar archive. The current contents are preserved."""
     from colla.node.volumes.snapshots.tar import VolumeArchive
 
-    service = _resolve_owned_service(call)
+    service = resolve_owned_service(call)
     volume = _require_volume(service)
     owners = service.specification.environment != "process"
     archive = await asyncio.to_thread(
@@ -461,7 +330,8 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
     return replace(outcome, archive_bytes=archive.size_bytes, archive_written_at_s=archive.written_at_s)
 
 
-def _check_readable(missing: tuple[str, ...]) -> None:
+def check_readable(missing: tuple[str, ...]) -> None:
+    """Raise `not_allowed` if there are secrets that this node cannot decrypt."""
     if missing:
         text = f"This node cannot decrypt these secrets, which belong with the data: {', '.join(missing)}."
         raise CollaError(
@@ -492,26 +362,41 @@ def _make_unconfirmed_error(name: str, cause: CollaError) -> CollaError:
 
 
 async def restore_from(
-    call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream, new_secrets: Mapping[str, str]
+    call: ApiCall[Any],
+    service: Service,
+    source: VolumeSource | TreeStream,
+    new_secrets: Mapping[str, str],
+    update: Callable[[], Awaitable[None]] | None = None,
 ) -> VolumeRestoreResponse:
+    """Replace a volume's contents and set secrets, in a way that can be undone.
+
+    Args:
+        update: Changes the program. That goes first, because the current one may have destroyed the data.
+    """
     await wait_for_primary(call, service)
-    current, missing = await _read_secrets(call, service, None)
+    current, missing = read_secrets(call.core, service)
     changed = {name: value for name, value in new_secrets.items() if current.get(name) != value}
-    _check_readable(tuple(name for name in missing if name in changed))
-    snapshot, findings = await snapshot_before_change(call, service, "import" if changed else "restore")
+    check_readable(tuple(name for name in missing if name in changed))
+    snapshot = ""
+    findings: tuple[Finding, ...] = ()
+    if changed or update:
+        # The snapshot that the primary takes as it replaces the data has the restored program and secrets.
+        snapshot, findings = await snapshot_before_change(call, service, "restore")
     if changed and findings:
         raise CollaError(
             "not_ready",
             f"Nothing was changed, because the restore could not have been undone. {findings[0]}",
             "Try again when a snapshot can be taken.",
         )
+    if update:
+        await update()
     try:
         if isinstance(source, VolumeSource):
             call.operation.commit()
             await _set_secrets(call, service, changed)
         else:
             source = commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
-        undo_branch = await _replace_contents(call, service, source)
+        replaced = await _replace_contents(call, service, source)
     except CollaError as error:
         if call.operation.committed and error.code in _UNCONFIRMED_ERRORS:
             raise _make_unconfirmed_error(call.core.display_name(service), error) from error
@@ -519,7 +404,7 @@ async def restore_from(
             await _set_secrets(call, service, {name: current[name] for name in changed if name in current})
         raise
     name = call.core.display_name(service)
-    undo = snapshot if changed else undo_branch
+    undo = snapshot or replaced
     if undo and not call.operation.is_connected():
         text = (
             f"{name} was restored, because the request was interrupted too late to cancel it. "
@@ -529,18 +414,21 @@ async def restore_from(
     return VolumeRestoreResponse(name, undo, tuple(sorted(changed)), findings)
 
 
-def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnapshot | None:
+async def _find_rollback_snapshot(
+    call: ApiContext, service: Service, status: VolumeStatus
+) -> VolumeSource | None:
     if service.release.is_guarded and service.release.state != "passed":
         return None  # The release has not changed the volume, so a restore would only remove later writes.
     before = call.core.catalog.previous_specification(service.id, with_volume=True)
-    updates = (
-        snapshot
-        for snapshot in call.node.snapshot_service.list_snapshots(service.id)
-        if snapshot.metadata.trigger == "update"
-    )
-    return next(
-        (snapshot for snapshot in updates if before and snapshot.metadata.version == before.version), None
-    )
+    if before is None:
+        return None
+    storing = list_storing_nodes(status)
+    own = call.core.membership.nodes_of(call.core.context.require_member())
+    answering = [volume_replica.node for volume_replica in status.replicas if volume_replica.contents]
+    trusted = [node for node in (*storing, *own) if node in answering or node == call.core.identity.node]
+    timeline = await call.node.snapshots.search(SnapshotQuery(service=service.id), trusted)
+    row = timeline.find_before_update(service.id, before.version, status.primary)
+    return VolumeSource(row.choose_holder(None, storing).node, row.ref) if row else None
 
 
 def _refuse_futile_rollback(
@@ -594,7 +482,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     core = call.core
     with_volume = call.body.restore_volume
     has_not_started = await is_update_unstarted(call, call.resolve_service())
-    service = _resolve_owned_service(call) if with_volume else call.resolve_service()
+    service = resolve_owned_service(call) if with_volume else call.resolve_service()
     core.catalog.require_changeable(service.id, core.context.require_member())
     name = core.display_name(service)
     before = core.catalog.previous_specification(service.id, with_volume=with_volume)
@@ -611,15 +499,15 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
             f"A rollback does not restore secrets. Run `colla secret set {name} {' '.join(removed)}` first."
         )
         raise CollaError("no_version", text, hint)
-    snapshot = _find_rollback_snapshot(call, service) if with_volume else None
+    snapshot = None
     if with_volume:
+        await wait_for_primary(call, service)
+        snapshot = await _find_rollback_snapshot(call, service, await fetch_volume_status(call, service))
         if snapshot is None:
             hint = (
                 f"Roll back without `--with-volume`, then choose a snapshot from `colla snapshot ls {name}`."
             )
             raise CollaError("no_snapshot", f"{name} has no snapshot from just before its last update.", hint)
-        await wait_for_primary(call, service)
-        await _locate_snapshot(call, service, snapshot)
     _, findings = (
         await snapshot_before_change(call, service, "update") if service.specification.volume else ("", ())
     )
@@ -634,16 +522,16 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     if snapshot is None:
         return RollbackResponse(name, before.version, findings=findings, changes=changes)
     try:
-        undo_branch = await _replace_contents(call, service, await _locate_snapshot(call, service, snapshot))
+        replaced = await _replace_contents(call, service, snapshot)
     except CollaError as error:
-        hint = f"To retry, run `colla restore {name}@{snapshot.name}`."
+        hint = f"To retry, run `colla restore {name}@{shorten_id(snapshot.ref.id)}`."
         raise CollaError(
             error.code, f"The version was rolled back, but the restore did not complete. {error}", hint
         ) from None
-    return RollbackResponse(name, before.version, undo_branch, findings, changes)
+    return RollbackResponse(name, before.version, replaced, findings, changes)
 
 
-# -- export, clone, removal and failover ---------------------------------------------------------------------
+# -- export, clone and failover ------------------------------------------------------------------------------
 
 
 @routes.post(
@@ -658,13 +546,13 @@ async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResp
     """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
     from colla.node.volumes.snapshots.tar import write_archive
 
-    service = _resolve_owned_service(call)
+    service = resolve_owned_service(call)
     target = parse_absolute_path(call.body.path)
-    found = await _find_source(call, service, call.body.snapshot)
-    secrets, missing = await _read_secrets(call, service, found.snapshot)
+    node = find_most_recent_node(service, await fetch_volume_status(call, service))
+    secrets, missing = read_secrets(call.core, service)
     files, size_bytes = await write_archive(
         target,
-        commit_at_end(call, call.node.snapshot_service.read(found.node, service.id, found.name)),
+        commit_at_end(call, call.node.snapshot_service.read(node, service.id)),
         secrets,
         _require_volume(service).paths,
     )
@@ -680,53 +568,46 @@ def choose_clone_name(core: Core, original: str) -> str:
 
 @routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *RESTORE_ERRORS, dashboard="write")
 async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeResponse:
-    """Run a snapshot or branch as a separate, private service without outbound access."""
-    core = call.core
-    snapshot_service = call.node.snapshot_service
-    service = _resolve_owned_service(call)
-    found = await _find_source(call, service, call.body.snapshot)
-    secrets, missing = await _read_secrets(call, service, found.snapshot)
-    _check_readable(missing)
-    name = call.body.name or choose_clone_name(core, service.name)
-    specification = service.specification
-    before = core.catalog.previous_specification(service.id)
-    volume = _require_volume(service)
-    if found.snapshot and before and found.snapshot.metadata.version <= before.version:
-        specification = keep_opened_ports(with_program(specification, before), specification)
-    specification = make_ports_private(core.keyring.require_variables(service.id, specification))
-    clone_volume = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
-    # Isolate the clone. Otherwise it could resend old mail or write to the services that the original uses.
-    specification = replace(
-        specification, name=name, volume=clone_volume, public=False, domains=(), uses=(), used_by=()
+    """Run a copy of the current state as a separate, private service without outbound access."""
+    service = resolve_owned_service(call)
+    node = find_most_recent_node(service, await fetch_volume_status(call, service))
+    secrets, missing = read_secrets(call.core, service)
+    check_readable(missing)
+    name = call.body.name or choose_clone_name(call.core, service.name)
+    specification = replace(call.core.keyring.require_variables(service.id, service.specification), name=name)
+    written = await create_clone(
+        call, specification, secrets, call.node.snapshot_service.read(node, service.id)
     )
-    # A job that deletes expired data would remove what the user is looking for.
-    specification = replace(specification, jobs={})
+    await call.submit(SetActive(written.service, True))
+    return ServiceChangeResponse(written.service.hex(), name, written.copies, created=True)
+
+
+def isolate_clone(specification: SignedSpecification) -> SignedSpecification:
+    """Return a specification that cannot resend old mail or write to the services that the original uses.
+
+    It has no jobs either, because one that deletes expired data would remove what the user is looking for.
+    """
+    return replace(make_ports_private(specification), public=False, domains=(), uses=(), used_by=(), jobs={})
+
+
+async def create_clone(
+    call: ApiCall[Any], specification: SignedSpecification, secrets: Mapping[str, str], tree: TreeStream
+) -> ServiceWritten:
+    """Create an isolated, inactive service with one copy of `tree`. After a failure, remove it again."""
+    specification = isolate_clone(specification)
+    if volume := specification.volume:
+        single = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
+        specification = replace(specification, volume=single)
     written: ServiceWritten = await call.submit(CreateService(specification, 1, False))
     clone = Service(written.service, specification, False, 1)
     try:
-        await _set_secrets(call, clone, (await _read_secrets(call, service, None))[0] | secrets)
-        await _replace_contents(call, clone, snapshot_service.read(found.node, service.id, found.name))
-        await call.submit(SetActive(clone.id, True))
+        await _set_secrets(call, clone, secrets)
+        if volume:
+            await _replace_contents(call, clone, tree)
     except CollaError:
         await call.submit(RemoveService(clone.id))
         raise
-    return ServiceChangeResponse(clone.id.hex(), name, written.copies, created=True)
-
-
-@routes.delete("services/{name}/snapshots/{id}", *READ_ERRORS, *WRITE_ERRORS, dashboard="write")
-async def _remove_snapshot(call: ApiCall[None]) -> EmptyResponse:
-    """Delete a snapshot or branch permanently."""
-    service = _resolve_owned_service(call)
-    for snapshot in call.node.snapshot_service.list_snapshots(service.id):
-        if snapshot.name == call.path["id"]:
-            await call.node.files.remove(snapshot.binding.path, replace=True)
-            return EmptyResponse()
-    found = await _find_source(call, service, call.path["id"])
-    status = await _fetch_volume_status(call, service, all_branches=True)
-    if branch := _collect_branches(status).get(found.name):
-        for node in branch[0]:
-            await call.node.snapshot_service.call(node, SnapshotRequest(service.id, "drop", found.name))
-    return EmptyResponse()
+    return written
 
 
 @routes.post(
@@ -746,7 +627,7 @@ async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChange
     node = call.resolve_node(call.body.node)
     _require_volume(service)
     core.catalog.require_changeable(service.id, core.context.require_member())
-    status = await _fetch_volume_status(call, service)
+    status = await fetch_volume_status(call, service)
     name = core.display_name(service)
     if status.primary and not status.blocker:
         text = f"{name} needs no failover: its primary on {core.node_name(status.primary)} is healthy."

@@ -43,11 +43,7 @@ from colla.project.app_catalog import (
 )
 from colla.project.app_upgrades import AppUpgrade, AppUpgradeFinder, compare_app, require_upgradable
 from colla.project.compose.context import ComposeInputs
-from colla.project.compose.project import (
-    ComposeProject,
-    find_max_container_memory,
-    read_compose,
-)
+from colla.project.compose.project import ComposeProject, find_max_container_memory, read_compose
 from colla.project.deploy_pipeline import DeployDestination, deploy_project
 from colla.project.deploy_plan import DeployOptions, DeployPlan, to_dns_label
 from colla.project.limited_call import call_with_limits
@@ -260,7 +256,7 @@ class AppInstaller:
         wanted = call.require_service(name).id.hex()
         service = next((listed for listed in await list_services(call) if listed.id == wanted), None)
         if service is None:
-            raise CollaError("in_trash", f"{name} is in the trash.", "Restore it first.")
+            raise CollaError("service_removed", f"{name} was removed.", "Restore it first.")
         return service, require_upgradable(service, call.core.member_name(call.core.context.require_member()))
 
     async def _check_upgrade(self, name: str) -> AppUpgrade:

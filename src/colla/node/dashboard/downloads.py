@@ -1,4 +1,4 @@
-"""Downloads of the group's files and of restore points through the dashboard. A directory is a tar archive.
+"""Downloads of the group's files and of snapshots through the dashboard. A directory is a tar archive.
 
 Invariants: a download is never shown as a page of the dashboard's origin. A symbolic link in a directory is
 archived as a link, and is never followed.
@@ -20,12 +20,13 @@ from aiohttp import web
 
 from colla.core.objects.names import NO_OBJECT
 from colla.model.errors import CollaError
-from colla.node.api.restore_points import open_export, parse_service_id
-from colla.node.api.routes import NodeComponents
+from colla.node.api.routes import ApiContext, NodeComponents
+from colla.node.api.snapshot_files import open_export
+from colla.node.api.snapshots import locate_snapshot
 from colla.node.dashboard.uploads import UPLOADS_DIRECTORY
 from colla.node.objects.service import GetOptions
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.node.volumes.snapshots.holders import RestorePointRequest
+from colla.node.volumes.snapshots.rpc import SnapshotRef
 from colla.node.volumes.snapshots.tar import write_archive
 
 PIECE_BYTES: Final = 1 << 20
@@ -51,15 +52,17 @@ async def send_file(node: NodeComponents, request: web.BaseRequest) -> web.Strea
     return await _send_pieces(request, _read_file(node, name))
 
 
-async def send_restore_point(node: NodeComponents, request: web.BaseRequest) -> web.StreamResponse:
-    """Send the restore point `id` of the service `service_id` on this node, as `colla volume export` would.
+async def send_snapshot(node: NodeComponents, request: web.BaseRequest) -> web.StreamResponse:
+    """Send the snapshot `id` of the service `service_id` on this node, as `colla volume export` would.
 
     Raises:
         CollaError: `bad_request`, `not_found` or `disk_full`.
     """
-    service = parse_service_id(request.query.get("service_id", ""))
-    point = RestorePointRequest(service, request.query.get("id", ""))
-    return await _send_pieces(request, _read_archive(node, partial(_archive_restore_point, node, point)))
+    me = node.core.node_name(node.core.identity.node)
+    _, ref = await locate_snapshot(
+        ApiContext(node), request.query.get("service_id", ""), request.query.get("id", ""), me
+    )
+    return await _send_pieces(request, _read_archive(node, partial(_archive_snapshot, node, ref)))
 
 
 async def _send_pieces(request: web.BaseRequest, pieces: AsyncGenerator[bytes, None]) -> web.StreamResponse:
@@ -101,10 +104,10 @@ async def _read_archive(
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
 
-async def _archive_restore_point(node: NodeComponents, point: RestorePointRequest, directory: Path) -> Path:
+async def _archive_snapshot(node: NodeComponents, ref: SnapshotRef, directory: Path) -> Path:
     me = node.core.identity.node
-    definition, secrets = await node.restore_points.load_definition(me, point)
-    tree, paths = await open_export(node, me, point, definition)
+    definition, secrets = await node.snapshots.load_definition(me, ref)
+    tree, paths = await open_export(node, me, ref, definition)
     archive = directory / "volume.tar"
     await write_archive(archive, tree, secrets, paths)
     return archive

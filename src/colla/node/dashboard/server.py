@@ -8,7 +8,7 @@ Invariants:
 
 - The routes declared with a `dashboard` argument and the paths below are the only API routes. A read-only
   session gets only those with `dashboard="read"`, as `read_only.py` restricts them. Only a browser on
-  this computer gets those with `dashboard="local"`, and the archives of restore points.
+  this computer gets those with `dashboard="local"`, and the archives of snapshots.
 - An API request needs a custom header, which another origin cannot send without a CORS preflight, and
   preflights fail. It is also rejected if `Sec-Fetch-Site` shows that another site was involved, even by a
   link. A WebSocket cannot have that header, so its `Origin` must be exactly the dashboard's.
@@ -47,8 +47,8 @@ APP_CATALOG_PATH: Final = "app-catalog"
 """The path prefix for listing and installing catalog apps (see `app_installer.py`)."""
 FILES_PATH: Final = "files"
 """`GET /api/files?name=NAME` downloads a file of the group, and `POST /api/files/ID` stores an upload."""
-RESTORE_POINT_ARCHIVE_PATH: Final = "restore-point-archive"
-"""`GET /api/restore-point-archive?service_id=ID&id=ID` downloads one of this node's restore points."""
+SNAPSHOT_ARCHIVE_PATH: Final = "snapshot-archive"
+"""`GET /api/snapshot-archive?service_id=ID&id=ID` downloads one of this node's snapshots."""
 TERMINAL_PATH: Final = "terminal"
 SESSION_PATH: Final = "session"
 CSRF_HEADER: Final = "X-Colla-Dashboard"
@@ -182,11 +182,11 @@ class DashboardServer:
             from colla.node.dashboard.downloads import send_file
 
             return await send_file(self._node, request)
-        if parts == [RESTORE_POINT_ARCHIVE_PATH] and request.method == "GET":
-            from colla.node.dashboard.downloads import send_restore_point
+        if parts == [SNAPSHOT_ARCHIVE_PATH] and request.method == "GET":
+            from colla.node.dashboard.downloads import send_snapshot
 
             _require_local_browser(request, session)
-            return await send_restore_point(self._node, request)
+            return await send_snapshot(self._node, request)
         if parts[0] == FILES_PATH and len(parts) == 2 and request.method == "POST":
             return await self._run_shielded(self._store_upload(request, parts[1]))
         if parts[0] == UPLOADS_PATH and len(parts) > 2 and request.method == "PUT":

@@ -30,7 +30,7 @@ from aiohttp import web
 from colla.api.local_node import NodeEventInfo
 from colla.core.messaging.group_events import EventPublished, PublishEvent
 from colla.core.node import Core
-from colla.core.objects.names import NO_OBJECT, SERVICES_DIRECTORY, SNAPSHOTS_DIRECTORY
+from colla.core.objects.names import NO_OBJECT, SERVICES_DIRECTORY
 from colla.environments import workload_api as protocol
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
@@ -289,7 +289,7 @@ class WorkloadApiServer:
         for entry in self._core().names.entries(prefix + request.query.get("prefix", "")):
             name = entry.path.removeprefix(prefix)
             named = entry.current.binding
-            if named is None or name <= after or name.startswith(SNAPSHOTS_DIRECTORY):
+            if named is None or name <= after:
                 continue
             if len(found) == KEYS_PER_PAGE_MAX:
                 return _json_response(protocol.WorkloadKeysResponse(keys=tuple(found), more=True))
@@ -388,16 +388,7 @@ class WorkloadApiServer:
 
 
 def _key_path(service: ServiceId, name: str) -> str:
-    """Return the object path of a service's key.
-
-    The snapshot prefix is rejected, so that a compromised workload cannot touch its snapshots.
-    """
-    if name.startswith(SNAPSHOTS_DIRECTORY):
-        raise CollaError(
-            "bad_name",
-            f"Keys that start with {SNAPSHOTS_DIRECTORY} are reserved for colla.",
-            "Choose another key.",
-        )
+    """Return the object path of a service's key."""
     return f"{SERVICES_DIRECTORY}{service.hex()}/{name}"
 
 

@@ -18,7 +18,6 @@ CAPTURE_FIXES: Final = {
     "no_room": (Fix("resize_volume"),),
     "freeze_failed": (Fix("redeploy"),),
     "outside_volume": (Fix("redeploy"),),
-    "snapshot_failed": (Fix("take_snapshot"),),
 }
 """The fixes for each `SnapshotResponse.problem_code`. A sidecar or a peer may send any other code."""
 

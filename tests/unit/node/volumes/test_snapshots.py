@@ -1,4 +1,4 @@
-"""Volume snapshots: the index, tar export and import, retention, and the snapshot service."""
+"""Volume snapshots: tar export and import, the purge of removed services, and the snapshot service."""
 
 from __future__ import annotations
 
@@ -8,14 +8,11 @@ import io
 import os
 import subprocess
 import tarfile
-import tracemalloc
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
-import msgspec
 import pytest
-from msgspec.structs import replace
 from rpc_network import RpcNetwork
 
 from colla.capture.protocol import (
@@ -30,35 +27,20 @@ from colla.capture.protocol import (
 )
 from colla.core.contract.roles import Role
 from colla.core.contract.views import MemberInfo
-from colla.core.objects.names import ObjectNameBody
 from colla.core.services.requests import RemoveService
 from colla.model.errors import CollaError
-from colla.model.service import AllowedNodes, EncryptedSecret, Service, SignedSpecification
-from colla.model.volume import NO_POSITION, VolumePosition, VolumeReplicaStatus
+from colla.model.service import AllowedNodes, Service, SignedSpecification
+from colla.model.volume import VolumeReplicaStatus
 from colla.node.backups.committed_state import READ_CHANGES, CommittedStateReader
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes import import_service
 from colla.node.volumes.import_service import IMPORT_FILES, ImportCall, ImportService
-from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
-from colla.node.volumes.snapshots.index import SnapshotIndex, decode_index
-from colla.node.volumes.snapshots.names import (
-    SnapshotMetadata,
-    VolumeSnapshot,
-    list_snapshots,
-    next_sequence,
-    select_expired,
-)
-from colla.node.volumes.snapshots.rpc import (
-    MANAGE_VOLUME,
-    READ_VOLUME,
-    SnapshotRequest,
-    VolumeReadRequest,
-    VolumeRequest,
-)
+from colla.node.volumes.snapshots.maintenance import SnapshotMaintenance
+from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S
+from colla.node.volumes.snapshots.rpc import MANAGE_VOLUME, READ_VOLUME, SnapshotRequest, VolumeRequest
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.volumes.snapshots.tar import SECRETS_FILE, VolumeArchive, write_archive
 from colla.node.volumes.snapshots.tree_stream import validated_changes
-from colla.node.volumes.volume_replica import StorageRole
 
 NOISE = Random(1).randbytes(3 << 20)
 ODD = b"data/\xff\n\\" + b"x" * 200
@@ -99,18 +81,6 @@ async def collect_tree(tree) -> dict:
             start = change.first_page * PAGE_BYTES
             content[start : start + len(change.data)] = change.data
     return found
-
-
-def test_index_bomb_is_rejected_with_bounded_memory():
-    secret = EncryptedSecret("A", b"", (), b"", 0, b"", (b"ab",) * 2_000_000)
-    encoded = msgspec.msgpack.encode(SnapshotIndex((secret,)))
-    tracemalloc.start()
-    try:
-        with pytest.raises(CollaError, match="cannot be used"):
-            decode_index(encoded)
-        assert tracemalloc.get_traced_memory()[1] < 1.5 * len(encoded)
-    finally:
-        tracemalloc.stop()
 
 
 async def test_export_is_readable_by_tar_and_round_trips(tmp_path):
@@ -219,93 +189,11 @@ def test_invalid_or_truncated_tar_is_rejected(tmp_path, name, length, why):
         VolumeArchive(tmp_path / "a.tar", ["/data"], keep_owners=False)
 
 
-def make_snapshot(at_s: int, trigger="hourly") -> VolumeSnapshot:
-    named = ObjectNameBody(str(at_s), at_s.to_bytes(32), 10, 0, 0, False)
-    return VolumeSnapshot(named, b"", SnapshotMetadata(at_s, trigger, 1, NO_POSITION, bytes(16)))
-
-
-def add_hourly_snapshots(snapshots: list[VolumeSnapshot], first_s: int, count: int) -> list[VolumeSnapshot]:
-    for at_s in range(first_s, first_s + count * HOUR_S, HOUR_S):
-        snapshots = [make_snapshot(at_s), *snapshots]
-        expired = select_expired(snapshots)
-        snapshots = [snapshot for snapshot in snapshots if snapshot not in expired]
-    return snapshots
-
-
-def test_retention_keeps_hourly_daily_and_weekly_snapshots():
-    snapshots = add_hourly_snapshots([], 30, 6 * 7 * 24)
-    now_s = snapshots[0].metadata.at_s
-    ages = [now_s - snapshot.metadata.at_s for snapshot in snapshots]
-    for step, count in ((HOUR_S, 24), (DAY_S, 7), (WEEK_S, 4)):
-        assert all(any(0 <= age - back * step <= step for age in ages) for back in range(count + 1))
-    assert len(snapshots) < 40 and max(ages) <= 5 * WEEK_S + HOUR_S
-
-
-def test_retention_keeps_pre_update_snapshots_for_some_weeks():
-    update = make_snapshot(10, "update")
-    snapshots = add_hourly_snapshots([update], 30, 4 * 7 * 24)
-    assert update in snapshots
-    assert update not in add_hourly_snapshots(snapshots, 30 + 4 * WEEK_S, 3 * 7 * 24)
-
-
-@pytest.mark.parametrize("jump_s", [52 * WEEK_S, -52 * WEEK_S])
-def test_no_snapshot_expires_soon_after_a_clock_jump_and_few_do_later(jump_s):
-    before = add_hourly_snapshots([], 100 * WEEK_S, 6 * 7 * 24)
-    assert add_hourly_snapshots(before, 106 * WEEK_S + jump_s, 5)[5:] == before
-    later = add_hourly_snapshots(before, 106 * WEEK_S + jump_s, 6)
-    assert later[6:26] == before[:20] and len(before) - 3 <= len(later) < len(before) + 6
-
-
-def test_a_clock_that_keeps_jumping_does_not_postpone_pruning_forever():
-    snapshots = []
-    for hour in range(300):
-        snapshots = add_hourly_snapshots(snapshots, hour * HOUR_S + hour % 2 * 52 * WEEK_S, 1)
-    assert len(snapshots) <= 100
-
-
-def test_snapshots_are_ordered_by_sequence_across_clock_jumps_failovers_and_new_volumes():
-    taken = []
-    entries = []
-    # Each has a date, the number of its position, and how many earlier ones its primary knows.
-    for at_s, number, known in [(900, 10, 0), (500, 10, 1), (800, 20, 2), (100, 21, 0), (50, 1, 4)]:
-        snapshot = make_snapshot(at_s)
-        position = VolumePosition(number=number)
-        sequence = next_sequence(taken[:known], position)
-        taken.append(replace(snapshot, metadata=SnapshotMetadata(at_s, "hourly", 1, position, b"", sequence)))
-        binding = replace(snapshot.binding, note=msgspec.msgpack.encode(taken[-1].metadata))
-        entries.append(Mock(current=Mock(binding=binding), conflicts=()))
-    listed = list_snapshots(Mock(entries=lambda _: entries), b"wiki")
-    assert [snapshot.metadata.at_s for snapshot in listed] == [50, 100, 800, 500, 900]
-
-
-@pytest.mark.parametrize("jump_s", [52 * WEEK_S, -52 * WEEK_S])
-async def test_after_a_clock_jump_maintenance_takes_a_snapshot_and_deletes_none(tmp_path, jump_s):
-    taken = [make_snapshot(100 * WEEK_S - hours * HOUR_S) for hours in range(20)]
-    bindings = [
-        replace(snapshot.binding, note=msgspec.msgpack.encode(snapshot.metadata)) for snapshot in taken
-    ]
-    service = Mock(id=b"wiki", trashed_ms=0, specification=Mock(volume=Mock(max_size_bytes=10**6)))
-    core = Mock(catalog=Mock(services=lambda: [service]), context=Mock(online_peers=list))
-    core.names.entries.return_value = [
-        Mock(current=Mock(binding=binding), conflicts=()) for binding in bindings
-    ]
-    core.clocks.find_skewed.return_value = {}
-    data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role=StorageRole.PRIMARY))
-    objects = AsyncMock()
-    requests = AsyncMock()
-    snapshots = SnapshotService(tmp_path, lambda: core, data, None, objects, Mock(), requests, print, print)
-    snapshots._take_snapshot = AsyncMock()
-    snapshots.start_reconciling = Mock()
-    await snapshots.run_maintenance(100 * WEEK_S + jump_s, 0)
-    snapshots._take_snapshot.assert_awaited_once()
-    objects.remove.assert_not_awaited()
-
-
 @pytest.mark.parametrize(
     "hindrance", [None, "early", "voter offline", "wrong clock", "just woke", "not ours"]
 )
-async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
-    service = SimpleNamespace(id=b"wiki", trashed_ms=1000, owner=b"anna")
+async def test_a_removed_service_is_purged_only_when_safe(hindrance):
+    service = SimpleNamespace(id=b"wiki", trashed_ms=1000, adopted_by=b"", owner=b"anna")
     core = Mock()
     core.catalog = Mock(services=lambda: [service], service=lambda _: service)
     core.context = Mock(require_member=lambda: b"anna", online_peers=lambda: [b"cellar"])
@@ -313,22 +201,12 @@ async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
     core.clocks.find_skewed.return_value = {b"cellar": "behind"} if hindrance == "wrong clock" else {}
     core.presence.is_present.return_value = hindrance != "voter offline"
     ask = AsyncMock(return_value=Mock(replicas=[VolumeReplicaStatus(b"cellar", "voter", None)]))
-    snapshot_service = SnapshotService(
-        tmp_path, lambda: core, Mock(services=tuple), None, None, Mock(), Mock(submit=ask), print, print
+    maintenance = SnapshotMaintenance(
+        lambda: core, Mock(list_local=AsyncMock(return_value=[])), None, Mock(submit=ask), print
     )
     for awake_s in (0, 60 if hindrance == "just woke" else HOUR_S):
-        await snapshot_service.run_maintenance((29 if hindrance == "early" else 31) * DAY_S, awake_s)
+        await maintenance.run_once((29 if hindrance == "early" else 31) * DAY_S, awake_s)
     assert (RemoveService(b"wiki") in [call.args[0] for call in ask.call_args_list]) == (hindrance is None)
-
-
-async def test_prune_failure_does_not_block_new_snapshot(tmp_path):
-    core = Mock(catalog=Mock(services=lambda: [Mock(id=b"wiki", trashed_ms=0)]))
-    data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role=StorageRole.PRIMARY))
-    snapshot_service = SnapshotService(tmp_path, lambda: core, data, None, None, Mock(), Mock(), print, print)
-    snapshot_service._prune = AsyncMock(side_effect=CollaError("busy", "No."))
-    snapshot_service._snapshot_if_due = AsyncMock()
-    await snapshot_service.run_maintenance(DAY_S, 0)
-    snapshot_service._snapshot_if_due.assert_awaited_once()
 
 
 def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
@@ -342,7 +220,7 @@ def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
     core.membership = Mock(owner_of=lambda node: node, member=lambda member: MemberInfo(member, "", role, 0))
     data.services.return_value = [b"wiki"]
     rpc = (network := RpcNetwork()).add(core)
-    SnapshotService(None, lambda: core, data, None, None, rpc, Mock(), print, print)
+    SnapshotService(lambda: core, data, None, rpc)
     ImportService(lambda: core, data, rpc)
     CommittedStateReader(lambda: core, data, rpc, Mock())
     return network.add(Mock(identity=Mock(node=caller))), core
@@ -351,9 +229,8 @@ def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
 @pytest.mark.parametrize(
     ("method", "sent"),
     [
-        (READ_VOLUME, VolumeReadRequest(b"wiki")),
+        (READ_VOLUME, VolumeRequest(b"wiki")),
         (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace")),
-        (MANAGE_VOLUME, SnapshotRequest(b"wiki", "drop")),
         (IMPORT_FILES, VolumeRequest(b"wiki")),
         (READ_CHANGES, VolumeRequest(b"wiki")),
     ],
@@ -381,7 +258,7 @@ async def test_truncated_or_malformed_contents_and_inventories_are_errors(chunks
         for chunk in chunks:
             yield chunk
 
-    rpc, _ = connect_to_primary(b"anna", Role.MEMBER, Mock(replace=lambda _, tree, why: collect_tree(tree)))
+    rpc, _ = connect_to_primary(b"anna", Role.MEMBER, Mock(replace=lambda _, tree: collect_tree(tree)))
     for method, sent in (
         (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace")),
         (READ_CHANGES, VolumeRequest(b"wiki")),

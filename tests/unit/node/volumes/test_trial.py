@@ -103,8 +103,8 @@ async def test_lower_version_starts_only_if_it_belongs_to_the_release_of_the_dat
 
 
 async def test_missing_snapshot_is_reported_in_the_output(host: VolumeHost, tmp_path: Path) -> None:
-    snapshots = Mock(_volumes=host.data, list_snapshots=lambda _: [])
-    snapshots._take_snapshot = AsyncMock(side_effect=CollaError("no_capacity", "No node has room.", ""))
+    snapshots = Mock(_volumes=host.data)
+    snapshots._take = AsyncMock(side_effect=CollaError("no_capacity", "No node has room.", ""))
     service = Service(SERVICE, Mock(), True, 1, release=ReleasePhase(7, "pending"))
     outputs = ReleaseOutputStore(tmp_path)
     warning = await SnapshotService.take_before_release(snapshots, service)

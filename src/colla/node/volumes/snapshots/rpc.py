@@ -1,4 +1,4 @@
-"""The RPC methods for snapshot operations on the node that has a volume, and their authorization rule.
+"""The RPC methods for snapshots and for the current state of a volume, and their authorization rule.
 
 A volume's contents are streamed as chunks of encoded file changes, followed by an empty chunk. Contents
 without that chunk are an error, so that a request without inputs cannot empty a volume.
@@ -10,18 +10,22 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Annotated, Final, Literal
 
 import msgspec
+from msgspec import Meta
 
+from colla.api.snapshots import SnapshotReason
 from colla.capture import protocol
 from colla.capture.protocol import FileChange, FileEntry, MalformedMessageError, PageWrite
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
+from colla.core.services.manual_snapshots import SnapshotId, SnapshotName
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ServiceId
-from colla.model.service import Service
-from colla.model.volume import Count
+from colla.model.ids import KEY, NAME_PATTERN, MemberId, NodeId, ServiceId
+from colla.model.service import SECRETS_MAX, Service
+from colla.model.volume import Count, VolumePosition
 from colla.node.links.peer_rpc import RpcMethod
-from colla.node.volumes.snapshots.names import SnapshotTrigger
+from colla.node.volumes.snapshots.entries import ServiceDefinition
 from colla.node.volumes.snapshots.tree_stream import TreeStream, bad_data_error, validated_batches
+from colla.node.volumes.store import DIGEST_BYTES
 
 CHUNK_BYTES_MAX: Final = 4 << 20
 RPCS_MAX: Final = 8
@@ -30,6 +34,95 @@ RESPONSE_TIMEOUT_S: Final = 15.0
 IDLE_TIMEOUT_S: Final = 300.0
 """How long a transfer of volume contents may make no progress."""
 VOLUME_HINT: Final = "Check the current state with `colla volume inspect`, then try again."
+LISTED_MAX: Final = 2048
+"""How many entries one node lists in one response."""
+DEFINITION_BYTES_MAX: Final = 2 * SECRETS_MAX * (80 << 10)
+"""Twice the most that all secrets together can occupy."""
+
+RequestedReason = Literal["hourly", "manual", "update", "restore"]
+"""The reasons for which another node can ask for a snapshot. None of them protects it."""
+_ServiceId = Annotated[ServiceId, Meta(max_length=32)]
+_UnixTime = Annotated[float, Meta(ge=0, le=2**36)]
+
+
+class SnapshotQuery(msgspec.Struct, frozen=True):
+    """Asks for the snapshots of the services that have had a name or have an ID, or with neither all."""
+
+    name: Annotated[str, Meta(max_length=255)] = ""
+    service: _ServiceId = ServiceId(b"")
+
+
+class SnapshotSummary(msgspec.Struct, frozen=True):
+    """What a node reports about one of its snapshots. The fields are those of `SnapshotInfo`."""
+
+    id: SnapshotId
+    service: _ServiceId
+    service_name: Annotated[str, Meta(max_length=63, pattern=rf"\A{NAME_PATTERN.pattern}\Z")]
+    owner: Annotated[MemberId, KEY]
+    reason: SnapshotReason
+    at_s: _UnixTime
+    written_at_s: _UnixTime
+    protected_for_s: _UnixTime
+    version: Count
+    size_bytes: Count
+    position: VolumePosition
+    name: SnapshotName = ""
+    acknowledged_writes: Count = 0
+    has_volume: bool = True
+    key_count: Count = 0
+
+
+class SnapshotListing(msgspec.Struct, frozen=True):
+    """The snapshots on one node that the caller may read."""
+
+    entries: Annotated[tuple[SnapshotSummary, ...], Meta(max_length=LISTED_MAX)]
+    is_complete: bool = True
+    """False if the node has more than fit, or a store that it cannot read."""
+
+
+class SnapshotRef(msgspec.Struct, frozen=True):
+    """Identifies a snapshot on any node."""
+
+    service: _ServiceId
+    id: SnapshotId
+
+
+LIST_SNAPSHOTS: Final = RpcMethod(
+    "list-snapshots",
+    SnapshotQuery,
+    SnapshotListing,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=LISTED_MAX * 768,
+)
+DESCRIBE_SNAPSHOT: Final = RpcMethod(
+    "describe-snapshot",
+    SnapshotRef,
+    ServiceDefinition,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=DEFINITION_BYTES_MAX,
+)
+READ_SNAPSHOT: Final = RpcMethod(
+    "read-snapshot",
+    SnapshotRef,
+    bytes,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=CHUNK_BYTES_MAX,
+    idle_timeout_s=IDLE_TIMEOUT_S,
+)
+DELETE_SNAPSHOT: Final = RpcMethod(
+    "delete-snapshot",
+    SnapshotRef,
+    SnapshotListing,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=64 << 10,
+)
+CONFIRM_SNAPSHOT: Final = RpcMethod(
+    "confirm-snapshot", SnapshotRef, bool, concurrent_max=RPCS_MAX, limits_each_node=True
+)
 
 
 class VolumeRequest(msgspec.Struct, frozen=True):
@@ -38,27 +131,42 @@ class VolumeRequest(msgspec.Struct, frozen=True):
     service: ServiceId
 
 
-class VolumeReadRequest(VolumeRequest, frozen=True):
-    """Asks for the contents of a snapshot or of one of the node's branches, or with "" the current ones."""
+class TakeSnapshotRequest(VolumeRequest, frozen=True):
+    """Asks for a snapshot of the current state, once the receiver knows this `version` of the service."""
 
-    snapshot: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    reason: RequestedReason
+    version: Count
+    name: SnapshotName = ""
+
+
+class RetainVersionRequest(VolumeRequest, frozen=True):
+    """The primary's request that a standby retain a state that it has had, under `version` of the service."""
+
+    reason: RequestedReason
+    version: Count
+    position: VolumePosition
+    digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)]
+    name: SnapshotName = ""
+
+
+class SnapshotTaken(msgspec.Struct, frozen=True):
+    """A snapshot that is on the disk of the answering node, and on those of `standbys`."""
+
+    id: SnapshotId
+    standbys: tuple[Annotated[NodeId, KEY], ...] = ()
 
 
 class SnapshotRequest(VolumeRequest, frozen=True):
     """Asks a node to perform an operation on a service's volume.
 
     Attributes:
-        operation: `capture` reports how file changes are being captured, `snapshot` takes one, `replace`
-            restores contents, and `drop` deletes a branch (a saved, diverged state).
-        snapshot: A snapshot, or a branch on the receiving node. If it is empty, `replace` reads the contents
-            from the call's inputs.
-        trigger: When taking a snapshot, the reason to record.
+        operation: `capture` reports how file changes are being captured, and `replace` restores contents.
+        snapshot: A snapshot on the receiving node. Without one, `replace` reads the call's inputs.
         version: The receiver waits until it knows at least this version of the service.
     """
 
-    operation: Literal["capture", "snapshot", "replace", "drop"]
-    snapshot: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    trigger: SnapshotTrigger = "restore"
+    operation: Literal["capture", "replace"]
+    snapshot: SnapshotId | None = None
     version: Count = 0
 
 
@@ -66,10 +174,9 @@ class SnapshotResponse(msgspec.Struct, frozen=True):
     """The result of a snapshot operation on another node.
 
     Attributes:
-        name: Depending on the operation: the new snapshot (empty while it is still being stored), the branch
-            that holds the replaced contents, or the mode in which file changes are captured.
+        name: The snapshot that holds the replaced contents, or the mode in which file changes are captured.
         text: Why that capture mode was chosen.
-        problem: The latest failure to capture changes or to store a snapshot, or empty.
+        problem: The latest failure to capture changes, or empty.
     """
 
     name: str = ""
@@ -78,7 +185,7 @@ class SnapshotResponse(msgspec.Struct, frozen=True):
     bytes_max: int = 0
     """For `capture`, the limit with its reserve that the running replica enforces, or 0 if it is unknown."""
     problem_code: str = ""
-    """The cause of `problem`: `snapshot_failed`, or the code of a `CaptureStatus`."""
+    """The cause of `problem`, as the code of a `CaptureStatus`."""
 
 
 MANAGE_VOLUME: Final = RpcMethod(
@@ -93,9 +200,20 @@ MANAGE_VOLUME: Final = RpcMethod(
     idle_timeout_s=IDLE_TIMEOUT_S,
     hint=VOLUME_HINT,
 )
+TAKE_SNAPSHOT: Final = RpcMethod(
+    "take-snapshot",
+    TakeSnapshotRequest,
+    SnapshotTaken,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    hint=VOLUME_HINT,
+)
+RETAIN_VERSION: Final = RpcMethod(
+    "retain-version", RetainVersionRequest, SnapshotTaken, concurrent_max=4 * RPCS_MAX, limits_each_node=True
+)
 READ_VOLUME: Final = RpcMethod(
     "read-volume",
-    VolumeReadRequest,
+    VolumeRequest,
     bytes,
     concurrent_max=RPCS_MAX,
     limits_each_node=True,
@@ -129,6 +247,18 @@ def authorize_request(core: Core, service: Service, requester: NodeId, *, access
     if accesses_data and not service.allows_node(requester, member):
         text = f"Only nodes that are allowed to run {service.name} can access its volume."
         raise CollaError("not_allowed", text, f"Run the command on one of {owner}'s nodes.")
+
+
+def may_manage(core: Core, service_id: ServiceId, requester: NodeId, *, accesses_data: bool = True) -> bool:
+    """Return whether the service exists and `authorize_request` would pass."""
+    service = core.catalog.service(service_id)
+    if service is None:
+        return False
+    try:
+        authorize_request(core, service, requester, accesses_data=accesses_data)
+    except CollaError:
+        return False
+    return True
 
 
 async def encode_tree(tree: TreeStream) -> AsyncGenerator[bytes, None]:

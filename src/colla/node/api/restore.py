@@ -1,0 +1,440 @@
+"""API routes that restore a snapshot: in place, as a clone, or in place of a lost service (decision 0156).
+
+Invariants:
+- Unless the person has named it, another member's node supplies nothing but the data of a volume that it
+  stores now. A program that it invented would get the real secrets.
+- A restore in place never changes who may run and reach the service.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from msgspec.structs import replace
+
+from colla.api.snapshots import RestorePlan, SnapshotRestoreRequest
+from colla.api.volumes import VolumeRestoreResponse
+from colla.core.node import Core
+from colla.core.objects.names import SERVICES_DIRECTORY, ObjectNameBody, normalize_path
+from colla.core.objects.requests import NameObject, PlaceObject
+from colla.core.objects.service_objects import open_content_key
+from colla.core.services.catalog import with_program
+from colla.core.services.requests import SetActive, SetSecrets, UpdateService
+from colla.model.encrypted_variables import list_tags
+from colla.model.errors import CollaError
+from colla.model.findings import Finding, warn_about_service
+from colla.model.ids import NodeId, ServiceId, check_name
+from colla.model.service import SecretText, Service, SignedSpecification
+from colla.model.service_ports import keep_opened_ports
+from colla.model.service_settings import ACCESS_SETTINGS, AUDIENCE, ServiceSettings
+from colla.node.api.audience import warn_about_site_files
+from colla.node.api.backups import adapt_specification, create_restored_service
+from colla.node.api.routes import ApiCall, ApiContext, RouteTable
+from colla.node.api.snapshots import find_restorable_service, find_row, find_storing_nodes, resolve_holder
+from colla.node.api.volumes import (
+    RESTORE_ERRORS,
+    VolumeSource,
+    check_readable,
+    choose_clone_name,
+    create_clone,
+    isolate_clone,
+    read_secrets,
+    restore_from,
+    wait_for_primary,
+)
+from colla.node.backups.backup_tree import BackupManifest
+from colla.node.objects.service import PLACE_TIMEOUT_S, no_capacity_error
+from colla.node.volumes.snapshots.entries import ServiceDefinition
+from colla.node.volumes.snapshots.held import may_restore
+from colla.node.volumes.snapshots.timeline import NodeReport, TimelineRow
+from colla.tasks import run_all
+
+KEY_WRITERS: Final = 8
+"""How many keys of a key-value store are restored at a time."""
+LISTED_KEYS_MAX: Final = 10
+
+routes = RouteTable()
+_ERRORS = ("choose_node", "not_owner", "name_taken", "bad_name", "too_large", "fetch_failed", *RESTORE_ERRORS)
+
+
+@dataclass
+class PreparedRestore:
+    """A snapshot that may be restored, as the node `holder` describes it.
+
+    Attributes:
+        service: The existing service, or None if it is lost.
+        secrets: The values of the snapshot's secrets that this node can decrypt.
+        program_problem: Why the snapshot's program cannot be restored, as a sentence, or empty.
+    """
+
+    row: TimelineRow
+    holder: NodeReport
+    service: Service | None
+    definition: ServiceDefinition
+    secrets: dict[str, str]
+    program_problem: str = ""
+
+
+@routes.post("snapshots/{id}/restore-plan", *_ERRORS, dashboard="write")
+async def _plan_restore(call: ApiCall[SnapshotRestoreRequest]) -> RestorePlan:
+    """Say what the restore of a snapshot would change, and which node would supply it."""
+    return _make_plan(call, await _prepare(call))
+
+
+@routes.post("snapshots/{id}/restore", *_ERRORS, dashboard="write")
+async def _restore(call: ApiCall[SnapshotRestoreRequest]) -> VolumeRestoreResponse:
+    """Bring back a service's data, program, secrets and keys, in place or as a new service."""
+    prepared = await _prepare(call)
+    plan = _make_plan(call, prepared)
+    service = prepared.service
+    program = prepared.definition.specification
+    with call.node.objects.pinned(program.object):
+        if not prepared.program_problem and (
+            service is None or service.specification.object != program.object
+        ):
+            await call.node.core_client.submit(
+                PlaceObject(program.object, program.object_bytes), PLACE_TIMEOUT_S
+            )
+        if service is None:
+            outcome = await _recreate(call, prepared, plan.service)
+        elif plan.action == "clone":
+            outcome = await _clone(call, prepared, service, plan.service)
+        else:
+            outcome = await _restore_in_place(call, prepared, service)
+    return replace(outcome, findings=(*plan.findings, *outcome.findings))
+
+
+async def _prepare(call: ApiCall[SnapshotRestoreRequest]) -> PreparedRestore:
+    """Choose the node, check the caller's rights and the node's trust, and fetch the program."""
+    core = call.core
+    row = await find_row(call, call.body.service_id, call.path["id"])
+    storing = await find_storing_nodes(call, row)
+    holder = row.choose_holder(resolve_holder(call, call.body.node), storing)
+    definition, secrets = await call.node.snapshots.load_definition(holder.node, row.ref)
+    specification = definition.specification
+    service = find_restorable_service(
+        core, row.ref.service, definition.owner, specification.volume is not None
+    )
+    if service is not None:
+        definition = replace(
+            definition, specification=core.keyring.reveal_variables(service.id, specification)
+        )
+    elif not may_restore(core, core.identity.node, row.ref.service, definition.owner):
+        hint = f"To save its data, run `colla volume export {specification.name}@{row.short_id}`."
+        raise CollaError(
+            "not_owner", f"Only {core.member_name(definition.owner)} can restore this snapshot.", hint
+        )
+    prepared = PreparedRestore(row, holder, service, definition, secrets)
+    is_trusted = holder.is_own or call.body.node
+    if not is_trusted and (
+        service is None or holder.node not in storing or _list_changes(core, prepared, service)
+    ):
+        raise row.make_choice_error()
+    if service is None or _build_update(core, prepared, service):
+        await _fetch_program(call, prepared)
+    return prepared
+
+
+async def _fetch_program(call: ApiContext, prepared: PreparedRestore) -> None:
+    """Fetch the program. If it is unusable, note that, or raise if the data alone are of no use."""
+    specification = prepared.definition.specification
+    snapshot_id = prepared.row.short_id
+    if list_tags(specification):
+        text = f"This node cannot decrypt the variables in snapshot {snapshot_id}."
+        problem = CollaError("not_allowed", text, "Choose another node with --node.")
+    else:
+        try:
+            await call.node.files.ensure_local(specification.object, prepared.holder.node)
+            return
+        except CollaError as error:
+            if error.code != "object_lost":
+                raise
+        hint = (
+            "Choose a protected snapshot. To add the data of this one, save them with "
+            f"`colla volume export {specification.name}@{snapshot_id}`, and restore that archive."
+        )
+        problem = CollaError(
+            "object_lost", f"No online node has the program of snapshot {snapshot_id}.", hint
+        )
+    if prepared.service is None or specification.volume is None:
+        raise problem
+    prepared.program_problem = problem.message
+
+
+def _make_plan(call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore) -> RestorePlan:
+    core = call.core
+    service = prepared.service
+    holder = prepared.holder
+    name = core.display_name(service) if service else prepared.definition.specification.name
+    findings = []
+    if prepared.program_problem:
+        text = f"{prepared.program_problem} Its data are restored under the current program."
+        findings.append(warn_about_service(name, "program_kept", text))
+    if service is not None and not (call.body.clone or call.body.name):
+        findings += _warn_about_kept_settings(name, service, prepared.definition)
+        findings += _warn_about_secrets(name, service, prepared)
+        changes = _list_changes(core, prepared, service)
+        return RestorePlan(name, "in_place", holder.name, holder.is_own, changes, tuple(findings))
+    if core.catalog.by_name(name) is not None:
+        name = choose_clone_name(core, service.name if service else name)
+    name = call.body.name or name
+    check_name("service", name)
+    action: Literal["clone", "recreate"] = "clone" if service or call.body.clone else "recreate"
+    return RestorePlan(name, action, holder.name, holder.is_own, findings=tuple(findings))
+
+
+def _list_changes(core: Core, prepared: PreparedRestore, service: Service) -> tuple[str, ...]:
+    """Describe everything but the volume's data that a restore would take from the snapshot."""
+    definition = prepared.definition
+    changes = []
+    if _build_update(core, prepared, service):
+        changes.append(f"the program and its settings (to version {definition.specification.version})")
+    changes += [f"the secret {name}" for name in _find_changed_secrets(core, prepared, service)]
+    if keys := [entry.path for entry in _list_changed_keys(core, service.id, definition)]:
+        changes.append(f"the key-value store ({_format_keys(keys)})")
+    return tuple(changes)
+
+
+def _build_update(core: Core, prepared: PreparedRestore, service: Service) -> ServiceSettings | None:
+    """Return the service's settings with the snapshot's program, or None if they stay as they are."""
+    if prepared.program_problem:
+        return None
+    definition = prepared.definition
+    current = core.keyring.reveal_variables(service.id, service.specification)
+    before = replace(ServiceSettings.from_service(service), specification=current)
+    specification = keep_opened_ports(with_program(current, definition.specification), current)
+    after = replace(before, specification=_with_replicated_paths(specification, definition))
+    if specification.volume is None:
+        after = replace(after, replicas=definition.replicas)
+    return None if after == before else after
+
+
+def _find_changed_secrets(core: Core, prepared: PreparedRestore, service: Service) -> dict[str, str]:
+    current, _ = read_secrets(core, service)
+    replaced = [secret.name for secret in prepared.definition.secrets if secret not in service.secrets]
+    return {
+        name: value
+        for name, value in prepared.secrets.items()
+        if name in replaced and current.get(name) != value
+    }
+
+
+def _list_changed_keys(core: Core, service: ServiceId, definition: ServiceDefinition) -> list[ObjectNameBody]:
+    directory = f"{SERVICES_DIRECTORY}{service.hex()}/"
+    current = {
+        binding.path.removeprefix(directory): (binding.object, binding.service_key)
+        for binding in core.names.list_key_values(service)
+    }
+    entries = definition.key_values.entries
+    return [entry for entry in entries if current.get(entry.path) != (entry.object, entry.service_key)]
+
+
+def _with_replicated_paths(
+    specification: SignedSpecification, definition: ServiceDefinition
+) -> SignedSpecification:
+    """Return `specification` with a volume that replicates and holds all that it did in `definition`."""
+    volume = specification.volume
+    earlier = definition.specification.volume
+    if volume is None or earlier is None:
+        return specification
+    volume = replace(
+        volume,
+        paths=earlier.paths,
+        exclude=earlier.exclude,
+        background=earlier.background,
+        imports=earlier.imports,
+        max_size_bytes=max(volume.max_size_bytes, earlier.max_size_bytes),
+    )
+    return replace(specification, volume=volume)
+
+
+async def _restore_in_place(
+    call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore, service: Service
+) -> VolumeRestoreResponse:
+    core = call.core
+    name = core.display_name(service)
+    secrets = _find_changed_secrets(core, prepared, service)
+    planned = _build_update(core, prepared, service)
+
+    async def update(texts: tuple[tuple[str, SecretText], ...] = ()) -> None:
+        latest = core.catalog.service(service.id) or service  # It may have been restricted meanwhile.
+        if settings := _build_update(core, prepared, latest):
+            await call.submit(UpdateService(service.id, settings, secrets=texts, release="skip"))
+        elif texts:
+            await call.submit(SetSecrets(service.id, texts))
+
+    if service.specification.volume is None:
+        await update(tuple((secret, SecretText(value)) for secret, value in secrets.items()))
+        outcome = VolumeRestoreResponse(name, "", tuple(secrets))
+    else:
+        try:
+            await wait_for_primary(call, service)
+        except CollaError as error:
+            reference = f"{name}@{prepared.row.short_id}"
+            hint = f"To run that state as a second service, run `colla restore {reference} --clone`."
+            raise CollaError(error.code, error.message, hint) from None
+        source = VolumeSource(prepared.holder.node, prepared.row.ref)
+        outcome = await restore_from(call, service, source, secrets, update if planned else None)
+    key_count, findings = await _restore_key_values(call, prepared, service.id, name)
+    if planned:
+        findings += warn_about_site_files(name, planned.specification)
+    if service.trashed_ms:
+        await call.submit(SetActive(service.id, True))
+    return replace(outcome, findings=(*outcome.findings, *findings), key_count=key_count)
+
+
+async def _clone(
+    call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore, service: Service, name: str
+) -> VolumeRestoreResponse:
+    current, _ = read_secrets(call.core, service)
+    if settings := _build_update(call.core, prepared, service):
+        specification = settings.specification
+    else:
+        specification = call.core.keyring.require_variables(service.id, service.specification)
+    earlier = prepared.definition.secrets
+    unchanged = [secret.name for secret in earlier if secret in service.secrets]
+    check_readable(
+        tuple(
+            secret.name
+            for secret in earlier
+            if secret.name not in prepared.secrets
+            and not (secret.name in unchanged and secret.name in current)
+        )
+    )
+    if not prepared.program_problem:
+        # An attacker may have added the others.
+        current = {
+            key: value for key, value in current.items() if key in (*unchanged, *specification.secrets)
+        }
+    secrets = current | prepared.secrets
+    tree = call.node.snapshots.read(prepared.holder.node, prepared.row.ref)
+    clone = (await create_clone(call, replace(specification, name=name), secrets, tree)).service
+    key_count, findings = await _restore_key_values(call, prepared, clone, name)
+    await call.submit(SetActive(clone, True))
+    return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), tuple(findings), key_count)
+
+
+async def _recreate(
+    call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore, name: str
+) -> VolumeRestoreResponse:
+    definition = prepared.definition
+    secrets = prepared.secrets
+    ref = prepared.row.ref
+    missing = tuple(secret.name for secret in definition.secrets if secret.name not in secrets)
+    manifest = BackupManifest(
+        ref.service.hex(), definition.specification, definition.origins, secrets, missing
+    )
+    copy = next(copy for copy in prepared.row.copies if copy.holder is prepared.holder)
+    specification, findings = adapt_specification(call, manifest, name, copy.entries[0].size_bytes)
+    if call.body.clone:
+        specification = isolate_clone(specification)
+    if taken := [domain for domain in specification.domains if call.core.catalog.by_domain(domain)]:
+        domains = tuple(domain for domain in specification.domains if domain not in taken)
+        specification = replace(specification, domains=domains)
+        text = f"Other services now hold these domains, so it is restored without them: {', '.join(taken)}."
+        findings.append(warn_about_service(name, "domain_taken", text))
+    tree = call.node.snapshots.read(prepared.holder.node, ref)
+    service = await create_restored_service(call, specification, manifest, tree, definition.replicas)
+    key_count, key_findings = await _restore_key_values(call, prepared, service, name)
+    await call.submit(SetActive(service, True))
+    return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), (*findings, *key_findings), key_count)
+
+
+async def _restore_key_values(
+    call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore, service: ServiceId, name: str
+) -> tuple[int, list[Finding]]:
+    """Write a snapshot's keys to `service`. Return how many it got, and what still differs."""
+    definition = prepared.definition
+    node = prepared.holder.node
+    state = definition.key_values
+    changed = _list_changed_keys(call.core, service, definition)
+    directory = f"{SERVICES_DIRECTORY}{service.hex()}/"
+    keys = await call.node.snapshots.collect_keys(node, prepared.row.ref, definition) if changed else {}
+    remaining = iter(changed)
+    errors: dict[str, CollaError] = {}
+
+    async def write_remaining() -> None:
+        for entry in remaining:
+            try:
+                binding = replace(entry, path=normalize_path(directory + entry.path))
+                await _restore_value(call, service, node, binding, keys)
+            except CollaError as error:
+                errors[entry.path] = error
+
+    await run_all(*(write_remaining() for _ in range(KEY_WRITERS)))
+    findings = []
+    if failed := sorted(errors):
+        text = f"These keys were not restored: {_format_keys(failed)}. {errors[failed[0]].message}"
+        hint = "Try again, or try a protected snapshot or that of another node."
+        findings.append(warn_about_service(name, "keys_missing", text, hint=hint))
+    if state.omitted_count:
+        text = f"The snapshot had no room for {state.omitted_count} of the keys, which were not restored."
+        findings.append(warn_about_service(name, "keys_omitted", text))
+    current = {binding.path.removeprefix(directory) for binding in call.core.names.list_key_values(service)}
+    if added := sorted(current - {entry.path for entry in state.entries}):
+        text = f"These keys are not in the snapshot, and are still set: {_format_keys(added)}."
+        findings.append(warn_about_service(name, "keys_added", text))
+    return len(state.entries) - len(errors), findings
+
+
+async def _restore_value(
+    call: ApiCall[SnapshotRestoreRequest],
+    service: ServiceId,
+    node: NodeId,
+    binding: ObjectNameBody,
+    service_keys: dict[bytes, bytes],
+) -> None:
+    content_key = open_content_key(binding, service_keys)
+    if content_key is None:
+        raise CollaError("not_recipient", "The value could not be decrypted.", "Choose another snapshot.")
+    with call.node.objects.pinned(binding.object):
+        await call.node.files.ensure_local(binding.object, node)
+        placed = await call.node.core_client.submit(
+            PlaceObject(binding.object, binding.stored_bytes, service), PLACE_TIMEOUT_S
+        )
+        if not placed.copies:
+            raise no_capacity_error(placed)
+        await call.submit(NameObject(binding, replace=True, content_key=SecretText(content_key.hex())))
+
+
+def _format_keys(keys: list[str]) -> str:
+    listed = ", ".join(map(repr, keys[:LISTED_KEYS_MAX]))
+    return listed if len(keys) <= LISTED_KEYS_MAX else f"{listed} and {len(keys) - LISTED_KEYS_MAX} more"
+
+
+def _warn_about_kept_settings(name: str, service: Service, definition: ServiceDefinition) -> list[Finding]:
+    """Return warnings about what an attacker may have changed, and a restore in place leaves as it is."""
+    current = service.specification
+    earlier = definition.specification
+    settings = (AUDIENCE, *ACCESS_SETTINGS, "runs_on", "domains")
+    changed = [setting for setting in settings if getattr(current, setting) != getattr(earlier, setting)]
+    if service.delegates != definition.delegates:
+        changed.append("delegates")
+    if earlier.volume and earlier.volume.replicas != service.volume_replicas:
+        changed.append("volume.replicas")
+    findings = []
+    if changed:
+        text = f"These settings were changed after the snapshot, and stay so: {', '.join(changed)}."
+        hint = f"Check them with `colla inspect {name}`."
+        findings.append(warn_about_service(name, "settings_kept", text, hint=hint))
+    if not service.active and not service.trashed_ms:
+        hint = f"Run `colla start {name}`."
+        findings.append(warn_about_service(name, "still_stopped", f"{name} is still stopped.", hint=hint))
+    return findings
+
+
+def _warn_about_secrets(name: str, service: Service, prepared: PreparedRestore) -> list[Finding]:
+    earlier = prepared.definition.secrets
+    findings = []
+    changed = [secret.name for secret in earlier if secret not in service.secrets]
+    if missing := [secret for secret in changed if secret not in prepared.secrets]:
+        text = f"These secrets cannot be decrypted here, so they are not restored: {', '.join(missing)}."
+        hint = "The owner can try another node with --node."
+        findings.append(warn_about_service(name, "secrets_missing", text, hint=hint))
+    names = [secret.name for secret in earlier]
+    if added := [secret.name for secret in service.secrets if secret.name not in names]:
+        text = f"These secrets were added after the snapshot, and are still set: {', '.join(added)}."
+        hint = f"Remove one that you do not know with `colla secret rm {name} NAME`."
+        findings.append(warn_about_service(name, "secrets_added", text, hint=hint))
+    return findings

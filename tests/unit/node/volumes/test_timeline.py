@@ -1,0 +1,357 @@
+"""The routes for snapshots, with simulated cores, real stores and real RPCs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+import volume_replicas
+from msgspec.structs import replace
+from rpc_network import RpcNetwork
+from sim_groups import start_sim_group
+from volume_replicas import VolumeHost, file, three_hosts
+
+from colla.api.snapshots import (
+    SnapshotCreateRequest,
+    SnapshotDeleteRequest,
+    SnapshotInfo,
+    SnapshotRestoreRequest,
+    SnapshotsQuery,
+    choose_snapshot_at,
+)
+from colla.core.contract.effects import RequestRefusal
+from colla.core.members.requests import RemoveNode
+from colla.core.services.manual_snapshots import KIND_MANUAL, ManualSnapshotsBody, SnapshotDeletion
+from colla.core.services.requests import TransferService
+from colla.core.volumes.requests import DescribeVolume
+from colla.model.errors import CollaError
+from colla.model.record import TOPIC_SNAPSHOTS, RecordKey, encode_body
+from colla.model.service import VolumeSpec
+from colla.node.api import restore, snapshots
+from colla.node.api.departure import GroupDeparture
+from colla.node.api.exclusion import warn_about_removal
+from colla.node.api.routes import ApiCall, ApiContext
+from colla.node.volumes.snapshots.client import SnapshotClient
+from colla.node.volumes.snapshots.held import HeldSnapshots, ServiceDefinitions
+from colla.node.volumes.snapshots.maintenance import SnapshotMaintenance
+from colla.node.volumes.snapshots.rpc import (
+    RETAIN_VERSION,
+    RetainVersionRequest,
+    SnapshotListing,
+    SnapshotQuery,
+    SnapshotRef,
+    SnapshotTaken,
+)
+from colla.node.volumes.snapshots.service import SnapshotService
+from sim.host import SimHost
+
+
+class SnapshotNode:
+    """The components of one node that the routes use."""
+
+    def __init__(self, wiki: Wiki, host: SimHost, storage: VolumeHost) -> None:
+        self.wiki = wiki
+        self.host = host
+        self.core = host.core
+        self.storage = storage
+        storage.node = host.node
+        storage.hosts[host.node] = storage
+        storage.definition = ServiceDefinitions(lambda: self.core).describe(wiki.service)
+        storage.start()
+        self.volumes = storage.data
+        self.history = self.volumes.get_history(wiki.service)
+        self.rpc = wiki.network.add(self.core)
+        self.files = AsyncMock()
+        self.core_client = SimpleNamespace(submit=self.submit)
+        self.snapshots = SnapshotClient(lambda: self.core, self.rpc)
+        self.snapshot_service = SnapshotService(lambda: self.core, self.volumes, self.snapshots, self.rpc)
+        self.held_snapshots = HeldSnapshots(
+            storage.directory, lambda: self.core, self.volumes, None, None, self.rpc, host.post
+        )
+        self.maintenance = SnapshotMaintenance(
+            lambda: self.core, self.held_snapshots, self.snapshots, self.core_client, host.post
+        )
+
+    async def submit(self, request: Any) -> Any:
+        response = self.wiki.group.call(self.host, request)
+        assert not isinstance(response, RequestRefusal), response
+        if isinstance(request, DescribeVolume):
+            return replace(response, primary=self.wiki.ben.host.node)
+        return response
+
+    async def maintain(self) -> None:
+        self.wiki.group.run(1.0)
+        await self.maintenance.run_once(time.time(), 0.0)
+        self.wiki.group.run(1.0)
+
+    def lie(self, method: str, response: object) -> None:
+        handlers = self.rpc._handlers
+        handlers[method] = handlers[method]._replace(handle=AsyncMock(return_value=response))
+
+    def list_manual(self) -> list[str]:
+        return [entry.name for entry in self.history.entries if entry.reason == "manual"]
+
+
+class Wiki:
+    """Anna's service. Ben's node is its primary, and Anna's and Eve's are standbys."""
+
+    def __init__(self) -> None:
+        self.group = start_sim_group(3, settle_s=4.0)
+        self.service = self.group.deploy("wiki", volume=VolumeSpec(("/data",), "consistent", 3))
+        self.group.run(10.0)
+        self.network = RpcNetwork()
+
+    async def start(self, storages: list[VolumeHost]) -> None:
+        self.nodes = [SnapshotNode(self, *pair) for pair in zip(self.group.hosts, storages, strict=True)]
+        self.anna, self.ben, self.eve = self.nodes
+        for node in self.nodes:
+            await node.held_snapshots.open_stores()
+        await self.ben.storage.become_primary(self.anna.storage, self.eve.storage)
+        self.sidecar = await self.ben.storage.launch()
+        self.ben.volumes.capture_pending_writes = AsyncMock()  # The scripted sidecar has none.
+        await self.write(b"protected")
+        for node in self.nodes:
+            node.history.update()
+        await self.write(b"later")
+
+    async def write(self, text: bytes) -> None:
+        await self.sidecar.commit(*file(b"notes", text))
+        await self.ben.storage.wait_replicated_to(self.anna.storage, self.eve.storage)
+
+    def make_call(self, body: object, snapshot: str = "") -> ApiCall[Any]:
+        return ApiCall(node=self.anna, body=body, path={"name": "wiki", "id": snapshot})
+
+    async def create(self, name: str) -> Any:
+        return await snapshots._create_snapshot(self.make_call(SnapshotCreateRequest(name)))
+
+    async def list_rows(self) -> tuple[SnapshotInfo, ...]:
+        return (await snapshots._list_snapshots(self.make_call(SnapshotsQuery("wiki")))).snapshots
+
+    async def find(self, name: str) -> SnapshotInfo:
+        (row,) = (row for row in await self.list_rows() if row.name == name)
+        return row
+
+    async def delete(self, snapshot: str) -> Any:
+        return await snapshots._delete_snapshot(
+            self.make_call(SnapshotDeleteRequest(self.service.hex()), snapshot)
+        )
+
+    async def plan(self, snapshot: str, **options: Any) -> Any:
+        return await restore._plan_restore(
+            self.make_call(SnapshotRestoreRequest(self.service.hex(), **options), snapshot)
+        )
+
+    async def lose(self, *nodes: SnapshotNode) -> None:
+        (manual,) = self.anna.core.manual_snapshots.read(self.service).listed
+        for node in nodes:
+            await node.held_snapshots.delete(SnapshotRef(self.service, manual.id))
+
+    def disconnect(self, node: SnapshotNode) -> None:
+        del self.network.nodes[node.host.node]
+
+    def connect(self, node: SnapshotNode) -> None:
+        self.network.nodes[node.host.node] = node.rpc
+
+
+@pytest.fixture
+async def wiki(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Wiki]:
+    made = Wiki()
+    monkeypatch.setattr(volume_replicas, "SERVICE", made.service)
+    monkeypatch.setattr(time, "time", lambda: made.group[0].clock.now().wall_s)
+    async with three_hosts(tmp_path) as storages:
+        await made.start(storages)
+        yield made
+        for node in made.nodes:
+            await node.snapshot_service.close()
+
+
+async def test_a_snapshot_is_one_row_and_only_confirmed_copies_are_reported(wiki: Wiki) -> None:
+    created = await wiki.create("first")
+    assert (len(created.nodes), created.findings) == (3, ())
+    assert len((await wiki.find("first")).holders) == 3
+    for name in ("first", "unchanged", "3h", "yesterday"):
+        with pytest.raises(CollaError, match="name"):
+            await wiki.create(name)
+
+    await wiki.write(b"third")
+    entry = await wiki.ben.history.retain("manual")
+    wiki.ben.lie("take-snapshot", SnapshotTaken(entry.id, (wiki.anna.host.node, wiki.eve.host.node)))
+    created = await wiki.create("second")
+    assert created.nodes == (wiki.ben.host.name,)
+    assert [finding.code for finding in created.findings] == ["snapshot_incomplete"]
+
+
+async def test_a_lying_node_changes_no_own_row_and_wins_no_time(wiki: Wiki) -> None:
+    await wiki.create("first")
+    before = await wiki.find("first")
+    real = (await wiki.anna.snapshots.search(SnapshotQuery())).find(wiki.service, before.id).summary
+    altered = replace(real, at_s=1.0, reason="diverged", name="evil", size_bytes=1, service_name="other")
+    invented = replace(real, id=before.id.ljust(64, "0"), at_s=real.at_s + 1)
+    for node in (wiki.ben, wiki.eve):
+        node.lie("list-snapshots", SnapshotListing((altered, invented)))
+    assert await wiki.find("first") == before
+    rows = await wiki.list_rows()
+    assert rows[0].id == invented.id
+    assert choose_snapshot_at(rows, real.at_s + 2) == before
+    assert (await wiki.plan(before.id)).is_own_node
+
+
+@pytest.mark.parametrize("clone", [False, True])
+async def test_another_members_node_supplies_a_program_only_if_it_is_named(wiki: Wiki, clone: bool) -> None:
+    snapshot = (await wiki.create("first")).snapshot
+    await wiki.lose(wiki.anna, wiki.ben)
+    plan = await wiki.plan(snapshot, clone=clone)
+    assert (plan.node, plan.changes) == (wiki.eve.host.name, ())
+
+    definition = wiki.eve.storage.definition
+    evil = replace(definition.specification, command=("steal",))
+    wiki.eve.lie("describe-snapshot", replace(definition, specification=evil))
+    with pytest.raises(CollaError) as refusal:
+        await wiki.plan(snapshot, clone=clone)
+    assert refusal.value.code == "choose_node"
+    assert "the program" in (await wiki.plan(snapshot, node=wiki.eve.host.name)).changes[0]
+
+    wiki.anna.files.ensure_local.side_effect = CollaError("object_lost", "It is gone.")
+    plan = await wiki.plan(snapshot, node=wiki.eve.host.name)
+    assert (plan.changes, plan.findings[0].code) == ((), "program_kept")
+
+
+async def test_a_node_that_does_not_store_the_volume_must_be_named(
+    wiki: Wiki, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    snapshot = (await wiki.create("first")).snapshot
+    await wiki.lose(wiki.anna, wiki.ben)
+    monkeypatch.setattr(snapshots, "list_storing_nodes", lambda status: [wiki.ben.host.node])
+    with pytest.raises(CollaError, match="None of your online nodes"):
+        await wiki.plan(snapshot)
+
+
+async def test_a_standby_can_neither_request_read_nor_delete_snapshots(wiki: Wiki) -> None:
+    await wiki.create("first")
+    eve = wiki.eve
+    victim = wiki.anna.host.node
+    (manual,) = wiki.anna.core.manual_snapshots.read(wiki.service).listed
+    ref = SnapshotRef(wiki.service, manual.id)
+    head = eve.history.head
+    request = RetainVersionRequest(wiki.service, "manual", 1, head.position, head.totals.digest)
+    with pytest.raises(CollaError, match="not a standby of the caller"):
+        await eve.rpc.call(victim, RETAIN_VERSION, request, None)
+    for attempt in (eve.snapshots.delete, eve.snapshots.load_definition):
+        with pytest.raises(CollaError, match="may not manage"):
+            await attempt(victim, ref)
+    assert not (await eve.snapshots.search(SnapshotQuery(), [victim])).rows
+
+    forged = ManualSnapshotsBody(deleted=(SnapshotDeletion(manual.at_ms + 9999, manual.id, manual.at_ms),))
+    item = (RecordKey(KIND_MANUAL, wiki.service), encode_body(forged))
+    eve.core.writes.submit(TOPIC_SNAPSHOTS, [item], eve.host.clock.now())
+    await wiki.anna.maintain()
+    assert len(wiki.anna.core.record_set.versions(TOPIC_SNAPSHOTS, item[0])) == 2
+    assert wiki.anna.list_manual() == ["first"]
+
+
+async def test_not_even_the_owner_deletes_a_protected_snapshot_remotely(wiki: Wiki) -> None:
+    oldest = (await wiki.list_rows())[-1]
+    outcome = await wiki.delete(oldest.id)
+    assert (outcome.deleted_on, len(outcome.kept)) == ((), 3)
+    assert all(holder.protected_until_s > time.time() for holder in outcome.kept)
+
+
+async def test_a_deletion_reaches_a_holder_that_was_offline(wiki: Wiki) -> None:
+    created = await wiki.create("first")
+    wiki.disconnect(wiki.eve)
+    wiki.group.partition(wiki.group.hosts[:2], [wiki.eve.host])
+    outcome = await wiki.delete(created.snapshot)
+    assert (len(outcome.deleted_on), outcome.silent_nodes) == (2, (wiki.eve.host.name,))
+    await wiki.eve.maintain()
+    assert [node.list_manual() for node in wiki.nodes] == [[], [], ["first"]]
+    wiki.group.heal()
+    wiki.connect(wiki.eve)
+    wiki.group.run_until(
+        lambda: bool(wiki.eve.core.manual_snapshots.read(wiki.service).deleted), 120.0, "it syncs"
+    )
+    await wiki.eve.maintain()
+    assert wiki.eve.list_manual() == []
+
+    # The deletion does not apply to a later snapshot of the same state, even before its record arrives.
+    await wiki.eve.history.retain("manual", name="again")
+    await wiki.eve.maintain()
+    assert wiki.eve.list_manual() == ["again"]
+    assert (await wiki.create("again")).snapshot == created.snapshot
+    assert (await wiki.find("again")).holders
+
+
+@pytest.mark.parametrize("cause", ["gave way", "node removed"])
+async def test_a_manual_snapshot_that_disappears_is_reported_until_it_is_deleted(
+    wiki: Wiki, cause: str
+) -> None:
+    created = await wiki.create("first")
+    await wiki.lose(wiki.anna, wiki.ben)
+    wiki.disconnect(wiki.eve)
+    await wiki.anna.maintain()
+    row = await wiki.find("first")
+    assert (row.holders, row.is_lost, snapshots.list_loss_warnings(wiki.anna.core)) == ((), False, [])
+
+    if cause == "gave way":
+        wiki.connect(wiki.eve)
+        await wiki.lose(wiki.eve)
+    else:
+        await wiki.anna.submit(RemoveNode(wiki.eve.host.node))
+    assert (await wiki.find("first")).is_lost
+    await wiki.anna.maintain()
+    (warning,) = snapshots.list_loss_warnings(wiki.anna.core)
+    assert "wiki@first" in warning.text
+    conditions = wiki.ben.core.alerts._conditions.evaluate(wiki.ben.host.clock.now())
+    assert [condition.is_failing for condition in conditions if condition.cause == "snapshot"] == [True]
+
+    await wiki.delete(created.snapshot)
+    assert not snapshots.list_loss_warnings(wiki.anna.core)
+    await wiki.anna.maintain()
+    assert not wiki.ben.core.problems.list_open()
+    assert created.snapshot not in [row.id for row in await wiki.list_rows()]
+
+
+async def test_leaving_or_removing_the_last_holder_says_so_first(wiki: Wiki) -> None:
+    created = await wiki.create("first")
+    departure = GroupDeparture(wiki.eve)
+    assert await departure._list_last_snapshots() == []
+    assert await warn_about_removal(ApiContext(wiki.anna), [wiki.eve.host.node]) == ()
+    await wiki.lose(wiki.anna, wiki.ben)
+    assert await departure._list_last_snapshots() == [f"wiki@{created.snapshot}"]
+    (warning,) = await warn_about_removal(ApiContext(wiki.anna), [wiki.eve.host.node])
+    assert "wiki@first" in warning.text
+
+
+@pytest.mark.parametrize("until_ms", [0, 2**45])
+async def test_only_a_branch_that_does_not_expire_holds_up_a_departure(wiki: Wiki, until_ms: int) -> None:
+    await wiki.eve.history.save_branch("it lost", 1, until_ms)
+    assert bool(await GroupDeparture(wiki.eve)._list_last_snapshots()) == (until_ms == 0)
+
+
+async def test_a_rollback_ignores_the_state_of_a_standby_that_heard_of_the_update_late(wiki: Wiki) -> None:
+    taken = await wiki.ben.snapshot_service._take(wiki.service, "update")
+    await wiki.write(b"migrated")
+    await wiki.eve.history.retain("update")
+    wiki.disconnect(wiki.ben)
+    timeline = await wiki.anna.snapshots.search(SnapshotQuery())
+    assert timeline.find_before_update(wiki.service, 1, wiki.anna.host.node).ref.id == taken.id
+
+
+async def test_a_new_owner_takes_over_the_list_of_manual_snapshots(wiki: Wiki) -> None:
+    async def transfer(node: SnapshotNode) -> None:
+        await wiki.anna.submit(TransferService(wiki.service, node.core.context.require_member()))
+        wiki.group.run(3.0)
+
+    await transfer(wiki.ben)
+    await snapshots._create_snapshot(ApiCall(wiki.ben, SnapshotCreateRequest("first"), {"name": "wiki"}))
+    await transfer(wiki.eve)
+    registry = wiki.eve.core.manual_snapshots
+    assert not registry.read(wiki.service).listed
+    await wiki.eve.maintain()
+    assert [(manual.name, len(manual.nodes)) for manual in registry.read(wiki.service).listed] == [
+        ("first", 3)
+    ]
