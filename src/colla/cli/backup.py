@@ -33,7 +33,8 @@ from colla.cli.output import (
     parse_duration,
     shorten_id,
 )
-from colla.cli.snapshots import parse_time, wait_until_serving
+from colla.cli.restore import wait_until_serving
+from colla.cli.snapshot_selection import parse_time
 from colla.files.text_files import decode_text, read_stdin_lines
 from colla.model.errors import CollaError
 

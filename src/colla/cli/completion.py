@@ -22,8 +22,12 @@ def complete_services(context: typer.Context, incomplete: str) -> list[str]:
 
 
 def complete_restorable_services(context: typer.Context, incomplete: str) -> list[str]:
-    """Return shell completions as `complete_services` does, including the services in the trash."""
-    return [*complete_services(context, incomplete), *_complete(context, incomplete, Client.list_trash)]
+    """Return shell completions as `complete_services` does, including the removed services."""
+
+    async def list_removed(client: Client) -> Sequence[Any]:
+        return (await client.list_snapshots()).removed
+
+    return [*complete_services(context, incomplete), *_complete(context, incomplete, list_removed)]
 
 
 def complete_nodes(context: typer.Context, incomplete: str) -> list[str]:

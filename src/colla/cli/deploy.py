@@ -640,7 +640,7 @@ def _print_deploy_result(
     context.out.note(f"{done} Its files are stored on {format_count(stored.copies, 'node')}.")
     if change.created and (volume := report.specification.volume):
         context.out.note(
-            f"Its volume can hold {format_size(volume.max_size_bytes)}. With its restore points, data that "
+            f"Its volume can hold {format_size(volume.max_size_bytes)}. With its snapshots, data that "
             "is often rewritten takes up to three times its size on each node."
         )
     if took_s is not None:

@@ -8,10 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
-from msgspec.structs import replace
 
 from colla.api import paths
-from colla.api.volumes import RestorePointUsageInfo
 from colla.cli.context import CommandContext
 from colla.cli.output import format_size
 from colla.client.client import Client
@@ -67,7 +65,7 @@ async def show_disk_usage(context: CommandContext) -> None:
     for directory in (
         [context.find_group_directory()] if context.group else paths.list_group_directories(context.home)
     ):
-        rows += _measure_group(meter, directory, *await _describe_volumes(directory))
+        rows += _measure_group(meter, directory, await _describe_volumes(directory))
         repository = engine_images.get_node_repository(directory / paths.CONTAINER_RUNTIME_NAME)
         rows += _sum_images(directory.name, [image for image in images if image.repository == repository])
     if context.group is None:
@@ -127,48 +125,25 @@ class DiskUsageMeter:
         return 0
 
 
-async def _describe_volumes(directory: Path) -> tuple[dict[str, str], list[RestorePointUsageInfo]]:
-    """Return the services' names by ID and their restore points' space, or nothing if the node is stopped."""
-    names: dict[str, str] = {}
-    usages: list[RestorePointUsageInfo] = []
+async def _describe_volumes(directory: Path) -> dict[str, str]:
+    """Return the services' names by ID, or nothing if the node is stopped."""
     with contextlib.suppress(CollaError):
         async with Client(directory) as client:
-            names = {service.id: service.name for service in await client.list_services()}
-            usages = list(await client.list_restore_point_usage())
-    return {usage.service_id: usage.service for usage in usages} | names, usages
+            return {service.id: service.name for service in await client.list_services()}
+    return {}
 
 
-def _measure_group(
-    meter: DiskUsageMeter, directory: Path, names: dict[str, str], usages: list[RestorePointUsageInfo]
-) -> list[DiskUsageRow]:
+def _measure_group(meter: DiskUsageMeter, directory: Path, names: dict[str, str]) -> list[DiskUsageRow]:
     rows = []
-    of_volumes = {usage.service_id: usage for usage in usages if usage.has_volume}
     for path in sorted((directory / paths.VOLUMES_NAME).glob("*")):
         row = DiskUsageRow(
             directory.name, "volume", names.get(path.name, path.name[:10]), meter.measure(path), str(path)
         )
-        usage = of_volumes.get(path.name)
-        if usage is None:
-            rows.append(row)
-        elif usage.is_removed:
-            rows.append(replace(row, kind="restore points"))
-        else:
-            old_bytes = min(usage.size_bytes, row.size_bytes)
-            rows.append(replace(row, size_bytes=row.size_bytes - old_bytes))
-            rows.append(replace(row, kind="restore points", size_bytes=old_bytes))
+        rows.append(row)
     for name, kind in KINDS.items():
         path = directory / name
-        if not path.exists():
-            continue
-        size_bytes = meter.measure(path)
-        # Without a volume, restore points consist of objects.
-        for usage in usages if kind == "objects" else ():
-            if not usage.has_volume and (old_bytes := min(usage.size_bytes, size_bytes)):
-                rows.append(
-                    DiskUsageRow(directory.name, "restore points", usage.service, old_bytes, str(path))
-                )
-                size_bytes -= old_bytes
-        rows.append(DiskUsageRow(directory.name, kind, "", size_bytes, str(path)))
+        if path.exists():
+            rows.append(DiskUsageRow(directory.name, kind, "", meter.measure(path), str(path)))
     rest = [path for path in directory.iterdir() if path.name not in (paths.VOLUMES_NAME, *KINDS)]
     return [*rows, DiskUsageRow(directory.name, "other", "", meter.measure(*rest), str(directory))]
 

@@ -36,7 +36,7 @@ _SERVICE = "services/(?P<name>[^/]+)"
 _PERMANENT = "This cannot be undone."
 _UNDO_RESTORE = (
     "The previous contents are saved. To undo it, find them with `colla snapshot ls {name}`, and run "
-    "`colla restore {name}@NAME`."
+    "`colla restore {name}@SNAPSHOT`."
 )
 CHANGES: Final = {
     "POST releases": ChangeTexts(
@@ -44,7 +44,7 @@ CHANGES: Final = {
     ),
     "POST upgrade/accept": ChangeTexts("upgrade of this node", "Run `colla upgrade` to see its state."),
     "POST upgrade/policy": ChangeTexts("change of the upgrade policy", "Run `colla upgrade` to see it."),
-    f"POST {_SERVICE}/volume/(import|restore)": ChangeTexts(
+    f"POST {_SERVICE}/volume/import": ChangeTexts(
         "restore of {name}", _UNDO_RESTORE, "The volume and the secrets are unchanged."
     ),
     f"POST {_SERVICE}/volume/export": ChangeTexts(
@@ -56,11 +56,18 @@ CHANGES: Final = {
     ),
     f"POST {_SERVICE}/volume/failover": ChangeTexts(
         "failover of {name}",
-        "Writes that only the offline nodes have are saved as a branch when those nodes return. "
-        "`colla snapshot ls {name}` lists it, and `colla restore {name}@BRANCH` returns to it.",
+        "Writes that only the offline nodes have are saved as a snapshot when those nodes return. "
+        "`colla snapshot ls {name}` lists it, and `colla restore {name}@SNAPSHOT` returns to it.",
     ),
     f"POST {_SERVICE}/snapshots": ChangeTexts("snapshot of {name}", "`colla snapshot ls {name}` lists it."),
-    f"DELETE {_SERVICE}/snapshots/.+": ChangeTexts("deletion of the snapshot of {name}", _PERMANENT),
+    "POST snapshots/[^/]+/restore": ChangeTexts(
+        "restore of the snapshot",
+        "`colla ls` shows a new service. Replaced data is saved, and `colla snapshot ls` lists it.",
+    ),
+    "POST snapshots/[^/]+/export": ChangeTexts(
+        "export of the snapshot", "It creates a new file and overwrites none.", "No file was created."
+    ),
+    "DELETE (local-)?snapshots/.+": ChangeTexts("deletion of the snapshot", _PERMANENT),
     f"(POST|DELETE) {_SERVICE}/backup-schedule": ChangeTexts(
         "change to the backups of {name}",
         "`colla backup ls` shows the result. Enabling backups again prints the backup key.",
@@ -135,7 +142,7 @@ CHANGES: Final = {
 OTHER_CHANGE: Final = ChangeTexts("change", "Check it with `colla status` or `colla events`.")
 HARMLESS: Final = re.compile(
     r"\w+ ((app|placement)-check|qr|connect|objects/check|messages/read|(forwards|transfers|operations"
-    r"|subscribers)(/.*)?|backups/list|.*/(login-link|secret-values)|alerts/.*/test)"
+    r"|subscribers)(/.*)?|backups/list|.*/(login-link|restore-plan|secret-values)|alerts/.*/test)"
 )
 """Requests that leave nothing behind that the user would want to undo."""
 

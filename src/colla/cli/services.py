@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from colla.api.services import NodePlacementInfo, ServiceChangeResponse, ServiceInfo, WhyResponse
-from colla.api.volumes import PROTECTION_DAYS, TRASH_RETENTION_DAYS
+from colla.api.snapshots import PROTECTION_DAYS, REMOVED_RETENTION_DAYS
 from colla.cli.command import (
     WAIT_S,
     ServiceArgument,
@@ -59,22 +59,15 @@ from colla.project.egress_diagnosis import (
 )
 
 
-async def list_services(
-    context: CommandContext,
-    trash: Annotated[
-        bool, typer.Option("--trash", help="List the removed services whose volumes are still stored.")
-    ] = False,
-) -> None:
+async def list_services(context: CommandContext) -> None:
     """List the services of the group. `colla inspect` shows where one of them runs.
+
+    `colla snapshot ls` lists the removed services that can be restored.
 
     Examples:
         colla ls
-        colla ls --trash
         colla ls --json | jq '.[].url'
     """
-    if trash:
-        await _list_trash(context)
-        return
     async with context.open_client() as client:
         found = await client.list_services()
     context.out.print_rows(
@@ -122,7 +115,7 @@ async def inspect_service(
             ("service", report.name),
             *(() if plain else (("id", report.id),)),
             ("owner", report.owner),
-            ("status", "in the trash" if report.purge_at_s else _format_phase(report)),
+            ("status", "removed" if report.purge_at_s else _format_phase(report)),
             ("environment", report.specification.environment),
             ("version", str(report.version)),
             ("size", size) if plain else ("object", f"{shorten_id(report.object)} ({size})"),
@@ -286,14 +279,13 @@ async def remove_service(
     context: CommandContext,
     name: ServiceArgument,
     purge: Annotated[
-        bool, typer.Option("--purge", help="Bypass the trash. The nodes keep restore points for seven days.")
+        bool, typer.Option("--purge", help="Delete its volume now. Protected snapshots stay for seven days.")
     ] = False,
     yes: YesOption = False,
 ) -> None:
     """Remove a service.
 
-    A service with a volume stays in the trash for 30 days, and `colla restore` brings it back. Any
-    other service is removed at once, and leaves restore points for seven days.
+    `colla restore` brings back a service with a volume for 30 days, and any other service for seven.
 
     Examples:
         colla rm blog
@@ -302,11 +294,10 @@ async def remove_service(
     async with context.open_client() as client:
         report = await client.get_service(name)
         has_volume = report.specification.volume is not None
-        kept = "data" if has_volume else "restore points"
-        retention = f"The nodes that stored it keep its {kept} for at least {PROTECTION_DAYS} more days."
-        how = f"? It stays in the trash for {TRASH_RETENTION_DAYS} days." if has_volume else " permanently?"
+        retention = f"Its nodes keep its protected snapshots for at least {PROTECTION_DAYS} more days."
+        how = f"? Its volume is kept for {REMOVED_RETENTION_DAYS} days." if has_volume else " permanently?"
         if has_volume and purge:
-            how = f" permanently, with its volume and all snapshots? {retention}"
+            how = f" permanently, with its volume? {retention}"
         context.confirm(
             f"Remove {report.name} (owner: {report.owner}){how}", yes, f"{report.name} was not removed."
         )
@@ -316,28 +307,16 @@ async def remove_service(
                 f"{retention} Until then, its owner can run "
                 f"`colla restore {report.specification.name}`{ELSEWHERE}on one of their nodes. "
                 "To free the space sooner, run "
-                f"`colla snapshot rm {report.specification.name} --restore-points`{ELSEWHERE}on each node."
+                f"`colla snapshot rm {report.specification.name} --protected`{ELSEWHERE}on each node."
             )
         else:
             context.out.note(
-                f"{name} stays in the trash until "
+                f"The volume of {name} is kept until "
                 f"{format_time((await client.get_service(name)).purge_at_s)}. "
                 f"Restore it with `colla restore {name}`, or delete it now with `colla rm "
                 f"{name} --purge`."
             )
     context.out.print_result(change, f"Removed {change.name}. {format_stored_on(change.durable_nodes)}")
-
-
-async def _list_trash(context: CommandContext) -> None:
-    async with context.open_client() as client:
-        found = await client.list_trash()
-    context.out.print_rows(
-        found,
-        ("SERVICE", "OWNER", "KEPT UNTIL"),
-        lambda item: (item.name, item.owner, format_time(item.purge_at_s)),
-    )
-    hint = "Restore a service with `colla restore NAME`, or delete it now with `colla rm NAME --purge`."
-    context.out.note(hint if found else "The trash is empty.")
 
 
 class Renamable(enum.StrEnum):

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Annotated
 
 import typer
 
+from colla.api.snapshots import SnapshotInfo
 from colla.api.volumes import VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_nodes, complete_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_duration, format_list, format_size, format_time, parse_size
-from colla.cli.restore_points import describe_point
-from colla.cli.snapshots import (
+from colla.cli.restore import wait_until_serving
+from colla.cli.snapshot_selection import (
+    HolderOption,
     StateArgument,
-    find_restore_point,
-    print_branches,
-    resolve_state,
-    wait_until_serving,
+    describe_snapshot,
+    format_holders,
+    is_lost,
+    make_missing_state_error,
+    resolve_snapshot,
 )
+from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import VOLUME_REPLICAS_MAX
 from colla.model.text import ELSEWHERE
@@ -53,7 +57,7 @@ def _format_volume_row(report: VolumeStatusResponse) -> tuple[str, ...]:
         f"{sum(item.online for item in replicas)}/{len(replicas)}",
         report.consistency,
         format_size(report.size_bytes),
-        str(len(report.snapshots)),
+        format_size(report.snapshots_bytes),
         format_list(report.paths),
     )
 
@@ -67,7 +71,7 @@ async def inspect_volume(
         ),
     ] = None,
 ) -> None:
-    """Show a volume's primary, its volume replicas and their replication lag, and its branches.
+    """Show a volume's primary, its volume replicas and their replication lag.
 
     In the list of all volumes, REPLICAS shows how many of the nodes that store each one are online.
 
@@ -92,8 +96,8 @@ async def inspect_volume(
         "consistency": CONSISTENCY_MODES[report.consistency],
         "min_replicas": f"{report.min_replicas} (disks that must hold each acknowledged write)",
         "change capture": ": ".join(filter(None, (method, report.capture_reason))),
-        "snapshots": f"{len(report.snapshots)} ({format_size(report.snapshots_bytes)})",
-        "in the trash": f"until {format_time(report.purge_at_s)}" if report.purge_at_s else "",
+        "snapshots": f"about {format_size(report.snapshots_bytes)} per node",
+        "removed": f"kept until {format_time(report.purge_at_s)}" if report.purge_at_s else "",
     }
     out.print_pairs((key, value) for key, value in pairs.items() if value)
     if report.replicas:
@@ -108,7 +112,6 @@ async def inspect_volume(
                 format_size(item.disk_bytes) if item.online else "–",
             ),
         )
-    print_branches(context, report)
     if report.error:
         out.warn(report.error)
     out.warn(*report.findings)
@@ -187,36 +190,52 @@ async def export_volume(
     context: CommandContext,
     reference: StateArgument,
     target: Annotated[
-        Path | None, typer.Argument(metavar="FILE", help="The archive to write. Default: ./SERVICE-DATE.tar.")
+        Path | None,
+        typer.Argument(
+            metavar="FILE", help="The file to write. Default: ./SERVICE-DATE.tar, or the name of PATH."
+        ),
     ] = None,
+    path: Annotated[
+        str,
+        typer.Option(
+            "--path",
+            metavar="PATH",
+            help="Save only this file of the snapshot, or this directory as a tar archive.",
+        ),
+    ] = "",
+    node: HolderOption = "",
 ) -> None:
-    """Export a service's volume to a tar archive while the service keeps running.
+    """Export a service's volume to a tar archive, or get one file back from a snapshot.
 
-    The archive contains the service's secrets unencrypted. Without @WHEN, it has the current data. You can
-    also export any restore point on this node, but without the secrets of another member's service. If
-    the service had no volume, the archive has its deployed files.
+    Without @WHEN, the archive has the current data. An archive of the whole volume contains the service's
+    secrets unencrypted. You can also export any snapshot on this node, but without the secrets of another
+    member's service. If the service had no volume, the archive has its deployed files.
 
     Examples:
         colla volume export wiki
         colla volume export wiki@2027-02-01 monday.tar
+        colla volume export wiki@yesterday --path data/uploads/cat.jpg
     """
-    name, _, at = reference.partition("@")
+    name, _, when = reference.partition("@")
     target = target or Path()
-    if target.is_dir():
-        target /= f"{name}-{time.strftime('%Y-%m-%d-%H%M%S')}.tar"
+    offline = []
     async with context.open_client() as client:
-        point = await find_restore_point(context, client, name, at)
-        offline = []
+        snapshot = None
+        if when or await is_lost(client, name):
+            snapshot = await resolve_snapshot(context, client, name, when, node)
+            context.out.note(f"This is {describe_snapshot(snapshot)} on {node or format_holders(snapshot)}.")
+        elif path or node:
+            raise make_missing_state_error(name)
+        if target.is_dir():
+            target /= await _choose_file_name(client, name, snapshot, path, node)
         with context.out.show_progress(f"{name}: writing {target}"):
-            if point is not None:
-                outcome = await client.export_restore_point(point, target)
+            if snapshot:
+                outcome = await client.export_snapshot(snapshot, target, path=path, node=node)
             else:
                 report = await client.get_volume(name)
-                outcome = await client.export_volume(name, target, resolve_state(report, at)[0] if at else "")
-                if not at and not report.primary:
+                outcome = await client.export_volume(name, target)
+                if not report.primary:
                     offline = [item.node for item in report.replicas if not item.online]
-    if point is not None:
-        context.out.note(f"This is {describe_point(point)}.")
     if offline:
         context.out.warn(
             f"This is the newest state among the online nodes. {format_list(offline)} may have a newer one."
@@ -231,6 +250,18 @@ async def export_volume(
         outcome,
         f"{target}: {format_count(outcome.files, 'file')}, {format_size(outcome.size_bytes)}{secrets}.",
     )
+
+
+async def _choose_file_name(
+    client: Client, name: str, snapshot: SnapshotInfo | None, path: str, node: str
+) -> str:
+    """Return the name under which an export is saved. It never comes from the node that has the snapshot."""
+    base = PurePath(path).name
+    if snapshot is None or not base:
+        return f"{name}-{time.strftime('%Y-%m-%d-%H%M%S')}.tar"
+    listing = await client.list_snapshot_files(snapshot, path, node=node)
+    is_file = any(entry.path == listing.path and entry.kind == "file" for entry in listing.entries)
+    return base if is_file else f"{base}.tar"
 
 
 async def force_failover(
@@ -300,13 +331,7 @@ def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:
     others = format_list(
         [item.node for item in report.replicas if not item.online and item.role != "witness"], "other nodes"
     )
-    later = [
-        snapshot
-        for snapshot in report.snapshots
-        if snapshot.writes_since == 0 and snapshot.at_s > (at_s or 0.0)
-    ]
     return (
         f"{node_name} has {data_text}. Acknowledged writes may be missing, if only {others} stored them. "
-        f"If those nodes return, their data is saved as a branch and is not merged. {one_disk}"
-        + (f" A newer snapshot from {format_time(later[0].at_s)} exists." if later else "")
+        f"If those nodes return, their data is saved as a snapshot and is not merged. {one_disk}"
     )
