@@ -310,14 +310,14 @@ def service_is_inactive(user: AdviceUser) -> None:
     user.wait_for_page()
 
 
-@covers("snapshot create", "restore", "volume set --replicas", "rm --purge")
+@covers("restore", "volume set --replicas", "rm --purge")
 def volume_commands(user: AdviceUser) -> None:
     user.deploy({"app.py": SERVER}, "--volume /data")
     user.write_data("old")
-    output = user.follow(user.run(f"snapshot ls {user.name}"), "snapshot create")
+    output = user.run(f"snapshot create {user.name}")
     snapshot = output.partition("Created snapshot ")[2].split()[0]
     user.write_data("new")
-    output = user.run(f"restore {user.name}@{snapshot} --yes")
+    output = user.run(f"restore {snapshot} --yes")
     assert user.read_data() == "old"
     user.follow(output, "restore")
     assert user.read_data() == "new"
@@ -326,7 +326,7 @@ def volume_commands(user: AdviceUser) -> None:
     user.follow(user.run(f"rm {user.name} --yes"), "restore")
     assert user.read_data() == "new"
     user.follow(user.run(f"rm {user.name} --yes"), "rm")
-    assert user.name not in user.run("ls --trash")
+    assert f"{user.name} was removed" not in user.run("snapshot ls")
 
 
 @covers("rollback --with-volume")
@@ -426,7 +426,7 @@ READ_ONLY = (
     "member ls", "message ls", "node logs", "node ls", "object get", "object ls",
     "secret ls", "inspect", "logs", "ls", "open",
     "port-forward", "why", "snapshot ls", "status", "token ls",
-    "volume export", "volume inspect",
+    "volume export", "volume export --path", "volume inspect",
     "env ls", "group audit",
 )  # fmt: skip
 """The commands that change nothing in the group, so they cannot claim to fix a problem."""
@@ -438,7 +438,7 @@ WITHOUT_CASE = {
         "group create", "join", "invite create",
         "invite create --file", "invite create --my-node", "node contribute", "object put", "deploy",
         "deploy --inactive", "deploy --audience", "service set --audience",
-        "deploy --secrets", "exec", "restore --clone",
+        "deploy --secrets", "exec", "restore --clone", "snapshot create",
         "metrics --enable", "token create", "token create --dashboard", "up --verbose",
     ),
     "The user must choose what to remove or stop, and the command does only that.": (
@@ -466,8 +466,8 @@ WITHOUT_CASE = {
     "The problem needs a thief. `test_recovery_file.py` runs this command.": (
         "group recovery dismiss",
     ),
-    "The problem needs a purge or a full node. `test_restore_points.py` runs this command.": (
-        "snapshot rm --restore-points",
+    "The problem needs a purge or a full node. `test_snapshot_attacks.py` runs this command.": (
+        "snapshot rm --protected",
     ),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (

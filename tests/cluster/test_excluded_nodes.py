@@ -57,18 +57,18 @@ async def test_owner_gets_the_writes_of_a_disallowed_node_back(tmp_path: Path, c
             ]
 
         await eventually(is_reported, "the owner's node reports the writes")
-        (branch,) = (await cluster.wait_for_volume(owner, lambda report: report.branches)).branches
-        assert branch.nodes == (friend.name,) and branch.acknowledged_writes and not branch.expires_at_s
+        (branch,) = await cluster.wait_for_snapshots(owner, reason="diverged")
+        assert [holder.node for holder in branch.holders] == [friend.name] and branch.acknowledged_writes
         plan = await owner.ask(lambda client: client.plan_node_removal(friend.name, RemovalRequest()))
         assert [finding.code for finding in plan.findings] == ["unsent_writes"]
 
-        reference = f"wiki@{branch.name}"
+        reference = f"wiki@{branch.id}"
         await owner.run_colla("volume", "export", reference, str(tmp_path / "branch.tar"), prefix=())
         with tarfile.open(tmp_path / "branch.tar") as archive:
             exported = b"".join(file.read() for file in map(archive.extractfile, archive) if file)
         assert stranded.encode() in exported and newer.encode() not in exported
         assert stranded in await cluster.find_lost_notes(owner)
-        await owner.run_colla("restore", reference, "--yes", prefix=())
+        await owner.run_colla("restore", reference, "--node", friend.name, "--yes", prefix=())
         assert await cluster.find_lost_notes(owner) == [newer]
 
         await owner.run_colla("snapshot", "rm", reference, "--yes", prefix=())
@@ -137,7 +137,7 @@ async def test_dashboard_warns_when_it_excludes_a_possible_writer(tmp_path: Path
             await browser.button("Cancel").click()
             await browser.tab.get_by_label("Role of member-of-home2").select_option("guest")
             await browser.confirm("Change role")
-            await browser.wait_for_text("it keeps such writes as a branch")
+            await browser.wait_for_text("it keeps such writes as a snapshot")
     finally:
         owner.cut_power()
         friend.cut_power()

@@ -134,10 +134,10 @@ async def test_unsent_writes_are_reported_and_kept(tmp_path: Path, how: str) -> 
         await eventually(is_reported, "another node reports the writes while their node is off")
 
         await first.up()
-        (branch,) = (await cluster.wait_for_volume(other, lambda report: report.branches)).branches
-        assert not branch.expires_at_s and branch.size_bytes >= 1_200_000
+        (branch,) = await cluster.wait_for_snapshots(other, reason="diverged")
+        assert branch.size_bytes >= 1_200_000
         assert await is_reported()
-        await finish_command(await start_command(other, "snapshot", "rm", f"wiki@{branch.name}", "--yes"))
+        await finish_command(await start_command(other, "snapshot", "rm", f"wiki@{branch.id}", "--yes"))
 
         async def is_resolved() -> bool:
             return not await is_reported()

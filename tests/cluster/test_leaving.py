@@ -63,16 +63,14 @@ async def test_volume_of_a_stopped_service_is_handed_over(tmp_path: Path) -> Non
         assert await cluster.find_lost_notes(other) == []
 
 
-async def test_branch_is_refused_at_once_with_advice_that_works(tmp_path: Path) -> None:
+async def test_last_manual_snapshot_is_refused_at_once_with_advice_that_works(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
         await cluster.deploy_wiki(VolumeSpec(replicas=1))
         await cluster.write_until_confirmed(cluster.nodes[0])
         primary = await cluster.wait_for_primary(1)
         await primary.ask(lambda client: client.create_snapshot("wiki"))
-        snapshot = (await primary.ask(lambda client: client.get_volume("wiki"))).snapshots[0].name
         await cluster.write_until_confirmed(primary)
-        await primary.ask(lambda client: client.restore_volume("wiki", snapshot))
-        with pytest.raises(CollaError, match="the branch wiki@branch-") as refusal:
+        with pytest.raises(CollaError, match="the snapshot wiki@") as refusal:
             await primary.ask(lambda client: client.check_leave())
         export, remove = (command.split()[1:] for command in re.findall("`(.*?)`", refusal.value.hint))
         for words in ([*export, "saved.tar"], [*remove, "--yes"]):

@@ -15,7 +15,7 @@ import signal
 import sqlite3
 import sys
 import tarfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 from subprocess import PIPE, STDOUT
@@ -24,13 +24,16 @@ import aiohttp
 import pytest
 from dashboard_browser import SERIOUS
 from dashboard_group import CHROMIUM, DashboardGroup
+from msgspec.structs import asdict
 from playwright.async_api import async_playwright
 from real_nodes import RealNode, everything, sees_nodes
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
-from colla.api.volumes import RestorePointInfo, VolumeStatusResponse
+from colla.api.snapshots import SnapshotInfo
+from colla.api.volumes import VolumeStatusResponse
 from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.errors import CollaError
 from colla.node.daemon import VOLUMES_DIRECTORY
 from demo import wiki
 
@@ -74,6 +77,10 @@ class SnapshotCluster:
             return report if holds(report := await self.get_volume()) else None
 
         return await eventually(probe)
+
+    async def list_snapshots(self, at: str = "laptop", **wanted: object) -> list[SnapshotInfo]:
+        listing = await self.nodes[at].ask(lambda client: client.list_snapshots("wiki"))
+        return [item for item in listing.snapshots if wanted.items() <= asdict(item).items()]
 
     async def wait_for_voters(self, count: int) -> VolumeStatusResponse:
         return await self.until(
@@ -132,26 +139,26 @@ async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(cluster
     await cluster.write("one")
     await cluster.deploy("--env NEW=1")
     await cluster.write("two", "three")
-    assert "The later changes (about" in await cluster.colla("rollback wiki --with-volume", code=1)
-    branch = (await cluster.colla("rollback wiki --with-volume --yes")).split("@")[-1].split()[0].rstrip("`.")
+    assert "saved as a snapshot first" in await cluster.colla("rollback wiki --with-volume", code=1)
+    undo = (await cluster.colla("rollback wiki --with-volume --yes")).split("@")[-1].split()[0].rstrip("`.")
     assert await cluster.read() == ["one"]
     assert "NEW" not in await cluster.colla("inspect wiki --json")
     shown = await cluster.colla("volume inspect wiki") + await cluster.colla("snapshot ls wiki")
     assert all(
         text in shown
-        for text in (branch, "voter\tprimary", "before an update", "on only one disk", "change capture")
+        for text in (undo, "voter\tprimary", "before an update", "on only one disk", "change capture")
     )
-    await cluster.colla(f"restore wiki@{branch} --yes")
+    await cluster.colla(f"restore wiki@{undo} --yes")
     await cluster.colla(f"volume export wiki {cluster.base}/now.tar")
     assert read_export(cluster.base / "now.tar")[0] == await cluster.read() == ["one", "two", "three"]
-    await cluster.colla(f"snapshot rm wiki@{branch} --yes")
-    await cluster.until(lambda now: branch not in [listed.name for listed in now.branches])
+    await cluster.colla(f"snapshot rm wiki@{undo} --yes")
+    assert not await cluster.list_snapshots(id=undo)
 
 
 async def test_a_manual_snapshot_is_restored_after_a_restart(cluster: SnapshotCluster) -> None:
     await cluster.deploy("--volume /data")
     await cluster.write("one")
-    snapshot = json.loads(await cluster.colla("snapshot create wiki --json"))["snapshot"]
+    snapshot = json.loads(await cluster.colla("snapshot create wiki@tidy --json"))["snapshot"]
     assert re.search(f"{snapshot}.*manual", await cluster.colla("snapshot ls wiki"))
     await cluster.write("two")
     before = await cluster.laptop.ask(lambda client: client.get_service("wiki"))
@@ -161,8 +168,14 @@ async def test_a_manual_snapshot_is_restored_after_a_restart(cluster: SnapshotCl
     assert after.specification == before.specification and await cluster.read() == ["one", "two"]
     assert "no previous version" in await cluster.colla("rollback wiki", code=1)
     assert (await cluster.colla("volume inspect")).startswith("wiki\tattic\t1/1")
-    await cluster.colla(f"restore wiki@{snapshot} --yes")
+    assert "This changes the data. " in await cluster.colla("restore wiki@tidy --yes")
     assert await cluster.read() == ["one"]
+
+    assert "data/wiki.db" in await cluster.colla("snapshot ls wiki@tidy data")
+    for path in ("data", "/data/wiki.db"):
+        await cluster.colla(f"volume export wiki@tidy {cluster.base} --path {path}")
+    assert read_export(cluster.base / "data.tar")[0] == ["one"]
+    assert (cluster.base / "wiki.db").read_bytes().startswith(b"SQLite")
 
 
 @pytest.mark.nightly
@@ -175,10 +188,11 @@ async def test_volume_replicas_retain_snapshots_that_outlive_the_primary(cluster
     await cluster.wait_for_voters(3)
     name = json.loads(await cluster.colla("snapshot create wiki --json"))["snapshot"]
 
-    def count_copies(report: VolumeStatusResponse) -> int:
-        return sum(len(snapshot.nodes or ()) for snapshot in report.snapshots if snapshot.name == name)
+    async def count_copies() -> int:
+        (snapshot,) = await cluster.list_snapshots(id=name)
+        return len(snapshot.holders)
 
-    await cluster.until(lambda now: count_copies(now) == 3)
+    assert await count_copies() == 3
     assert re.search(f"{name}.*manual.*cellar", await cluster.colla("snapshot ls wiki"))
     await cluster.write("two")
     await cluster.deploy("--env NEW=1")
@@ -188,19 +202,23 @@ async def test_volume_replicas_retain_snapshots_that_outlive_the_primary(cluster
     await cluster.colla("secret set wiki KEY", typed="second")
     primary = (await cluster.until(lambda now: now.primary)).primary
     cluster.nodes[primary].cut_power()
-    await cluster.until(lambda now: now.primary not in ("", primary) and count_copies(now) == 2)
+    await cluster.until(lambda now: now.primary not in ("", primary))
+    assert await count_copies() == 2
+    holder = (await cluster.list_snapshots(id=name))[0].holders[0].node
     await cluster.colla(f"volume export wiki@{name} {cluster.base}/old.tar")
     assert read_export(cluster.base / "old.tar") == (["one"], {"KEY": "first"})
-    await cluster.colla(f"restore wiki@{name} --clone")
-    await cluster.colla(f"restore wiki@{name} --yes")
+    await cluster.colla(f"restore wiki@{name} --node {holder} --clone")
+    await cluster.colla(f"restore wiki@{name} --node {holder} --yes")
     assert await cluster.read() == await cluster.read("wiki-old") == ["one"]
     await cluster.colla(f"snapshot rm wiki@{name} --yes")
     await cluster.colla("volume inspect wiki")
-    assert name not in await cluster.colla("snapshot ls wiki")
+    assert not await cluster.list_snapshots(reason="manual")
+    for remaining in await cluster.list_snapshots(id=name):
+        assert all(holder.protected_until_s for holder in remaining.holders)
 
 
 @pytest.mark.nightly
-async def test_secrets_accompany_volume_through_export_and_trash(cluster: SnapshotCluster) -> None:
+async def test_secrets_accompany_volume_through_export_and_removal(cluster: SnapshotCluster) -> None:
     async def key(name: str = "wiki") -> str:
         return (await cluster.laptop.ask(lambda client: client.get_secret_values(name)))["KEY"]
 
@@ -209,8 +227,10 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
     await cluster.colla("secret set wiki KEY", typed="first")
     await cluster.write("one")
     await cluster.colla("rm wiki --yes")
-    assert "wiki" in await cluster.colla("ls --trash") and "wiki" not in await cluster.colla("ls")
-    assert "in the trash" in await cluster.colla(f"deploy {cluster.directory}", code=1)
+    assert "wiki was removed" in await cluster.colla("snapshot ls") and "wiki" not in await cluster.colla(
+        "ls"
+    )
+    assert "colla restore wiki" in await cluster.colla(f"deploy {cluster.directory}", code=1)
     await cluster.colla(f"volume export wiki {tar}")
     assert read_export(tar) == (["one"], {"KEY": "first"})
     await cluster.colla("restore wiki")
@@ -219,13 +239,8 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
         f"{VOLUMES_DIRECTORY}/{json.loads(await cluster.colla('inspect wiki --json'))['id']}"
     )
     await cluster.colla("rm wiki --purge --yes")
-
-    async def is_removed() -> bool:
-        (usage,) = await cluster.attic.ask(lambda client: client.list_restore_point_usage())
-        return usage.is_removed
-
-    await eventually(is_removed, "only restore points remain")
-    await cluster.colla("snapshot rm wiki --restore-points --yes", at="attic")
+    await eventually(lambda: cluster.list_snapshots("attic", reason="removal", fate="lost"))
+    await cluster.colla("snapshot rm wiki --protected --yes", at="attic")
     await eventually(lambda: not volume_replica.exists(), "the volume replica is deleted")
 
     await cluster.deploy("--volume /data")
@@ -279,10 +294,9 @@ async def test_large_volume_round_trips_and_snapshots_deduplicate(cluster: Snaps
     await cluster.deploy("--env NEW=1")
     await cluster.write("one")
     await cluster.deploy("--env NEW=2")
-    report = await cluster.until(
-        lambda now: sum(snapshot.trigger == "update" for snapshot in now.snapshots) == 2
-    )
-    assert report.snapshots_bytes < 0.1 * len(film)
+    for version in (1, 2):
+        await eventually(lambda version=version: cluster.list_snapshots(reason="update", version=version))
+    assert (await cluster.get_volume()).snapshots_bytes < 0.1 * len(film)
     for name, state in (("now", "wiki"), ("snapshot", "wiki@0s")):
         await cluster.colla(f"volume export {state} {cluster.base}/{name}.tar")
         with tarfile.open(cluster.base / f"{name}.tar") as tar:
@@ -290,25 +304,22 @@ async def test_large_volume_round_trips_and_snapshots_deduplicate(cluster: Snaps
 
 
 async def check_that_other_members_are_refused(cluster: SnapshotCluster) -> None:
-    """Check that Ben, whose node stores the wiki, gets only his own restore point, and Eve gets nothing."""
-    cellar = cluster.nodes["cellar"]
-
-    async def list_points() -> Sequence[RestorePointInfo]:
-        return (await cellar.ask(lambda client: client.list_restore_points("wiki"))).points
-
-    points = await eventually(list_points, "cellar has a restore point")
-    assert {point.node for point in points} == {"cellar"}
-    assert not any(point.restores_in_place for point in points)
+    """Check that Ben, whose node stores the wiki, gets only his own copies, and Eve gets nothing."""
+    snapshots = await eventually(lambda: cluster.list_snapshots("cellar"), "cellar has a snapshot")
+    assert {holder.node for snapshot in snapshots for holder in snapshot.holders} == {"cellar"}
+    assert not any(snapshot.can_restore for snapshot in snapshots)
     exported = await cluster.colla(f"volume export wiki {cluster.base}", "cellar")
-    assert "This is restore point" in exported and "on cellar" in exported
+    assert "This is snapshot" in exported and "on cellar" in exported
     for line in (f"volume export wiki {cluster.base}", "restore wiki@0s --yes", "restore wiki --clone"):
         await cluster.colla(line, "shed", code=1)
-    for line in (f"volume export wiki@{points[0].id} {cluster.base}", f"restore wiki@{points[0].id} --yes"):
-        assert "No online node has a restore point" in await cluster.colla(line, "shed", code=4)
-    snapshot = (await cluster.get_volume()).snapshots[0].name
+    snapshot = snapshots[0].id
+    await cluster.colla(f"volume export wiki@{snapshot} {cluster.base}", "shed", code=4)
+    with pytest.raises(CollaError, match="No online node has a snapshot"):
+        await cluster.nodes["shed"].ask(
+            lambda client: client.export_snapshot(snapshots[0], cluster.base / "stolen.tar")
+        )
     for at in ("cellar", "shed"):
         for line in (
-            f"volume export wiki@{snapshot} {cluster.base}/snapshot.tar",
             f"restore wiki@{snapshot} --yes",
             f"restore wiki@{snapshot} --clone",
             f"snapshot rm wiki@{snapshot} --yes",
@@ -322,12 +333,11 @@ async def check_that_other_members_are_refused(cluster: SnapshotCluster) -> None
 @pytest.mark.nightly
 async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: SnapshotCluster) -> None:
     await cluster.join("cellar", "ben")
-    shed = await cluster.join("shed", "eve")
+    await cluster.join("shed", "eve")
     await cluster.deploy("--volume /data --consistency consistent --replicas 2 --runs-on node:cellar")
     await cluster.write("my-diary")
-    writer = (await cluster.laptop.ask(lambda client: client.get_service("wiki"))).locations[0].node
     await cluster.deploy("--env NEW=1")
-    await cluster.until(lambda now: now.snapshots)
+    await eventually(cluster.list_snapshots)
     await check_that_other_members_are_refused(cluster)
     assert "needs no failover" in await cluster.colla("failover wiki --force", code=1)
     await cluster.until(
@@ -349,10 +359,7 @@ async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: Snap
     loft.cut_power()
     await eventually(lambda: sees_nodes(cluster.laptop, 2))
     export = f"volume export wiki@0s {cluster.base}/last.tar"
-    assert "No online node stores snapshot" in await cluster.colla(export, code=1)
-    service = (await shed.ask(lambda client: client.get_service("wiki"))).id
-    name = f".services/{service}/.history/{writer[:16]}/0"
-    assert "is encrypted" in await cluster.colla(f"object get {name} {cluster.base}/stolen", "shed", code=1)
+    assert "No online node has a snapshot" in await cluster.colla(export, code=1)
 
 
 @pytest.mark.nightly

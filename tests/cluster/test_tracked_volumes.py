@@ -123,14 +123,14 @@ async def test_sparse_file_of_256_gb_fits_a_default_volume(tmp_path: Path) -> No
         for letter, at in ("c", 256), ("a", 0), ("b", 100):
             await execute(cluster, primary, write.format(letter, at))
         await primary.ask(lambda client: client.create_snapshot("wiki"))
-        volume = await cluster.wait_for_volume(primary, lambda volume: volume.snapshots)
+        (snapshot,) = await cluster.wait_for_snapshots(primary, reason="manual")
         await execute(cluster, primary, write.format("x", 100))
         await fail_power(primary, destroyed=primary)
         other = cluster.running_nodes[0]
         assert (await cluster.get_until_ok(other, "/", data=textwrap.dedent(read))).text == "axc"
         await primary.up()
         await cluster.wait_for_primary(3)
-        await other.ask(lambda client: client.restore_volume("wiki", volume.snapshots[0].name))
+        await other.ask(lambda client: client.restore_snapshot(snapshot))
         assert (await cluster.get_until_ok(other, "/", data=textwrap.dedent(read))).text == "abc"
         assert not (await other.ask(lambda client: client.explain_placement("wiki"))).failures
         await other.ask(lambda client: client.export_volume("wiki", tmp_path / "wiki.tar"))

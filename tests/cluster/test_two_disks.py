@@ -63,7 +63,7 @@ async def test_restore_that_loses_its_second_disk_reports_an_unknown_outcome(tmp
     async with wiki_cluster(tmp_path, 3) as cluster:
         primary = await deploy_on_three(cluster)
         archive = tmp_path / "wiki.tar"
-        await primary.ask(lambda client: client.export_volume("wiki", archive, ""))
+        await primary.ask(lambda client: client.export_volume("wiki", archive))
         with tarfile.open(archive, "a") as tar:
             database = next(member.name for member in tar.getmembers() if member.name.endswith("wiki.db"))
             photo = tarfile.TarInfo(database.replace("wiki.db", "photo"))

@@ -191,10 +191,10 @@ async def test_writes_on_both_sides_of_partition_create_a_branch(tmp_path: Path)
         for _ in range(5):
             await cluster.write_until_confirmed(other)
         cluster.network.heal()
-        branch = (await cluster.wait_for_volume(other, lambda data: data.branches)).branches[0]
+        branch = (await cluster.wait_for_snapshots(other, reason="diverged"))[0]
         await cluster.wait_for_primary(3)
         assert await cluster.find_lost_notes(primary) == [lonely]
-        await other.ask(lambda client: client.clone_volume("wiki", branch.name, "aside"))
+        await other.ask(lambda client: client.restore_snapshot(branch, clone=True, name="aside"))
         assert lonely in (await cluster.get_until_ok(other, "/", "aside")).text
         del cluster.confirmed[lonely]
 
@@ -336,7 +336,8 @@ async def test_rollback_with_volume_can_be_undone(tmp_path: Path, consistency: C
         later = await cluster.write_until_confirmed(other)
         back = await other.ask(lambda client: client.rollback("wiki", restore_volume=True))
         assert await cluster.find_lost_notes(other) == [later]
-        await other.ask(lambda client: client.restore_volume("wiki", back.branch))
+        (undo,) = await cluster.wait_for_snapshots(other, id=back.undo_snapshot)
+        await other.ask(lambda client: client.restore_snapshot(undo))
 
 
 MAPPING_WRITER = """

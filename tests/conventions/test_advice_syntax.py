@@ -8,7 +8,6 @@ from advice import Suggestion, find_commands, find_deploy_flags, list_suggestion
 MENTIONS = {
     ("cli/contribution.py", "exec"),
     ("cli/restore.py", "volume export"),
-    ("cli/snapshots.py", "volume export"),
     ("host/bundle.py", "invite --file>&2;exit 1"),
     ("project/compose/containers.py", "deploy"),
     ("project/compose/containers.py", "logs"),

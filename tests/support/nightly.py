@@ -16,8 +16,9 @@ PARTS = {
         "tests/cluster/test_volume_moves.py",
         "tests/cluster/test_last_writes.py",
         "tests/cluster/test_snapshots.py",
-        "tests/cluster/test_restore_points.py",
+        "tests/cluster/test_snapshot_attacks.py",
     ),
+    "space": ("tests/cluster/test_space",),
     "programs-mariadb": ("tests/cluster/test_programs_with_mariadb.py",),
     "programs-postgresql": ("tests/cluster/test_programs_with_postgresql.py",),
     # The tests that use tests/support/container_cluster.py share fixed user ids, so they must be in the same

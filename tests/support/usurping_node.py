@@ -32,7 +32,7 @@ from colla.model.ids import NodeId
 from colla.model.volume import VolumeBallot, VolumeContents, VolumePosition, VolumeStatus
 from colla.node.__main__ import main as run_node
 from colla.node.daemon import NodeDaemon
-from colla.node.volumes.retained_snapshots import RetainedSnapshots
+from colla.node.volumes.snapshots.held import HeldSnapshots
 
 TARGET_FILE_NAME = "target"
 EMPTIED_FILE_NAME = "emptied"
@@ -67,6 +67,10 @@ class Usurper:
             attack.add_done_callback(lambda task: task.cancelled() or task.result())
             await honest_run(node)
 
+        async def confirm_any(*_: object) -> bool:
+            return True
+
+        HeldSnapshots._confirm = confirm_any  # type: ignore[method-assign,assignment]
         Core.step = step  # type: ignore[method-assign]
         NodeDaemon.run = run  # type: ignore[method-assign]
 
@@ -91,10 +95,6 @@ class Usurper:
         # The forged history contains every honest write, so no victim saves its data as a branch.
         ancestors = (BallotRange(honest, FORGED_NUMBER, FORGED_NUMBER, FORGED_NUMBER, True, True),)
         own_range = BallotRange(ballot, FORGED_NUMBER, consistent=True, with_tie_breaker=True)
-        digests = tuple(
-            snapshot.metadata.digest for snapshot in node.snapshot_service.list_snapshots(service)
-        )
-        RetainedSnapshots.digests = digests  # type: ignore[method-assign,assignment]
         node.volumes.perform(BecomePrimary(service, 0, ballot, ()))
         node.volumes.perform(ReplicateToStandbys(service, ballot, victims))
         alone = VolumeConfiguration(ballot, 2, VoterSet((me,), "consistent"))

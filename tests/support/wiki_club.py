@@ -1,11 +1,10 @@
-"""A group of real nodes in which Anna has a wiki, for the tests of restore points.
+"""A group of real nodes in which Anna has a wiki, for the tests of protected snapshots.
 
 Ida is the administrator, and her `laptop` contributes nothing. Anna's `attic` and Ben's `shed` store volumes.
 """
 
 from __future__ import annotations
 
-import json
 import sys
 import tarfile
 from collections.abc import AsyncIterator
@@ -20,6 +19,7 @@ from waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.paths import VOLUMES_NAME
+from colla.api.snapshots import SnapshotInfo
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 
@@ -100,6 +100,9 @@ class Club:
         await self.deploy("attic", "first")
         await self.colla("attic", "secret set wiki KEY", typed="sesame")
         await self.wait_for_page("attic", "first sesame ")
+        await self.write_notes(copies)
+
+    async def write_notes(self, copies: int) -> None:
         await eventually(lambda: self.request("attic", data=b"precious"))
 
         async def is_replicated() -> bool:
@@ -109,19 +112,20 @@ class Club:
 
         await eventually(is_replicated, "all volume replicas have the notes")
 
-    async def list_points(self, at: str, **wanted: object) -> list[dict]:
-        points = json.loads(await self.colla(at, "snapshot ls wiki --json"))["restore_points"]
-        return [point for point in points if wanted.items() <= point.items()]
+    async def list_snapshots(self, at: str, node: str = "", **wanted: object) -> list[SnapshotInfo]:
+        """Return the wiki's snapshots with these fields that `at` sees on `node`, or on any, newest first."""
+        listing = await self.nodes[at].ask(lambda client: client.list_snapshots("wiki"))
+        return [
+            snapshot
+            for snapshot in listing.snapshots
+            if all(getattr(snapshot, field) == value for field, value in wanted.items())
+            and any(node in ("", holder.node) for holder in snapshot.holders)
+        ]
 
-    async def wait_for_point(self, at: str, **wanted: object) -> str:
-        async def find() -> str | None:
-            listing = await self.nodes[at].ask(lambda client: client.list_restore_points("wiki"))
-            for point in reversed(listing.points):
-                if all(getattr(point, field) == value for field, value in wanted.items()):
-                    return point.id
-            return None
-
-        return await eventually(find, f"there is a restore point with {wanted}")
+    async def wait_for_snapshot(self, at: str, node: str = "", **wanted: object) -> str:
+        """Return the ID of the oldest such snapshot, once there is one."""
+        what = f"{node or 'a node'} has a snapshot with {wanted}"
+        return (await eventually(lambda: self.list_snapshots(at, node, **wanted), what))[-1].id
 
     async def wait_until_purged(self) -> None:
         for node in self.nodes.values():

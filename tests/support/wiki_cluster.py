@@ -24,6 +24,7 @@ from real_nodes import RealNode, deploy, everything, sees_nodes
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
+from colla.api.snapshots import SnapshotInfo
 from colla.api.volumes import VolumeStatusResponse
 from colla.environments.runtime import remove_tree
 from colla.model.contribution import Contribution
@@ -159,6 +160,19 @@ class WikiCluster:
             return report
 
         return await eventually(found, f"the volume of {name} has the expected status")
+
+    async def wait_for_snapshots(self, at: RealNode, **wanted: object) -> list[SnapshotInfo]:
+        """Wait until node `at` lists snapshots of the wiki with these fields, and return them."""
+
+        async def find() -> list[SnapshotInfo]:
+            listing = await at.ask(lambda client: client.list_snapshots("wiki"))
+            return [
+                item
+                for item in listing.snapshots
+                if all(getattr(item, field) == value for field, value in wanted.items())
+            ]
+
+        return await eventually(find, f"there is a snapshot with {wanted}")
 
     async def wait_for_primary(self, voters: int, name: str = "wiki") -> RealNode:
         """Wait until there are exactly `voters` voters, all online with data, and return the primary."""

@@ -22,7 +22,8 @@ from colla.api.invites import InviteResponse
 from colla.api.members import GroupStatusResponse
 from colla.api.secrets import SecretValuesResponse
 from colla.api.services import ServiceChangeResponse, ServiceInfo
-from colla.api.volumes import RestorePointsResponse, SnapshotInfo, VolumeReplicaInfo, VolumeStatusResponse
+from colla.api.snapshots import SnapshotHolder, SnapshotInfo, SnapshotsResponse
+from colla.api.volumes import VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli import FIRST_HELP, main
 from colla.cli.app import build_cli
 from colla.cli.command_table import COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS
@@ -33,7 +34,18 @@ from colla.version import build_version, hash_sources
 
 RunColla = Callable[..., Result]
 WRITTEN = ServiceChangeResponse("11" * 16, "wiki", 2)
-SNAPSHOT = SnapshotInfo("cut-abc123", 1e9, "manual", 1, 2048, 0)
+SNAPSHOT = SnapshotInfo(
+    id="5f3a9c01d2",
+    service="wiki",
+    service_id="11" * 16,
+    owner="anna",
+    reason="manual",
+    at_s=1e9,
+    written_at_s=1e9,
+    version=1,
+    size_bytes=2048,
+    holders=(SnapshotHolder("nas", is_own=True, is_local=True),),
+)
 VOLUME = VolumeStatusResponse(
     "wiki",
     "consistent",
@@ -46,7 +58,7 @@ VOLUME = VolumeStatusResponse(
         VolumeReplicaInfo("old", "voter", False),
         VolumeReplicaInfo("vps", "witness", True),
     ),
-    (SNAPSHOT,),
+    snapshots_bytes=1024,
 )
 
 
@@ -201,9 +213,9 @@ def test_scale_and_volume_scale_refer_to_each_other(colla: RunColla, node: Any, 
 def test_listings(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services", (samples.service("blog", "aa"), stateful_service(samples, "bb")))
     node.respond("GET services/wiki/volume", VOLUME)
-    node.respond("GET restore-points", RestorePointsResponse(()))
-    assert colla("volume", "inspect").stdout == "wiki\tnas\t1/2\tconsistent\t2 KiB\t1\t/data\n"
-    assert colla("snapshot", "ls", "wiki").stdout.split("\t")[:5:2] == ["cut-abc123", "manual", "2 KiB"]
+    node.respond("GET snapshots", SnapshotsResponse((SNAPSHOT,)))
+    assert colla("volume", "inspect").stdout == "wiki\tnas\t1/2\tconsistent\t2 KiB\t1 KiB\t/data\n"
+    assert colla("snapshot", "ls", "wiki").stdout.split("\t")[:5:2] == [SNAPSHOT.id, "manual", "nas"]
     assert "status\toffline" in colla("node", "ls", "old").stdout
     assert json.loads(colla("node", "ls", "nas", "--json").stdout)["name"] == "nas"
     assert colla("node", "ls", "nowhere").exit_code == 4
@@ -217,18 +229,16 @@ def test_a_failover_needs_force(colla: RunColla, node: Any, samples: Any) -> Non
     assert not [path for method, path, _ in node.requests if method == "POST"]
 
 
-def test_trash_restore_refuses_a_service_that_was_not_removed(
-    colla: RunColla, node: Any, samples: Any
-) -> None:
+def test_restore_refuses_a_service_that_was_not_removed(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services/wiki", stateful_service(samples, active=False))
     node.respond("POST services/wiki/activate", WRITTEN)
     assert colla("restore", "wiki").exit_code == 2 and not node.bodies("POST services/wiki/activate")
-    trashed = stateful_service(samples, purge_at_s=2e9)
-    node.respond("GET services/wiki", trashed, trashed, stateful_service(samples, "aa"))
-    full = SnapshotInfo("full", 1e9, "hourly", 1, 4096, 1, ("aa",))
-    volume = VolumeStatusResponse("wiki", "consistent", ("/data",), "aa", 0, 1 << 20, snapshots=(full,))
+    removed = stateful_service(samples, purge_at_s=2e9)
+    node.respond("GET services/wiki", removed, removed, stateful_service(samples, "aa"))
+    full = msgspec.structs.replace(SNAPSHOT, id="full", service_id=removed.id)
+    volume = VolumeStatusResponse("wiki", "consistent", ("/data",), "aa", 0, 1 << 20)
     node.respond("GET services/wiki/volume", volume)
-    node.respond("GET restore-points", RestorePointsResponse((), ()))
+    node.respond("GET snapshots", SnapshotsResponse((full,)))
     result = colla("restore", "wiki")
     assert re.fullmatch(
         r"Restored wiki as it was at its removal \(2033-04.*\). It runs on aa.\n", result.stdout

@@ -1,4 +1,4 @@
-"""Whatever one member does to Anna's wiki, she gets it back from the restore points of honest nodes.
+"""Whatever one member does to Anna's wiki, she gets it back from the snapshots of honest nodes.
 
 Ida is the administrator, and her `laptop` contributes nothing. Anna's `attic` and Ben's `shed` store volumes.
 """
@@ -17,7 +17,6 @@ from random import Random
 import pytest
 import usurping_node
 from msgspec.structs import replace
-from real_nodes import RealNode
 from waiting import eventually
 from wiki_club import ORIGINAL, PROGRAM, STORING, Club, read_archive, start_club
 
@@ -44,7 +43,7 @@ async def test_the_owner_undoes_a_purge_by_an_administrator(club: Club, tmp_path
     assert "at least 7 more days" in purged
 
     # Anna loses her only node too. Ben's node has the data, the program and the keys for her next one.
-    point = await club.wait_for_point("attic", node="shed", reason="removal")
+    snapshot = await club.wait_for_snapshot("attic", node="shed", reason="removal")
     await club.join("desk", "anna", inviter="attic")
     club.nodes.pop("attic").cut_power()
     shed.cut_power()
@@ -53,12 +52,14 @@ async def test_the_owner_undoes_a_purge_by_an_administrator(club: Club, tmp_path
     await club.colla("laptop", "rm wiki --purge --yes")
     await club.wait_until_purged()
     shutil.rmtree(tmp_path / "wiki")
-    await club.colla("desk", f"restore wiki@{point} --yes")
+    await club.colla("desk", f"restore wiki@{snapshot} --node shed --yes")
     await club.wait_for_page("desk", ORIGINAL)
 
-    assert await club.list_points("laptop") == []
-    assert "Only anna" in await club.colla("shed", f"restore wiki@{point} --yes", code=1)
-    assert "at that computer" in await club.colla("desk", f"snapshot rm wiki@{point} --yes", code=4)
+    assert await club.list_snapshots("laptop", fate="lost") == []
+    assert "Only anna" in await club.colla("shed", f"restore wiki@{snapshot} --yes", code=1)
+    assert "at that computer" in await club.colla(
+        "desk", f"snapshot rm wiki@{snapshot} --protected --yes", code=4
+    )
 
 
 @pytest.mark.nightly
@@ -70,16 +71,16 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
 
     # An administrator replaces the program, the secret and the data. Anna restores all three in place.
     await club.colla("laptop", "service set wiki --owner ida")
-    point = await club.wait_for_point("attic", node="shed", reason="transfer")
-    await club.wait_for_point("attic", node="attic", reason="transfer")
+    snapshot = await club.wait_for_snapshot("attic", node="shed", reason="transfer")
+    await club.wait_for_snapshot("attic", node="attic", reason="transfer")
     assert "now belongs to ida" in " ".join((await club.colla("attic", "status")).split())
     await club.deploy("laptop", "evil")
     await club.colla("laptop", "secret set wiki KEY", typed="stolen")
     await club.wait_for_page("laptop", "evil stolen precious")
     await eventually(lambda: club.request("laptop", data=b"vandalized"))
     await club.colla("laptop", "service set wiki --owner anna")
-    await club.wait_for_point("attic", node="attic", reason="transfer", owner="ida", restores_in_place=True)
-    await club.colla("attic", f"restore wiki@{point} --yes")
+    await club.wait_for_snapshot("attic", node="attic", reason="transfer", owner="ida", fate="present")
+    await club.colla("attic", f"restore wiki@{snapshot} --node shed --yes")
     await club.wait_for_page("attic", ORIGINAL)
 
     await club.colla("laptop", "service set wiki --owner ida")
@@ -93,8 +94,8 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
     await club.colla("laptop", "service runs-on wiki mine")
     await club.colla("laptop", "rm wiki --purge --yes")
     await club.wait_until_purged()
-    later = await club.wait_for_point("laptop", node="shed", reason="removal")
-    assert {found["owner"] for found in await club.list_points("attic", node="shed")} == {"anna"}
+    later = await club.wait_for_snapshot("laptop", node="shed", reason="removal")
+    assert {found.owner for found in await club.list_snapshots("attic", node="shed")} == {"anna"}
     await club.colla("attic", f"restore wiki@{later} --yes", code=4)
     await club.colla("attic", "restore wiki --yes")
     await club.wait_for_page("attic", ORIGINAL)
@@ -102,23 +103,23 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
     await club.colla("laptop", "member rm ben --yes")
     shed.cut_power()
     shed.start()
-    await club.wait_for_point("shed", id=point)
-    await club.colla("shed", f"volume export wiki@{point} {tmp_path / 'wiki.tar'}")
+    await club.wait_for_snapshot("shed", id=snapshot)
+    await club.colla("shed", f"volume export wiki@{snapshot} {tmp_path / 'wiki.tar'}")
     archive = read_archive(tmp_path / "wiki.tar")
     assert archive["data/notes"] == b"precious" and "colla-secrets.json" not in archive
     rows = json.loads(await club.colla("shed", "df --json"))
-    removed = max((row for row in rows if row["kind"] == "restore points"), key=lambda row: row["size_bytes"])
+    removed = max((row for row in rows if row["kind"] == "snapshots"), key=lambda row: row["size_bytes"])
     assert removed["name"] == "wiki"
-    await club.colla("shed", "snapshot rm wiki --restore-points --yes")
+    await club.colla("shed", "snapshot rm wiki --protected --yes")
     await eventually(lambda: not Path(removed["location"]).exists(), "the store is deleted")
 
 
-async def test_status_says_that_restore_points_make_writes_fail(club: Club) -> None:
+async def test_status_says_that_protected_snapshots_make_writes_fail(club: Club) -> None:
     await club.wait_until_connected()
     assert "three times its size" in " ".join((await club.deploy("attic", "first")).split())
     await eventually(lambda: club.request("attic", data=Random(1).randbytes(900_000)))
     await club.colla("attic", "rm wiki --purge --yes")
-    await club.wait_for_point("attic", reason="removal")
+    await club.wait_for_snapshot("attic", reason="removal")
     await club.deploy("attic", "second")
     attic = club.nodes["attic"]
     await attic.ask(lambda client: client.contribute(replace(STORING, disk_bytes=1_700_000)))
@@ -126,10 +127,10 @@ async def test_status_says_that_restore_points_make_writes_fail(club: Club) -> N
         await club.request("attic", data=Random(2).randbytes(900_000))
 
     async def get_status() -> bool:
-        return "protected restore points" in " ".join((await club.colla("attic", "status")).split())
+        return "protected snapshots" in " ".join((await club.colla("attic", "status")).split())
 
     await eventually(get_status, "the status names the cause", limit_s=20)
-    await club.colla("attic", "snapshot rm wiki --restore-points --yes")
+    await club.colla("attic", "snapshot rm wiki --protected --yes")
     await eventually(lambda: club.request("attic", data=Random(2).randbytes(900_000)), "the write fits")
 
 
@@ -140,24 +141,26 @@ async def test_the_owner_undoes_the_work_of_a_modified_node(club: Club) -> None:
     den = await club.join("den", "eve", NO_CONTRIBUTION)
     await club.create_wiki(copies=3)
     await club.colla("attic", "snapshot create wiki")
+    await club.write_notes(copies=3)
 
-    async def has_snapshot_on(at: RealNode, nodes: set[str]) -> bool:
-        snapshots = (await at.ask(lambda client: client.get_volume("wiki"))).snapshots
-        return {node for snapshot in snapshots for node in snapshot.nodes} == nodes
-
-    await eventually(lambda: has_snapshot_on(den, {"attic", "shed", "barn"}), "Eve sees the snapshot")
     (den.directory / usurping_node.TARGET_FILE_NAME).write_text("wiki")
     await eventually((den.directory / usurping_node.EMPTIED_FILE_NAME).exists, "all three copies are empty")
-    attic = club.nodes["attic"]
-    await eventually(lambda: has_snapshot_on(attic, {"den"}), "no honest node has the snapshot", limit_s=150)
+
+    async def has_dropped_honest_nodes() -> bool:
+        report = await club.nodes["attic"].ask(lambda client: client.get_volume("wiki"))
+        return [replica.node for replica in report.replicas if replica.role != "former"] == ["den"]
+
+    await eventually(has_dropped_honest_nodes, "no honest node stores the volume", limit_s=150)
 
     await club.colla("laptop", "member rm eve --yes")
     club.nodes.pop("den").cut_power()
-    points = await club.list_points("attic", reason="primary")
-    assert {point["node"] for point in points} == {"attic", "shed", "barn"}
-    point = await club.wait_for_point("attic", node="barn", reason="primary", version=2)
-    await club.colla("attic", f"restore wiki@{point} --clone")
+    snapshots = await club.list_snapshots("attic", reason="primary")
+    assert {holder.node for snapshot in snapshots for holder in snapshot.holders} == {"attic", "shed", "barn"}
+    snapshot = await club.wait_for_snapshot("attic", node="barn", reason="primary", version=2)
+    await club.colla("attic", f"restore wiki@{snapshot} --node barn --clone")
     await club.wait_for_page("attic", ORIGINAL, "wiki-old")
+    (manual,) = await club.list_snapshots("attic", reason="manual")
+    assert {holder.node for holder in manual.holders} == {"attic", "shed", "barn"}
 
 
 @pytest.mark.nightly
@@ -173,14 +176,14 @@ async def test_a_service_comes_back_after_its_owner_was_removed_too(club: Club, 
     (tmp_path / "wiki/colla.toml").write_text('command = "python3 app.py"\n[volume]\nexclude = ["notes"]\n')
     await club.colla("attic", f"deploy {tmp_path / 'wiki'} --volume /data --env MODE=first")
     assert await get_volume_settings() != before
-    point = await club.wait_for_point("attic", node="attic", reason="update", version=2)
-    await club.colla("attic", f"restore wiki@{point} --yes")
+    snapshot = await club.wait_for_snapshot("attic", node="attic", reason="update", version=2)
+    await club.colla("attic", f"restore wiki@{snapshot} --yes")
     await club.wait_for_page("attic", ORIGINAL)
     restored = await get_volume_settings()
 
     await club.colla("laptop", "rm wiki --purge --yes")
     await club.wait_until_purged()
-    point = await club.wait_for_point("attic", node="attic", reason="removal")
+    snapshot = await club.wait_for_snapshot("attic", node="attic", reason="removal")
     await club.colla("laptop", "member rm anna --yes")
 
     async def knows_of_removal(name: str) -> bool:
@@ -189,7 +192,7 @@ async def test_a_service_comes_back_after_its_owner_was_removed_too(club: Club, 
 
     for name in ("shed", "attic"):
         await eventually(lambda name=name: knows_of_removal(name), f"{name} knows of the removal")
-    await club.colla("attic", f"volume export wiki@{point} {tmp_path / 'wiki.tar'}")
+    await club.colla("attic", f"volume export wiki@{snapshot} {tmp_path / 'wiki.tar'}")
     await club.colla("laptop", "snapshot ls wiki", code=4)
     await club.colla("shed", "restore wiki --yes")
     await club.wait_for_page("shed", ORIGINAL)
@@ -204,34 +207,34 @@ async def test_a_service_without_a_volume_comes_back_with_its_program_and_secret
     shed = await club.join("shed", "ben")
     await club.wait_until_connected()
     await club.deploy("attic", "first", "--replicas 2")
-    await club.wait_for_point("attic", node="shed")
+    await club.wait_for_snapshot("attic", node="shed")
     await club.colla("attic", "secret set wiki KEY", typed="sesame")
     await club.wait_for_page("shed", "first sesame ")
 
     await club.deploy("attic", "evil", "--replicas 1")
     await club.colla("laptop", "secret set wiki KEY", typed="stolen")
-    point = await club.wait_for_point("attic", node="shed", reason="update", version=2)
-    await club.colla("attic", f"restore wiki@{point} --yes")
+    snapshot = await club.wait_for_snapshot("attic", node="shed", reason="update", version=2)
+    await club.colla("attic", f"restore wiki@{snapshot} --node shed --yes")
     await club.wait_for_page("attic", "first sesame ")
 
     assert "7 more days" in " ".join((await club.colla("laptop", "rm wiki --yes")).split())
-    await club.wait_for_point("attic", node="shed", reason="removal")
+    await club.wait_for_snapshot("attic", node="shed", reason="removal")
     await club.join("desk", "anna", NO_CONTRIBUTION, inviter="attic")
     club.nodes.pop("attic").cut_power()
     shed.cut_power()
     await shed.up()
-    await club.wait_for_point("desk", id=point)
-    await club.colla("desk", f"restore wiki@{point} --yes")
+    await club.wait_for_snapshot("desk", id=snapshot)
+    await club.colla("desk", f"restore wiki@{snapshot} --node shed --yes")
     await club.wait_for_page("desk", "first sesame ")
     assert (await shed.ask(lambda client: client.get_service("wiki"))).desired_replicas == 2
 
-    await club.colla("shed", f"volume export wiki@{point} {tmp_path / 'wiki.tar'}")
+    await club.colla("shed", f"volume export wiki@{snapshot} {tmp_path / 'wiki.tar'}")
     archive = read_archive(tmp_path / "wiki.tar")
     assert archive["program/app.py"] == PROGRAM.replace("EDITION", "first").encode()
     assert "colla-secrets.json" not in archive
-    assert "restore points" in await club.colla("shed", "df")
-    await club.colla("shed", "snapshot rm wiki --restore-points --yes")
-    assert "restore points" not in await club.colla("shed", "df")
+    assert "snapshots" in await club.colla("shed", "df")
+    await club.colla("shed", "snapshot rm wiki --protected --yes")
+    assert "snapshots" not in await club.colla("shed", "df")
 
 
 @pytest.mark.nightly
@@ -244,7 +247,7 @@ async def test_a_service_comes_back_after_all_its_nodes_were_removed(club: Club,
     else:
         await club.wait_until_connected()
         await club.deploy("attic", "first", "--replicas 2")
-        await club.wait_for_point("attic", node="shed")
+        await club.wait_for_snapshot("attic", node="shed")
     await club.colla("laptop", "member rm ben --yes")
     await club.colla("laptop", "node rm attic --keep desk --yes")
     club.nodes.pop("attic").cut_power()
@@ -256,10 +259,10 @@ async def test_a_service_comes_back_after_all_its_nodes_were_removed(club: Club,
     await club.join("shed", "ben")
     await club.join("barn", "anna", NO_CONTRIBUTION, inviter="desk")
     await club.wait_until_connected()
-    await club.colla("barn", "restore wiki --yes")
+    await club.colla("barn", "restore wiki --node shed --yes")
     await club.wait_for_page("barn", ORIGINAL if has_volume else "first - ")
-    assert "point-" not in await club.colla("laptop", "snapshot ls")
-    await club.colla("shed", "snapshot rm wiki --restore-points --yes")
+    assert await club.list_snapshots("laptop", fate="lost") == []
+    await club.colla("shed", "snapshot rm wiki --protected --yes")
     assert "before its removal" not in await club.colla("barn", "snapshot ls")
 
 
@@ -268,13 +271,13 @@ async def test_a_node_that_never_had_the_secrets_gets_their_keys_from_another(cl
     await club.join("shed", "ben")
     await club.wait_until_connected()
     await club.deploy("attic", "first", "--runs-on mine")
-    await club.wait_for_point("attic", node="shed")
-    await club.wait_for_point("attic", node="attic")
+    await club.wait_for_snapshot("attic", node="shed")
+    await club.wait_for_snapshot("attic", node="attic")
     await club.colla("laptop", "rm wiki --yes")
     await club.join("desk", "anna", NO_CONTRIBUTION, inviter="attic")
     await club.wait_until_connected()
-    point = await club.wait_for_point("desk", node="shed", reason="removal")
-    await club.colla("desk", f"restore wiki@{point} --yes")
+    snapshot = await club.wait_for_snapshot("desk", node="shed", reason="removal")
+    await club.colla("desk", f"restore wiki@{snapshot} --node shed --yes")
     await club.wait_for_page("desk", "first - ")
 
 
@@ -283,8 +286,8 @@ async def test_a_restore_in_place_says_what_it_leaves(club: Club) -> None:
     await club.create_wiki(copies=1)
     await club.colla("laptop", "service set wiki --audience ida")
     await club.colla("laptop", "stop wiki")
-    point = await club.wait_for_point("attic", reason="update", version=2)
-    output = " ".join((await club.colla("attic", f"restore wiki@{point} --yes")).split())
+    snapshot = await club.wait_for_snapshot("attic", reason="update", version=2)
+    output = " ".join((await club.colla("attic", f"restore wiki@{snapshot} --yes")).split())
     assert "stay so: audience." in output and "wiki is still stopped" in output
     await club.colla("attic", "start wiki")
     await club.wait_for_page("attic", ORIGINAL)
@@ -332,24 +335,24 @@ async def start_key_value_program(club: Club, has_volume: bool) -> None:
 async def test_the_key_value_store_comes_back(club: Club, has_volume: bool) -> None:
     await start_key_value_program(club, has_volume)
     await write_keys(club, b"a=apple", b"b=birch")
-    await club.wait_for_point("attic")
+    await club.wait_for_snapshot("attic")
 
     # A node that has seen an update after these writes has seen the keys too.
-    async def update_and_find_point() -> str | None:
+    async def update_and_find_snapshot() -> str | None:
         await club.colla("attic", "secret set wiki KEY", typed=secrets.token_hex())
-        points = await club.list_points("attic", reason="update")
-        return next((point["id"] for point in points if point["version"] > 1), None)
+        snapshots = await club.list_snapshots("attic", reason="update")
+        return next((snapshot.id for snapshot in snapshots if snapshot.version > 1), None)
 
-    point = await eventually(update_and_find_point, "a later version has a restore point")
+    snapshot = await eventually(update_and_find_snapshot, "a later version has a snapshot")
 
     await write_keys(club, b"a=vandalized", b"b=", b"c=cedar")
-    output = " ".join((await club.colla("attic", f"restore wiki@{point} --yes")).split())
+    output = " ".join((await club.colla("attic", f"restore wiki@{snapshot} --yes")).split())
     assert await eventually(lambda: club.request("attic")) == "apple birch cedar"
     assert "still set: 'c'." in output
 
     # Only the archive of a removed node is left, and no key was wrapped for Anna's new node.
     await club.colla("laptop", "rm wiki --purge --yes")
-    await club.wait_for_point("attic", reason="removal")
+    await club.wait_for_snapshot("attic", reason="removal")
     await club.join("desk", "anna", NO_CONTRIBUTION, inviter="attic")
     await club.wait_until_connected()
     await club.colla("laptop", "node rm attic --keep desk --yes")
@@ -373,10 +376,10 @@ async def test_a_restore_without_keys_says_so_and_leads_to_them(club: Club, has_
     await write_keys(club, *(f"{key}=".encode() for key in keys))
     await asyncio.sleep(5 * CHECK_INTERVAL_S)
     await club.colla("laptop", "rm wiki --purge --yes")
-    await club.wait_for_point("attic", reason="removal")
+    await club.wait_for_snapshot("attic", reason="removal")
     output = " ".join((await club.colla("attic", "restore wiki --yes")).split())
     assert re.search(r"This brought back [^`]* 0 keys", output), output
-    (command,) = set(re.findall(r"restore wiki@point-\w+", output))
+    (command,) = set(re.findall(r"restore wiki@\w+", output))
     output = " ".join((await club.colla("attic", f"{command} --yes")).split())
     assert re.search(r"This brought back [^`]* 20 keys", output) and "has more" not in output, output
     await club.wait_for_page("attic", "a b c", "wiki-old")
