@@ -130,6 +130,8 @@ _TYPES: dict[str, Any] = {
     "rpc/snapshot-query": rpc.SnapshotQuery,
     "rpc/snapshot-listing": rpc.SnapshotListing,
     "rpc/snapshot-ref": rpc.SnapshotRef,
+    "rpc/snapshot-path": rpc.PathRequest,
+    "rpc/directory-page": rpc.DirectoryPage,
     "rpc/take-snapshot": rpc.TakeSnapshotRequest,
     "rpc/retain-version": rpc.RetainVersionRequest,
     "rpc/snapshot-taken": rpc.SnapshotTaken,

@@ -205,7 +205,10 @@ class SnapshotFilesQuery(msgspec.Struct, frozen=True):
 
 
 class SnapshotFileInfo(msgspec.Struct, frozen=True):
-    """A directory entry in a snapshot. `path` selects it in other requests."""
+    r"""A directory entry in a snapshot. `path` selects it in other requests.
+
+    In names and paths, `\xNN` stands for a backslash or a byte that is not printable. Only files have a time.
+    """
 
     name: str
     path: str

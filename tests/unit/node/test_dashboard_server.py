@@ -40,6 +40,7 @@ READ_ROUTES = {
 }
 LOCAL_ROUTES = {
     "DELETE local-snapshots/{id}",
+    "GET snapshots/{id}/files",
     "DELETE recovery/warnings/{id}",
     "POST recovery/draft",
     "POST recovery/files",

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import AsyncIterator
-from pathlib import PurePosixPath
-from typing import Final
+from collections.abc import AsyncIterator, Mapping
+from typing import Final, Literal
 
-from colla.api.snapshots import SnapshotExportRequest
+from colla.api.snapshots import (
+    SnapshotExportRequest,
+    SnapshotFileInfo,
+    SnapshotFilesQuery,
+    SnapshotFilesResponse,
+)
 from colla.api.volumes import VolumeExportResponse
-from colla.capture.protocol import DIRECTORY, FILE, PAGE_BYTES, FileChange, FileEntry, PageWrite
+from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry
+from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
@@ -17,17 +23,49 @@ from colla.node.api.snapshots import locate_snapshot
 from colla.node.api.volumes import READ_ERRORS, commit_at_end
 from colla.node.objects import ObjectStore
 from colla.node.volumes.snapshots.entries import ServiceDefinition
-from colla.node.volumes.snapshots.rpc import SnapshotRef
+from colla.node.volumes.snapshots.files import (
+    PROGRAM_DIRECTORY,
+    ProgramFiles,
+    format_path,
+    get_name,
+    parse_path,
+)
+from colla.node.volumes.snapshots.rpc import PathRequest, SnapshotRef
 
-PROGRAM_DIRECTORY: Final = "program"
-"""Where the export of a service without a volume has its files."""
+KIND_NAMES: Final[Mapping[int, Literal["file", "directory", "symlink"]]] = {
+    FILE: "file",
+    DIRECTORY: "directory",
+    SYMLINK: "symlink",
+}
 
 routes = RouteTable()
+
+
+@routes.get("snapshots/{id}/files", "choose_node", *READ_ERRORS, dashboard="local")
+async def _list_files(call: ApiCall[SnapshotFilesQuery]) -> SnapshotFilesResponse:
+    """List one page of a directory in a snapshot, or one file."""
+    path = parse_path(call.body.path)
+    node, ref = await locate_snapshot(call, call.body.service_id, call.path["id"], call.body.node)
+    page = await call.node.snapshots.list_path(
+        node, PathRequest(ref.service, ref.id, path, parse_path(call.body.after))
+    )
+    entries = tuple(
+        SnapshotFileInfo(
+            format_path(get_name(entry.path)),
+            format_path(entry.path),
+            KIND_NAMES[entry.kind],
+            entry.size_bytes,
+            max(entry.mtime_ns, 0) / 1e9,
+        )
+        for entry in page.entries
+    )
+    return SnapshotFilesResponse(format_path(path), entries, entries[-1].name if page.has_more else "")
 
 
 @routes.post(
     "snapshots/{id}/export",
     "choose_node",
+    "not_a_file",
     "target_exists",
     "directory_missing",
     "disk_full",
@@ -35,16 +73,49 @@ routes = RouteTable()
     *READ_ERRORS,
 )
 async def _export(call: ApiCall[SnapshotExportRequest]) -> VolumeExportResponse:
-    """Export a snapshot to an unencrypted tar archive on this node. Only an owner gets the secrets."""
-    from colla.node.volumes.snapshots.tar import write_archive
+    """Export a snapshot, or one file or directory of it, to an unencrypted file on this node."""
+    from colla.node.volumes.snapshots.tar import write_archive, write_subtree
 
     target = parse_absolute_path(call.body.target)
     node, request = await locate_snapshot(call, call.body.service_id, call.path["id"], call.body.node)
+    if path := parse_path(call.body.path):
+        async with open_path(call.node, node, request, path) as (top, subtree):
+            files, size_bytes = await write_subtree(target, top, commit_at_end(call, subtree))
+        return VolumeExportResponse(str(target), files, size_bytes)
     definition, secrets = await call.node.snapshots.load_definition(node, request)
     tree, paths = await open_export(call.node, node, request, definition)
+    if call.body.path:
+        # The root directory has no secrets, like any other.
+        files, size_bytes = await write_archive(target, commit_at_end(call, tree), {}, paths)
+        return VolumeExportResponse(str(target), files, size_bytes)
     files, size_bytes = await write_archive(target, commit_at_end(call, tree), secrets, paths)
     missing = tuple(secret.name for secret in definition.secrets if secret.name not in secrets)
     return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
+
+
+@contextlib.asynccontextmanager
+async def open_path(
+    node: NodeComponents, holder: NodeId, ref: SnapshotRef, path: bytes
+) -> AsyncIterator[tuple[FileEntry, AsyncIterator[FileChange]]]:
+    """Provide the entry of a file or a directory in a snapshot, and the tree that starts with that entry.
+
+    Raises:
+        CollaError: `not_a_file` for a symbolic link, or one of `READ_ERRORS`.
+    """
+    rest = node.snapshots.read_path(holder, PathRequest(ref.service, ref.id, path))
+
+    async def read_tree() -> AsyncIterator[FileChange]:
+        yield top
+        async for change in rest:
+            yield change
+
+    async with contextlib.aclosing(rest):
+        top = await anext(rest)
+        assert isinstance(top, FileEntry)
+        if top.kind == SYMLINK:
+            text = f"/{format_path(path)} is a symbolic link to {format_path(top.target)}."
+            raise CollaError("not_a_file", text, "Choose its target, or the directory that contains it.")
+        yield top, read_tree()
 
 
 async def open_export(
@@ -55,26 +126,11 @@ async def open_export(
     if specification.volume is not None:
         return node.snapshots.read(holder, request), specification.volume.paths
     await node.files.ensure_local(specification.object, holder)
-    return _read_program(node.objects, specification.object), (f"/{PROGRAM_DIRECTORY}",)
+    return _read_program(node.objects, specification.object), (f"/{PROGRAM_DIRECTORY.decode()}",)
 
 
 async def _read_program(objects: ObjectStore, program: ObjectId) -> AsyncIterator[FileChange]:
-    directories = {PurePosixPath()}
     with objects.pinned(program):
-        for entry, slices in await objects.list_files(program):
-            path = PurePosixPath(PROGRAM_DIRECTORY, entry.path)
-            for directory in sorted(set(path.parents) - directories):
-                directories.add(directory)
-                yield FileEntry(bytes(directory), DIRECTORY, 0o755)
-            mode = 0o755 if entry.executable else 0o644
-            yield FileEntry(bytes(path), FILE, mode, mtime_ns=time.time_ns(), size=entry.size)
-            page = 0
-            pending = b""
-            for piece in slices:
-                pending += (await objects.read_chunk(piece.chunk.id))[piece.start : piece.end]
-                if count := len(pending) // PAGE_BYTES:
-                    yield PageWrite(bytes(path), page, pending[: count * PAGE_BYTES])
-                    pending = pending[count * PAGE_BYTES :]
-                    page += count
-            if pending:
-                yield PageWrite(bytes(path), page, pending)
+        files = ProgramFiles(objects, await objects.list_files(program), time.time())
+        async for change in files.read_path(PROGRAM_DIRECTORY):
+            yield change

@@ -1,7 +1,7 @@
-"""Downloads of the group's files and of snapshots through the dashboard. A directory is a tar archive.
+"""Downloads of the group's files and of snapshots through the dashboard.
 
-Invariants: a download is never shown as a page of the dashboard's origin. A symbolic link in a directory is
-archived as a link, and is never followed.
+Invariants: a download is never shown as a page of the dashboard's origin. A symbolic link is never
+followed. A download that fails midway never ends like a complete response.
 """
 
 from __future__ import annotations
@@ -11,23 +11,27 @@ import contextlib
 import shutil
 import tarfile
 import tempfile
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from functools import partial
+from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Final
 
 from aiohttp import web
 
+from colla.capture.protocol import DIRECTORY
 from colla.core.objects.names import NO_OBJECT
 from colla.model.errors import CollaError
+from colla.model.ids import NodeId
 from colla.node.api.routes import ApiContext, NodeComponents
-from colla.node.api.snapshot_files import open_export
+from colla.node.api.snapshot_files import open_export, open_path
 from colla.node.api.snapshots import locate_snapshot
 from colla.node.dashboard.uploads import UPLOADS_DIRECTORY
 from colla.node.objects.service import GetOptions
 from colla.node.storage.durable_files import translate_disk_errors
+from colla.node.volumes.snapshots.files import parse_path
 from colla.node.volumes.snapshots.rpc import SnapshotRef
-from colla.node.volumes.snapshots.tar import write_archive
+from colla.node.volumes.snapshots.tar import stream_archive
+from colla.node.volumes.snapshots.tree_stream import fill_holes
+from colla.node.volumes.snapshots.zip import stream_zip
 
 PIECE_BYTES: Final = 1 << 20
 DOWNLOAD_HEADERS: Final = {
@@ -39,7 +43,7 @@ DOWNLOAD_HEADERS: Final = {
 
 
 async def send_file(node: NodeComponents, request: web.BaseRequest) -> web.StreamResponse:
-    """Send the file or directory that the query parameter `name` names.
+    """Send the file that the query parameter `name` names, or the directory as a tar archive.
 
     Raises:
         CollaError: The errors of `ObjectService.get`, if they occur before the first byte. A later one closes
@@ -48,21 +52,42 @@ async def send_file(node: NodeComponents, request: web.BaseRequest) -> web.Strea
     name = request.query.get("name", "")
     binding = node.files.get_version(name, NO_OBJECT).binding
     if binding and binding.directory:
-        return await _send_pieces(request, _read_archive(node, partial(_archive_directory, node, name)))
+        return await _send_pieces(request, _read_directory(node, name))
     return await _send_pieces(request, _read_file(node, name))
 
 
 async def send_snapshot(node: NodeComponents, request: web.BaseRequest) -> web.StreamResponse:
-    """Send the snapshot `id` of the service `service_id` on this node, as `colla volume export` would.
+    """Stream `path` in the snapshot `id` of `service_id`: a file as it is, or a directory as a ZIP archive.
+
+    Without a path, it sends what `colla volume export` would write. `node` may name the node to read from.
 
     Raises:
-        CollaError: `bad_request`, `not_found` or `disk_full`.
+        CollaError: The errors of the export route, if they occur before the first byte.
     """
-    me = node.core.node_name(node.core.identity.node)
-    _, ref = await locate_snapshot(
-        ApiContext(node), request.query.get("service_id", ""), request.query.get("id", ""), me
+    query = request.query
+    holder, ref = await locate_snapshot(
+        ApiContext(node), query.get("service_id", ""), query.get("id", ""), query.get("node", "")
     )
-    return await _send_pieces(request, _read_archive(node, partial(_archive_snapshot, node, ref)))
+    if path := parse_path(query.get("path", "")):
+        return await _send_pieces(request, _read_snapshot_path(node, holder, ref, path))
+    definition, secrets = await node.snapshots.load_definition(holder, ref)
+    tree, directories = await open_export(node, holder, ref, definition)
+    return await _send_pieces(
+        request, stream_archive(tree, {} if query.get("path") else secrets, directories)
+    )
+
+
+async def _read_snapshot_path(
+    node: NodeComponents, holder: NodeId, ref: SnapshotRef, path: bytes
+) -> AsyncGenerator[bytes, None]:
+    async with open_path(node, holder, ref, path) as (top, tree):
+        if top.kind == DIRECTORY:
+            async with contextlib.aclosing(stream_zip(tree)) as pieces:
+                async for piece in pieces:
+                    yield piece
+        else:
+            async for batch in fill_holes(tree):
+                yield b"".join(item for item in batch if isinstance(item, bytes))
 
 
 async def _send_pieces(request: web.BaseRequest, pieces: AsyncGenerator[bytes, None]) -> web.StreamResponse:
@@ -86,31 +111,19 @@ async def _read_file(node: NodeComponents, name: str) -> AsyncGenerator[bytes, N
         yield piece
 
 
-async def _read_archive(
-    node: NodeComponents, write: Callable[[Path], Awaitable[Path]]
-) -> AsyncGenerator[bytes, None]:
-    """Yield the archive that `write` creates in the temporary directory that it is given."""
+async def _read_directory(node: NodeComponents, name: str) -> AsyncGenerator[bytes, None]:
     # The first upload after a start deletes what a crash has left in this directory.
     parent = node.directory / UPLOADS_DIRECTORY
     with translate_disk_errors(parent):
         await asyncio.to_thread(parent.mkdir, exist_ok=True)
         directory = Path(await asyncio.to_thread(tempfile.mkdtemp, dir=parent))
     try:
-        archive = await write(directory)
+        archive = await _archive_directory(node, name, directory)
         with archive.open("rb") as file:
             while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
                 yield piece
     finally:
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
-
-
-async def _archive_snapshot(node: NodeComponents, ref: SnapshotRef, directory: Path) -> Path:
-    me = node.core.identity.node
-    definition, secrets = await node.snapshots.load_definition(me, ref)
-    tree, paths = await open_export(node, me, ref, definition)
-    archive = directory / "volume.tar"
-    await write_archive(archive, tree, secrets, paths)
-    return archive
 
 
 async def _archive_directory(node: NodeComponents, name: str, directory: Path) -> Path:

@@ -8,7 +8,7 @@ Invariants:
 
 - The routes declared with a `dashboard` argument and the paths below are the only API routes. A read-only
   session gets only those with `dashboard="read"`, as `read_only.py` restricts them. Only a browser on
-  this computer gets those with `dashboard="local"`, and the archives of snapshots.
+  this computer gets those with `dashboard="local"`, and the files of snapshots.
 - An API request needs a custom header, which another origin cannot send without a CORS preflight, and
   preflights fail. It is also rejected if `Sec-Fetch-Site` shows that another site was involved, even by a
   link. A WebSocket cannot have that header, so its `Origin` must be exactly the dashboard's.
@@ -48,7 +48,7 @@ APP_CATALOG_PATH: Final = "app-catalog"
 FILES_PATH: Final = "files"
 """`GET /api/files?name=NAME` downloads a file of the group, and `POST /api/files/ID` stores an upload."""
 SNAPSHOT_ARCHIVE_PATH: Final = "snapshot-archive"
-"""`GET /api/snapshot-archive?service_id=ID&id=ID` downloads one of this node's snapshots."""
+"""`GET /api/snapshot-archive?service_id=ID&id=ID&path=PATH` downloads a snapshot or a part of it."""
 TERMINAL_PATH: Final = "terminal"
 SESSION_PATH: Final = "session"
 CSRF_HEADER: Final = "X-Colla-Dashboard"

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, TypeVar, assert_never
 
 from colla.capture import protocol
-from colla.capture.protocol import CaptureStatus, FileChange, MalformedMessageError
+from colla.capture.protocol import CaptureStatus, FileChange, FileEntry, MalformedMessageError
 from colla.core.contract.effects import (
     BecomePrimary,
     DropVolumeReplica,
@@ -128,6 +128,23 @@ class ReadView:
             for change in batch:
                 if change.path != MARKER_PATH:
                     yield change
+
+    async def get_entry(self, path: bytes) -> FileEntry | None:
+        """Return the metadata of `path`, or None if it does not exist."""
+        return await self._volume_replica.run(lambda: self._store.get_entry(self._version.number, path))
+
+    async def list_directory(self, path: bytes, after: bytes, count_max: int) -> list[FileEntry]:
+        """Return the first entries directly in `path` whose names sort after `after`."""
+        return await self._volume_replica.run(
+            lambda: self._store.list_directory(self._version.number, path, after, count_max)
+        )
+
+    async def read_path(self, path: bytes) -> AsyncIterator[FileChange]:
+        """Yield `path` and everything below it as `changes` would, without reading anything else."""
+        plan = self._store.plan_subtree(self._version.number, path)
+        async for batch in self._volume_replica.read(self._version, plan, self._store):
+            for change in batch:
+                yield change
 
 
 class VolumeManager:

@@ -23,8 +23,8 @@ Invariants:
 - In any version, no two entries have the same number.
 - All-zero pages have no row of their own.
 - In any version, a block has either one chunk row, under the number of its first page, or page rows.
-- Every read verifies a page against its hash, and every listing verifies the rows against the version's
-  digest.
+- Every read verifies a page against its hash, and every full listing verifies the rows against the
+  version's digest.
 """
 
 from __future__ import annotations
@@ -845,6 +845,24 @@ class VolumeStore:
         rows = self._db.execute(query, (version, after, ENTRY_PAGE, BATCH_ROWS))
         return [_decode_entry(path, value) for path, value in rows]
 
+    def list_directory(self, version: int, path: bytes, after: bytes, count_max: int) -> list[FileEntry]:
+        """Return the first entries directly in `path` whose names sort after `after`, by a skip scan."""
+        prefix = path + b"/" if path else b""
+        start = prefix + after + b"\0"
+        query = "SELECT owner FROM items WHERE owner >= ? ORDER BY owner LIMIT 1"
+        entries: list[FileEntry] = []
+        while len(entries) < count_max:
+            found = self._query_value(query, start)
+            if found is None or not found.startswith(prefix):
+                break
+            if found < start:
+                raise CorruptStoreError("its rows are out of order")
+            name, slash, _ = found.removeprefix(prefix).partition(b"/")
+            start = prefix + name + (b"0" if slash else b"\0")  # "0" comes after "/".
+            if not slash and (entry := self.get_entry(version, found)):
+                entries.append(entry)
+        return entries
+
     def get_chunk_name(self, version: int, path: bytes, first: int) -> bytes:
         """Return the hash of the chunk that starts at page `first` of a file, or `b""` if there is none."""
         return self._get_chunk_name(version, self._get_number(version, path), first)
@@ -1072,6 +1090,15 @@ class VolumeStore:
                 rows = self._scan_changed_pages(0, version, number)
                 yield from _list_spans(entry, self._list_changed_pages(0, number, rows), b"")
 
+    def plan_subtree(self, version: int, top: bytes) -> Iterator[PlannedChange]:
+        """Yield the part of `plan_contents` that is `top` or below it. Raises `CorruptStoreError`."""
+        where = f"+page = {ENTRY_PAGE} AND +{_VISIBLE} AND owner < ?2"
+        for first, end in _list_subtree_ranges(top):
+            for path, _, value, number in self._scan(first, where, version, end):
+                yield (entry := _decode_entry(path, value))
+                rows = _verify_page_sum(self._scan_changed_pages(0, version, number), _get_page_sum(value))
+                yield from _list_spans(entry, self._list_changed_pages(0, number, rows), b"")
+
     def plan_changes(
         self, base: int, version: int, on_patch: Callable[[bytes, int], None] = lambda path, size: None
     ) -> Iterator[PlannedChange | PathRename]:
@@ -1221,6 +1248,16 @@ def _decode_entry(path: bytes, value: bytes) -> FileEntry:
 def _get_page_sum(value: bytes) -> int:
     """Return the sum of the hashes of a file's pages, given the value of its entry's row."""
     return int.from_bytes(value[:DIGEST_BYTES])
+
+
+def _verify_page_sum(rows: Iterable[tuple[int, bytes]], expected: int) -> Iterator[tuple[int, bytes]]:
+    """Yield all rows of a file, and then check their sum, because a lost row would read as zeros."""
+    page_sum = 0
+    for page, value in rows:
+        page_sum += _hash_page_row(page, value)
+        yield page, value
+    if _digest(page_sum) != _digest(expected):
+        raise CorruptStoreError("the pages of a file do not match their digest")
 
 
 def _hash_entry_row(path: bytes, value: bytes) -> int:

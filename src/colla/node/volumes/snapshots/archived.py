@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
 
 from colla.api.paths import RESTORE_POINTS_NAME, VOLUMES_NAME, list_archives
-from colla.capture.protocol import FileChange
 from colla.core.contract.events import ObjectStored
 from colla.core.contract.views import NodeIdentity
 from colla.model.errors import CollaError
@@ -96,11 +95,11 @@ class ArchivedHistory:
             await history.delete(ids, including_protected=including_protected)
             self.entries = history.entries
 
-    async def read_tree(self, entry: SnapshotEntry) -> AsyncIterator[FileChange]:
-        """Yield the full contents of the volume in a snapshot."""
+    @contextlib.asynccontextmanager
+    async def open_view(self, entry: SnapshotEntry) -> AsyncIterator[ReadView]:
+        """Provide the volume as it is in a snapshot."""
         async with self._open_volume() as volume_replica:
-            async for change in ReadView(volume_replica, entry.version).changes():
-                yield change
+            yield ReadView(volume_replica, entry.version)
 
     async def copy_program(self, program: ObjectId, target: ObjectStore) -> StoredObject | None:
         """Copy an object to `target`, or return None if the archive lacks it. A repetition resumes it."""

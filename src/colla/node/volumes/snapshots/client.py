@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,15 +18,20 @@ from colla.model.ids import NodeId, short_id
 from colla.model.secret_encryption import decrypt_value
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes.snapshots.entries import ServiceDefinition
+from colla.node.volumes.snapshots.files import check_page, validate_subtree
 from colla.node.volumes.snapshots.held import may_restore, open_definition_keys
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
     DESCRIBE_SNAPSHOT,
     IDLE_TIMEOUT_S,
+    LIST_PATH,
     LIST_SNAPSHOTS,
+    READ_PATH,
     READ_SNAPSHOT,
     RESPONSE_TIMEOUT_S,
+    DirectoryPage,
+    PathRequest,
     SnapshotListing,
     SnapshotQuery,
     SnapshotRef,
@@ -148,6 +153,19 @@ class SnapshotClient:
         chunks = self._rpc.stream(node, READ_SNAPSHOT, request, IDLE_TIMEOUT_S)
         async with contextlib.aclosing(chunks):
             async for change in decode_tree(chunks):
+                yield change
+
+    async def list_path(self, node: NodeId, request: PathRequest) -> DirectoryPage:
+        """Return one page of a directory in a snapshot on `node`, or the entry of a file."""
+        page = await self._rpc.call(node, LIST_PATH, request, RESPONSE_TIMEOUT_S)
+        check_page(page, request)
+        return page
+
+    async def read_path(self, node: NodeId, request: PathRequest) -> AsyncGenerator[FileChange, None]:
+        """Yield a file or a directory of a snapshot on `node`, with paths relative to its parent."""
+        chunks = self._rpc.stream(node, READ_PATH, request, IDLE_TIMEOUT_S)
+        async with contextlib.aclosing(chunks):
+            async for change in validate_subtree(decode_tree(chunks), request.path):
                 yield change
 
 

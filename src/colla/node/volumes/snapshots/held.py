@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
@@ -36,18 +37,24 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.manager import ReadView
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
 from colla.node.volumes.snapshots.entries import ServiceDefinition, SnapshotEntry
+from colla.node.volumes.snapshots.files import ProgramFiles, SnapshotFiles, list_page, read_subtree
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.key_values import KeyValueRecorder
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
     DESCRIBE_SNAPSHOT,
+    LIST_PATH,
     LIST_SNAPSHOTS,
     LISTED_MAX,
+    READ_PATH,
     READ_SNAPSHOT,
+    DirectoryPage,
+    PathRequest,
     SnapshotListing,
     SnapshotQuery,
     SnapshotRef,
@@ -140,6 +147,8 @@ class HeldSnapshots:
         rpc.register(LIST_SNAPSHOTS, self._list, authorize=rpc.require_member)
         rpc.register(DESCRIBE_SNAPSHOT, self._describe, authorize=self.find)
         rpc.register(READ_SNAPSHOT, self._send_tree, authorize=self.find)
+        rpc.register(LIST_PATH, self._list_path, authorize=self.find)
+        rpc.register(READ_PATH, self._send_path, authorize=self.find)
         rpc.register(DELETE_SNAPSHOT, self._delete_unprotected, authorize=self._authorize_deletion)
         rpc.register(CONFIRM_SNAPSHOT, self._confirm, authorize=rpc.require_member)
 
@@ -353,15 +362,49 @@ class HeldSnapshots:
             held, entry = await self.find(caller, request)
             if entry.definition.specification.volume is None:
                 return
-            if isinstance(held, ArchivedHistory):
-                async for change in held.read_tree(entry):
-                    yield change
-                return
-            with self._volumes.read_version(request.service, entry.version) as view:
+            async with self._open_view(held, entry) as view:
                 async for change in view.changes():
                     yield change
 
         return encode_tree(read_tree())
+
+    async def _list_path(self, caller: NodeId, request: PathRequest) -> DirectoryPage:
+        async with self._open_files(caller, request) as files:
+            return await list_page(files, request)
+
+    async def _send_path(self, caller: NodeId, request: PathRequest) -> AsyncGenerator[bytes, None]:
+        async with self._open_files(caller, request) as files:
+            async for chunk in encode_tree(read_subtree(files, request.path)):
+                yield chunk
+
+    @contextlib.asynccontextmanager
+    async def _open_view(self, held: HeldHistory, entry: SnapshotEntry) -> AsyncIterator[ReadView]:
+        if isinstance(held, ArchivedHistory):
+            async with held.open_view(entry) as view:
+                yield view
+        else:
+            with self._volumes.read_version(held.service, entry.version) as view:
+                yield view
+
+    @contextlib.asynccontextmanager
+    async def _open_files(self, caller: NodeId, ref: SnapshotRef) -> AsyncIterator[SnapshotFiles]:
+        held, entry = await self.find(caller, ref)
+        specification = entry.definition.specification
+        if specification.volume is not None:
+            async with self._open_view(held, entry) as view:
+                yield view
+            return
+        program = specification.object
+        with self._objects.pinned(program):
+            if isinstance(held, ArchivedHistory):
+                await self._offer_archived_program(held, program)
+            # Another node must not make this one store anything.
+            if caller == self._core().identity.node:
+                await self._object_service.ensure_local(program, caller)
+            if not self._objects.has(program):
+                hint = "Export all of it with `colla volume export SERVICE@WHEN`, which asks every node."
+                raise CollaError("object_lost", "The node no longer has the files of that snapshot.", hint)
+            yield ProgramFiles(self._objects, await self._objects.list_files(program), entry.at_s)
 
 
 def is_owner(core: Core, node: NodeId, service_id: ServiceId, owner_at_the_time: MemberId) -> bool:

@@ -36,12 +36,15 @@ IDLE_TIMEOUT_S: Final = 300.0
 VOLUME_HINT: Final = "Check the current state with `colla volume inspect`, then try again."
 LISTED_MAX: Final = 2048
 """How many entries one node lists in one response."""
+PAGE_ENTRIES_MAX: Final = 500
+"""How many entries of a directory one response lists."""
 DEFINITION_BYTES_MAX: Final = 2 * SECRETS_MAX * (80 << 10)
 """Twice the most that all secrets together can occupy."""
 
 RequestedReason = Literal["hourly", "manual", "update", "restore"]
 """The reasons for which another node can ask for a snapshot. None of them protects it."""
 _ServiceId = Annotated[ServiceId, Meta(max_length=32)]
+_Path = Annotated[bytes, Meta(max_length=protocol.PATH_BYTES_MAX)]
 _UnixTime = Annotated[float, Meta(ge=0, le=2**36)]
 
 
@@ -87,6 +90,29 @@ class SnapshotRef(msgspec.Struct, frozen=True):
     id: SnapshotId
 
 
+class PathRequest(SnapshotRef, frozen=True):
+    """Selects a path in a snapshot. A listing starts with the first name that sorts after `after`."""
+
+    path: _Path
+    after: _Path = b""
+
+
+class ListedFile(msgspec.Struct, frozen=True, array_like=True):
+    """What a listing shows of a `FileEntry`."""
+
+    path: _Path
+    kind: Annotated[int, Meta(ge=protocol.FILE, le=protocol.SYMLINK)]
+    size_bytes: Count
+    mtime_ns: int
+
+
+class DirectoryPage(msgspec.Struct, frozen=True):
+    """Consecutive entries of a directory, sorted by name."""
+
+    entries: Annotated[tuple[ListedFile, ...], Meta(max_length=PAGE_ENTRIES_MAX)]
+    has_more: bool = False
+
+
 LIST_SNAPSHOTS: Final = RpcMethod(
     "list-snapshots",
     SnapshotQuery,
@@ -106,6 +132,23 @@ DESCRIBE_SNAPSHOT: Final = RpcMethod(
 READ_SNAPSHOT: Final = RpcMethod(
     "read-snapshot",
     SnapshotRef,
+    bytes,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=CHUNK_BYTES_MAX,
+    idle_timeout_s=IDLE_TIMEOUT_S,
+)
+LIST_PATH: Final = RpcMethod(
+    "list-snapshot-path",
+    PathRequest,
+    DirectoryPage,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=PAGE_ENTRIES_MAX * (protocol.PATH_BYTES_MAX + 64),
+)
+READ_PATH: Final = RpcMethod(
+    "read-snapshot-path",
+    PathRequest,
     bytes,
     concurrent_max=RPCS_MAX,
     limits_each_node=True,

@@ -15,7 +15,7 @@ import tarfile
 import tempfile
 import time
 import zlib
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from decimal import Decimal
 from pathlib import Path
 from struct import error as OutOfRange
@@ -39,7 +39,13 @@ from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES, TreeBatch, TreeStream, validated_batches
+from colla.node.volumes.snapshots.tree_stream import (
+    BATCH_BYTES,
+    TreeBatch,
+    TreeStream,
+    fill_holes,
+    validated_batches,
+)
 from colla.platforms.files import create_private_file, sync_directory, sync_file
 
 EXPORT_VERSION: Final = 2
@@ -70,29 +76,16 @@ ARCHIVE_ERRORS: Final = (
 )
 
 
-class _TarWriter:
-    def __init__(self, file: IO[bytes], roots: Sequence[bytes]) -> None:
-        self.files = 0
+class _TarHeaders:
+    def __init__(self, roots: Sequence[bytes]) -> None:
         self._roots = roots
         self._stray_prefix = METADATA_DIR + b"/elsewhere-%b/" % os.urandom(8).hex().encode()
-        self._file = file
-        self._start = self._end = 0
+        self._is_first = True
 
-    def write(self, batch: TreeBatch) -> None:
-        for change in batch:
-            if isinstance(change, PageWrite):
-                self._file.seek(self._start + change.first_page * PAGE_BYTES)
-                self._file.write(change.data)
-                continue
-            self._file.seek(self._end)
-            self._start = self._end + self._file.write(
-                _tar_header(self._sanitize(change), is_first=not self._end)
-            )
-            self._end = self._start + change.size + -change.size % tarfile.BLOCKSIZE
-            self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (
-                METADATA_DIR,
-                SECRETS_FILE,
-            )
+    def encode(self, entry: FileEntry) -> bytes:
+        header = _tar_header(self._sanitize(entry), is_first=self._is_first)
+        self._is_first = False
+        return header
 
     def _sanitize(self, entry: FileEntry) -> FileEntry:
         """Move stray paths aside and clear setuid and setgid bits on files.
@@ -107,11 +100,31 @@ class _TarWriter:
             entry, path=path, mode=entry.mode & (0o1777 if entry.kind == FILE else 0o7777)
         )
 
+
+class _TarWriter:
+    def __init__(self, file: IO[bytes], roots: Sequence[bytes]) -> None:
+        self.files = 0
+        self._headers = _TarHeaders(roots)
+        self._file = file
+        self._start = self._end = 0
+
+    def write(self, batch: TreeBatch) -> None:
+        for change in batch:
+            if isinstance(change, PageWrite):
+                self._file.seek(self._start + change.first_page * PAGE_BYTES)
+                self._file.write(change.data)
+                continue
+            self._file.seek(self._end)
+            self._start = self._end + self._file.write(self._headers.encode(change))
+            self._end = self._start + change.size + -change.size % tarfile.BLOCKSIZE
+            self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (
+                METADATA_DIR,
+                SECRETS_FILE,
+            )
+
     def finish(self) -> int:
         self._file.seek(self._end)
         self._file.write(bytes(2 * tarfile.BLOCKSIZE))
-        self._file.flush()
-        sync_file(self._file.fileno())
         return self._file.tell()
 
 
@@ -160,6 +173,74 @@ async def write_archive(
     Raises:
         CollaError: `target_exists`, `directory_missing`, `bad_volume_data`, or a disk error.
     """
+    return await _write_tar(target, _add_secrets(tree, secrets), _volume_roots(directories))
+
+
+async def stream_archive(
+    tree: TreeStream, secrets: Mapping[str, str], directories: Sequence[str]
+) -> AsyncGenerator[bytes, None]:
+    """Yield the archive that `write_archive` would write, in pieces. Raises `bad_volume_data`."""
+    headers = _TarHeaders(_volume_roots(directories))
+    padding = b""
+
+    def encode(item: FileEntry | bytes) -> bytes:
+        nonlocal padding
+        if isinstance(item, bytes):
+            return item
+        piece = padding + headers.encode(item)
+        padding = bytes(-item.size % tarfile.BLOCKSIZE)
+        return piece
+
+    async for batch in fill_holes(_add_secrets(tree, secrets)):
+        yield await asyncio.to_thread(b"".join, map(encode, batch))
+    yield padding + bytes(2 * tarfile.BLOCKSIZE)
+
+
+async def write_subtree(target: Path, top: FileEntry, tree: TreeStream) -> tuple[int, int]:
+    """Export the tree that starts with `top`: a file as it is, or a directory as a tar archive.
+
+    It returns and raises like `write_archive`.
+    """
+    if top.kind == DIRECTORY:
+        return await _write_tar(target, tree, [top.path])
+
+    def write_pages(batch: TreeBatch) -> None:
+        for change in batch:
+            if isinstance(change, PageWrite):
+                file.seek(change.first_page * PAGE_BYTES)
+                file.write(change.data)
+
+    async with _create_atomically(target) as file:
+        async for batch in validated_batches(tree):
+            await asyncio.to_thread(write_pages, batch)
+        await asyncio.to_thread(file.truncate, top.size)
+    with translate_disk_errors(target):
+        await asyncio.to_thread(os.utime, target, ns=(time.time_ns(), max(top.mtime_ns, 0)))
+    return 1, top.size
+
+
+async def _add_secrets(tree: TreeStream, secrets: Mapping[str, str]) -> AsyncIterator[FileChange]:
+    if secrets:
+        text = msgspec.json.format(msgspec.json.encode(secrets)) + b"\n"
+        yield FileEntry(SECRETS_FILE, FILE, 0o600, 0, 0, time.time_ns(), len(text))
+        yield PageWrite(SECRETS_FILE, 0, text)
+    async for change in tree:
+        # A workload must not be able to choose the secrets that it is restored with.
+        if change.path.partition(b"/")[0] != SECRETS_FILE:
+            yield change
+
+
+async def _write_tar(target: Path, tree: TreeStream, roots: Sequence[bytes]) -> tuple[int, int]:
+    async with _create_atomically(target) as file:
+        writer = _TarWriter(file, roots)
+        async for batch in validated_batches(tree):
+            await asyncio.to_thread(writer.write, batch)
+        size_bytes = await asyncio.to_thread(writer.finish)
+    return writer.files, size_bytes
+
+
+@contextlib.asynccontextmanager
+async def _create_atomically(target: Path) -> AsyncIterator[IO[bytes]]:
     _check_target(target)
     with (
         translate_disk_errors(target),
@@ -167,26 +248,12 @@ async def write_archive(
     ):
         unfinished = Path(directory) / "archive"
         with os.fdopen(create_private_file(unfinished), "wb") as file:
-            writer = _TarWriter(file, _volume_roots(directories))
-            if secrets:
-                text = msgspec.json.format(msgspec.json.encode(secrets)) + b"\n"
-                writer.write(
-                    [
-                        FileEntry(SECRETS_FILE, FILE, 0o600, 0, 0, time.time_ns(), len(text)),
-                        PageWrite(SECRETS_FILE, 0, text),
-                    ]
-                )
-            async for batch in validated_batches(tree):
-                # A workload must not be able to choose the secrets that it is restored with.
-                await asyncio.to_thread(
-                    writer.write,
-                    [change for change in batch if change.path.partition(b"/")[0] != SECRETS_FILE],
-                )
-            size_bytes = await asyncio.to_thread(writer.finish)
+            yield file
+            await asyncio.to_thread(file.flush)
+            await asyncio.to_thread(sync_file, file.fileno())
         _check_target(target)
         await asyncio.to_thread(unfinished.rename, target)
         await asyncio.to_thread(sync_directory, target.parent)
-    return writer.files, size_bytes
 
 
 def _check_target(target: Path) -> None:

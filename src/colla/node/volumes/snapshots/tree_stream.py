@@ -7,7 +7,7 @@ has checked it.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterable, AsyncIterator, Iterator
 from typing import Final, TypeAlias
 
 from colla.capture.protocol import (
@@ -26,6 +26,8 @@ BATCH_BYTES: Final = 1 << 20
 """The approximate size of a batch that is passed to a thread or sent to a peer."""
 CHANGE_OVERHEAD_BYTES: Final = 256
 """The size that each change counts for in addition to its path and content."""
+TREE_ENTRIES_MAX: Final = ENTRIES_MAX + 1
+"""An export adds the file with the secrets to a volume's entries."""
 
 TreeStream: TypeAlias = AsyncIterable[FileChange]
 TreeBatch: TypeAlias = list[FileEntry | PageWrite]
@@ -59,7 +61,7 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
             has_parent = (
                 is_valid_path(change.path) and kinds.get(change.path.rpartition(b"/")[0]) == DIRECTORY
             )
-            if not has_parent or change.path in kinds or len(kinds) > ENTRIES_MAX:
+            if not has_parent or change.path in kinds or len(kinds) > TREE_ENTRIES_MAX:
                 raise bad_data_error(
                     f"{change.path.decode(errors='replace')!r} is an invalid, duplicate or misplaced entry"
                 )
@@ -96,3 +98,44 @@ async def validated_changes(tree: TreeStream) -> AsyncIterator[FileChange]:
     async for batch in validated_batches(tree):
         for change in batch:
             yield change
+
+
+async def fill_holes(tree: TreeStream) -> AsyncIterator[list[FileEntry | bytes]]:
+    """Check a stream as `validated_batches` does, and yield each entry followed by all of its bytes.
+
+    The items come in lists of about 1 MiB, however large a hole is.
+    """
+    batch: list[FileEntry | bytes] = []
+    size = 0
+    async for item in _read_contiguously(tree):
+        batch.append(item)
+        size += len(item) if isinstance(item, bytes) else CHANGE_OVERHEAD_BYTES + len(item.path)
+        if size >= BATCH_BYTES:
+            yield batch
+            batch = []
+            size = 0
+    if batch:
+        yield batch
+
+
+async def _read_contiguously(tree: TreeStream) -> AsyncIterator[FileEntry | bytes]:
+    offset = 0
+    size = 0
+    async for batch in validated_batches(tree):
+        for change in batch:
+            end = size if isinstance(change, FileEntry) else change.first_page * PAGE_BYTES
+            for zeros in _make_zeros(end - offset):
+                yield zeros
+            if isinstance(change, FileEntry):
+                offset = 0
+                size = change.size
+                yield change
+            else:
+                offset = end + len(change.data)
+                yield change.data
+    for zeros in _make_zeros(size - offset):
+        yield zeros
+
+
+def _make_zeros(size_bytes: int) -> Iterator[bytes]:
+    return (bytes(min(BATCH_BYTES, size_bytes - at)) for at in range(0, size_bytes, BATCH_BYTES))
