@@ -161,6 +161,8 @@ class VolumeContents(msgspec.Struct, frozen=True):
         disk_bytes: The total disk use, including the write log and the branches.
         written_ms: When that batch arrived, as Unix time in milliseconds.
         branches: Diverged states of the volume that lost to another and were saved here, newest first.
+        reclaimable_bytes: The part of `disk_bytes` that gives way to writes.
+        plain_bytes: The further space of the program's plain files.
     """
 
     position: VolumePosition = NO_POSITION
@@ -168,6 +170,13 @@ class VolumeContents(msgspec.Struct, frozen=True):
     disk_bytes: Count = 0
     written_ms: Count = 0
     branches: Annotated[tuple[VolumeBranch, ...], Meta(max_length=BRANCHES_REPORTED_MAX)] = ()
+    reclaimable_bytes: Count = 0
+    plain_bytes: Count = 0
+
+    @property
+    def charged_bytes(self) -> int:
+        """The space that counts against the node's contribution and a member's share."""
+        return max(0, self.disk_bytes - self.reclaimable_bytes) + self.plain_bytes
 
 
 BlockerCode = Literal[

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import signal
 import time
@@ -46,7 +47,7 @@ from colla.gateway.port_forward import PortForwardManager
 from colla.host.bundle import get_node_platform
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
-from colla.model.ids import GroupId, NodeId, ServiceId
+from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
 from colla.node import shutdown
 from colla.node.alerts.service import AlertService
 from colla.node.api import ROUTES
@@ -293,6 +294,11 @@ class NodeDaemon:
             known = self.core.catalog.service(service)
             return known.specification.volume.max_size_bytes if known and known.specification.volume else 0
 
+        def find_share(creator: MemberId) -> tuple[MemberId, float]:
+            charged = self.core.context.quota_member(creator)
+            share = self.core.contribution.share
+            return charged or creator, share.disk_bytes if charged and share else math.inf
+
         dependencies = VolumeContext(
             self.identity.node,
             self.runner.post,
@@ -304,6 +310,7 @@ class NodeDaemon:
             upload,
             lambda service, node: is_eligible_voter(self.core.context, service, node),
             ServiceDefinitions(lambda: self.core).describe,
+            find_share,
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 

@@ -1150,8 +1150,10 @@ class VolumeSubsystem:
         ]
 
     def disk_bytes(self) -> int:
-        """Return the disk space, in bytes, that all local volume replicas use."""
-        managed_bytes = sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
+        """Return the disk space, in bytes, of all local volume replicas, less what gives way to writes."""
+        managed_bytes = sum(
+            controller.voter.contents.charged_bytes for controller in self.controllers.values()
+        )
         return managed_bytes + sum(usage.disk_bytes for usage in self._list_removed_volumes())
 
     def _list_removed_volumes(self) -> list[RestorePointUsage]:
@@ -1182,7 +1184,7 @@ class VolumeSubsystem:
         if not (me.willing or as_voter):
             return VolumeBlocker("draining")
         taken = {
-            service_id: controller.voter.contents.disk_bytes
+            service_id: controller.voter.contents.charged_bytes
             for service_id, controller in self.controllers.items()
         }
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)

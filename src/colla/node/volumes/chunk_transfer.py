@@ -26,8 +26,9 @@ from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.node.volumes import wire
+from colla.node.volumes.budget import STORE_COST
 from colla.node.volumes.chunks import VolumeChunk
-from colla.node.volumes.store import ZERO_PAGE_HASH, VolumeStore
+from colla.node.volumes.store import ZERO_PAGE_HASH, NoRoomError, VolumeStore
 from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
 from colla.tasks import race, run_all
 
@@ -203,6 +204,10 @@ class ChunkTransfer:
             volume_replica.context.bytes_max(volume_replica.service) - volume_replica.head.totals.size_bytes
         )
         bytes_max = max(free_bytes, UNACKNOWLEDGED_MAX * BLOCK_BYTES)
+        needed_bytes = int(STORE_COST * sum(len(chunk.data) for chunk in chunks))
+        volume_replica.staged_s = time.monotonic()
+        if not await volume_replica.budget.free_space_for_staging(volume_replica.service, needed_bytes):
+            raise NoRoomError(needed_bytes)
         await volume_replica.run(
             partial(volume_replica.store.stage, chunks, volume_replica.capacity_bytes, bytes_max)
         )

@@ -61,6 +61,8 @@ class ChunkTable:
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._db = database
+        self.unreferenced_bytes = 0
+        """The last result of `measure_unreferenced_bytes`, with an estimate of the changes since."""
 
     def __contains__(self, name: bytes) -> bool:
         return bool(self._db.execute("SELECT 1 FROM chunks WHERE hash = ?", (name,)).fetchone())
@@ -94,6 +96,8 @@ class ChunkTable:
         if row is None:
             content = execute("INSERT INTO contents VALUES (NULL, ?)", (chunk.data,)).lastrowid
             execute("INSERT INTO chunks VALUES (?, ?, ?, 0, ?)", (name, page_hashes, content, expires_s))
+            if expires_s:
+                self.unreferenced_bytes += len(chunk.data)
             return
         if self.get(name) != chunk:
             execute("REPLACE INTO contents VALUES (?, ?)", (row[0], chunk.data))
@@ -104,6 +108,7 @@ class ChunkTable:
     def add_reference(self, name: bytes) -> None:
         """Count a new row in `items` that names this chunk. A trigger counts the row's deletion."""
         self._db.execute("UPDATE chunks SET refs = refs + 1 WHERE hash = ?", (name,))
+        self.unreferenced_bytes = max(0, self.unreferenced_bytes - BLOCK_BYTES)
 
     def is_shared(self, name: bytes) -> bool:
         """Return whether other nodes probably have the chunk: it was staged, or several rows name it."""
@@ -115,8 +120,10 @@ class ChunkTable:
         return [name for name in dict.fromkeys(names) if name not in self]
 
     def measure_unreferenced_bytes(self) -> int:
-        """Return an upper bound on the size of the chunks that no version needs."""
-        return int(self._db.execute("SELECT count(*) FROM chunks WHERE refs = 0").fetchone()[0]) * BLOCK_BYTES
+        """Return the size of the chunks that no version needs, in whole pages."""
+        query = "SELECT total(length(page_hashes)) FROM chunks WHERE refs = 0"
+        self.unreferenced_bytes = int(self._db.execute(query).fetchone()[0]) // HASH_BYTES * PAGE_BYTES
+        return self.unreferenced_bytes
 
     def delete_unreferenced(self, until_s: float, count: int = DELETE_BATCH) -> bool:
         """Delete up to `count` unreferenced chunks that expire by Unix time `until_s`, oldest first.
@@ -129,6 +136,7 @@ class ChunkTable:
             "(SELECT rowid FROM chunks WHERE refs = 0 AND expires_s <= ? ORDER BY expires_s LIMIT ?)",
             (until_s, count),
         )
+        self.unreferenced_bytes = max(0, self.unreferenced_bytes - deleted.rowcount * BLOCK_BYTES)
         return deleted.rowcount == count
 
 

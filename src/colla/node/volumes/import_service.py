@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import Annotated, Final
 
@@ -27,11 +26,8 @@ from colla.model.service import IMPORTS_MAX, VolumeSpec
 from colla.model.volume import Count
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.volumes.import_channel import import_error
-from colla.node.volumes.ingest import ChangeIngest
 from colla.node.volumes.manager import VolumeManager
-from colla.node.volumes.request_bodies import has_node_room
 from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
-from colla.node.volumes.store import RESERVE_BYTES
 from colla.node.volumes.store_import import StoreImporter
 from colla.node.volumes.volume_replica import VolumeReplica
 
@@ -108,7 +104,8 @@ async def open_local_import(volumes: VolumeManager, service: ServiceId) -> Async
         except protocol.MalformedMessageError as error:
             raise import_error(str(error)) from error
         if call.step == WRITE or call.added_bytes or call.added_entries:
-            await _check_import_fits(ingest, call)
+            _check_limits(ingest.volume_replica, call, is_over_limit=ingest.is_over_limit)
+            await _make_room(ingest.volume_replica, call)
         if runs := [change.data for change in changes if isinstance(change, protocol.PageWrite)]:
             await transfer.precopy(runs, BACKLOG_S)
         return await channel.exchange(call.step, call.overwrite, call.frames)
@@ -139,6 +136,8 @@ async def open_initial_import(
     async def perform(call: ImportCall) -> bytes:
         if call.added_bytes or call.added_entries:
             _check_limits(volume_replica, call)
+        if call.step == WRITE or call.added_bytes or call.added_entries:
+            await _make_room(volume_replica, call)
         try:
             return await importer.perform(call.step, call.frames)
         except protocol.MalformedMessageError as error:
@@ -165,18 +164,13 @@ def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_li
         raise CollaError("too_large", text, "Import fewer files.")
 
 
-async def _check_import_fits(ingest: ChangeIngest, call: ImportCall) -> None:
-    volume_replica = ingest.volume_replica
-    _check_limits(volume_replica, call, is_over_limit=ingest.is_over_limit)
-    new_bytes = call.added_bytes + len(call.frames)
-    try:
-        # The content is stored twice: in the store, and as plain files.
-        has_disk = shutil.disk_usage(volume_replica.directory).free >= 2 * (new_bytes + RESERVE_BYTES)
-    except OSError as error:
-        raise import_error(f"the primary's disk failed: {error.strerror}") from error
-    if not has_disk or not await has_node_room(ingest, new_bytes):
-        hint = "Free disk space on that node, or run `colla node contribute --disk SIZE` there."
-        raise CollaError("disk_full", "The node that runs the service has no room for the files.", hint)
+async def _make_room(volume_replica: VolumeReplica, call: ImportCall) -> None:
+    """Check that all announced files fit, and free the space for those in this call."""
+    content_bytes = call.added_bytes + call.added_entries * protocol.PAGE_BYTES + len(call.frames)
+    has_room = await volume_replica.has_room(content_bytes)
+    if not (has_room and await volume_replica.budget.make_room(volume_replica.service, len(call.frames))):
+        hint = "Free disk space on them, or run `colla node contribute --disk SIZE` there."
+        raise CollaError("disk_full", "The nodes that store the volume have no room for the files.", hint)
 
 
 class ImportService:

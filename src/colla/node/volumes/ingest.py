@@ -48,7 +48,6 @@ from colla.node.volumes.import_channel import ImportChannel
 from colla.node.volumes.live_scrub import LiveScrub, ScrubSession
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.size_limit import send_size_limits
-from colla.node.volumes.spools import Spool
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
@@ -204,7 +203,6 @@ class ChangeIngest:
         """Since when sessions have been failing while a barrier is pending, in seconds since boot."""
         self.replacement_search = asyncio.Lock()
         """Lets one upload at a time search the store for the file that it replaces, so that writes go on."""
-        self.spools: list[Spool] = []
         """The request bodies that are waiting on disk for this replica, or that it has not yet answered."""
         self._pending_since_s = self._bulk_since_s = math.inf
         """When the oldest pending barrier was requested, and the oldest uncommitted bulk write was known."""

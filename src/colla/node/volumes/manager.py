@@ -51,13 +51,15 @@ from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosi
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import replication, wire
+from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
+from colla.node.volumes.budget import NodeBudget
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
 from colla.node.volumes.live_scrub import LiveScrub
 from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.snapshots.entries import SnapshotEntry
-from colla.node.volumes.snapshots.history import VolumeHistory
-from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
+from colla.node.volumes.snapshots.history import VolumeHistory, release_history
+from colla.node.volumes.store import NoRoomError, VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
 from colla.node.volumes.volume_replica import (
     CORRUPT_STORE_FILE,
@@ -81,8 +83,6 @@ log = logging.getLogger(__name__)
 
 TEMPORARY_PREFIX = "spare-"
 """The name prefix of directories that are being staged or deleted. They are removed at startup."""
-SALVAGED_DIRECTORY = "damaged"
-"""Where the live directories are preserved after a corrupt volume replica has been reset to empty."""
 ENDED_REPLICAS_MAX = 1024
 """How many ended replicas are remembered, because their responses may still be in flight."""
 OPEN_TIMEOUT_S = 10.0
@@ -175,6 +175,11 @@ class VolumeManager:
         self._latest_ingest: dict[ServiceId, ChangeIngest] = {}
         self._background = BackgroundTasks()
         self._warm_caches: dict[ServiceId, WarmCache] = {}
+        self._accounts: dict[ServiceId, VolumeAccount] = {}
+        self.budget = NodeBudget(
+            directory, context.contributed_bytes, partial(release_history, self._histories.values())
+        )
+        self._background.spawn_restarting(self.budget.run)
         self._loop = asyncio.get_running_loop()
         self.on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None] = lambda service, entry: None
         """Is called when this node, as the primary, has taken an hourly snapshot or one before a restore."""
@@ -205,17 +210,17 @@ class VolumeManager:
         """
         if service not in self._volume_replicas:
             self._volume_replicas[service] = VolumeReplica(
-                service,
-                self._directory / service.hex(),
-                self._context,
-                self.disk_bytes,
-                self._drop_staged_chunks,
+                service, self._directory / service.hex(), self._context, self.budget
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
             history = VolumeHistory(
                 self._volume_replicas[service], lambda entry: self.on_snapshot_taken(service, entry)
             )
             self._histories[service] = history
+            account = VolumeAccount(history, partial(self._is_idle, service), self._delete_now)
+            self._accounts[service] = account
+            self.budget.consumers[service] = account
+            self._background.spawn_restarting(account.run)
             self._scrubs[service] = LiveScrub(
                 self._volume_replicas[service],
                 lambda: self._background.spawn(self._restart_to_repair(service)),
@@ -235,10 +240,6 @@ class VolumeManager:
             service for service, volume_replica in self._volume_replicas.items() if volume_replica.exists
         )
 
-    def disk_bytes(self) -> int:
-        """Return the disk space that all volume replicas on this node use, in bytes."""
-        return sum(volume_replica.disk_bytes for volume_replica in self._volume_replicas.values())
-
     @property
     def context(self) -> VolumeContext:
         """The node's facilities that volume replicas use."""
@@ -248,14 +249,6 @@ class VolumeManager:
     def sent_bytes(self) -> int:
         """How much the volume replicas have sent to other nodes since this node started."""
         return self._context.upload.sent_bytes
-
-    async def _drop_staged_chunks(self) -> None:
-        for service in self.services():
-            try:
-                await self._volume_replicas[service].collect_garbage(including_staged=True)
-            except CollaError as error:
-                # The failure of one volume must not count against the one that needs the space.
-                log.warning("volume of %s: cannot delete staged chunks: %s", short_id(service), error)
 
     # -- snapshots ------------------------------------------------------------------------------------------
 
@@ -481,22 +474,16 @@ class VolumeManager:
         """Return the disk space that the warm caches take."""
         return sum(cache.size_bytes for cache in self._warm_caches.values())
 
+    def _is_idle(self, service: ServiceId) -> bool:
+        return service not in self._latest_ingest or self._latest_ingest[service].finished
+
     def _ensure_warm_cache(self, volume_replica: VolumeReplica) -> None:
-        def free_bytes() -> int:
-            taken = self.disk_bytes() + self.count_warm_bytes()
-            return self._context.contributed_bytes() - taken
-
-        def idle() -> bool:
-            return (
-                volume_replica.service not in self._latest_ingest
-                or self._latest_ingest[volume_replica.service].finished
-            )
-
-        if volume_replica.exists and volume_replica.service not in self._warm_caches:
-            self._warm_caches[volume_replica.service] = WarmCache(
-                volume_replica, free_bytes, idle, self._delete_in_background
-            )
-            self._background.spawn_restarting(self._warm_caches[volume_replica.service].run)
+        service = volume_replica.service
+        if volume_replica.exists and service not in self._warm_caches:
+            cache = WarmCache(volume_replica, partial(self._is_idle, service), self._delete_in_background)
+            self._warm_caches[service] = cache
+            self._accounts[service].warm_cache = cache
+            self._background.spawn_restarting(cache.run)
 
     def _update_senders(self, volume_replica: VolumeReplica) -> None:
         wanted = self._replication_targets.get(volume_replica.service)
@@ -532,6 +519,7 @@ class VolumeManager:
             await volume_replica.sync()
         unused = volume_replica.directory if deletes_store else volume_replica.directory / LIVE_DIRECTORY
         await volume_replica.run(partial(self._delete_in_background, unused))
+        self._accounts[volume_replica.service].forget_live_directory()
         await history.free_space()
         if self._directory.exists():
             await volume_replica.run(partial(sync_directory, self._directory))
@@ -541,11 +529,13 @@ class VolumeManager:
 
         Thread-safe; raises `OSError`.
         """
-        if directory.exists():
-            # Rename it within its parent. Moving it elsewhere requires write permission on the directory
-            # itself, which directories owned by containers do not grant.
-            renamed = directory.rename(directory.with_name(_temporary_name()))
+        if renamed := _move_aside(directory):
             self._loop.call_soon_threadsafe(lambda: self._background.spawn(_delete(renamed)))
+
+    async def _delete_now(self, directory: Path) -> None:
+        """Rename the directory away immediately, and wait until its space is free. Raises `OSError`."""
+        if renamed := _move_aside(directory):
+            await asyncio.wait([self._background.spawn(_delete(renamed))])
 
     # -- replication streams --------------------------------------------------------------------------------
 
@@ -594,10 +584,14 @@ class VolumeManager:
         If this node has maintained a plain-file copy of the volume as a standby, that copy is moved there
         first. `on_progress` is called while that copy is brought up to date. The files that an earlier
         program of `trial` has left are never replaced.
+
+        Raises:
+            NoRoomError: The files are not here yet, and do not fit.
         """
         volume_replica = self.get_volume_replica(service)
         for abandoned in volume_replica.directory.glob(f"{ABANDONED_PREFIX}*"):
             await volume_replica.run(partial(self._delete_in_background, abandoned))
+        await self._make_room_for_plain_files(volume_replica)
         warm_cache = None if trial and trial.has_files else self._warm_caches.get(service)
         volume_replica.cached_version = await warm_cache.promote(on_progress) if warm_cache else None
         if volume_replica.cached_version is None:
@@ -607,6 +601,16 @@ class VolumeManager:
         await write_size_limit(volume_replica)
         await write_capture_memory(volume_replica, volume_replica.head.totals)
         return volume_replica.directory / LIVE_DIRECTORY
+
+    async def _make_room_for_plain_files(self, volume_replica: VolumeReplica) -> None:
+        if self.budget.usage.free_bytes >= 0 and self.budget.can_run(volume_replica.service):
+            return
+        space = await self.budget.measure_usage()
+        if not self.budget.can_run(volume_replica.service):
+            await self._accounts[volume_replica.service].survey()
+        if not self.budget.can_run(volume_replica.service):
+            raise NoRoomError(is_disk_short=space.is_disk_short)
+        await self.budget.restore_headroom()
 
     def attach(
         self,
@@ -962,6 +966,12 @@ async def _replace(
 
 def _temporary_name() -> str:
     return TEMPORARY_PREFIX + secrets.token_hex(8)
+
+
+def _move_aside(directory: Path) -> Path | None:
+    # Rename it within its parent. Moving it elsewhere requires write permission on the directory itself,
+    # which directories owned by containers do not grant.
+    return directory.rename(directory.with_name(_temporary_name())) if directory.exists() else None
 
 
 def _fenced_error() -> CollaError:

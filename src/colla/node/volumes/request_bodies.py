@@ -15,6 +15,7 @@ Invariants:
   request names and may therefore replace. If the program keeps both, the reserve bounds the volume.
 - The spooled bodies that the program is working on fit into its volume together.
 - The other spools hold at most twice the volume's free size, beyond which some are evicted (`spools.py`).
+- A body reaches the program only if the node's budget and a quorum have room for it (`budget.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ import contextlib
 import logging
 import math
 import re
-import shutil
 import tempfile
 import time
 import urllib.parse
@@ -42,12 +42,11 @@ from colla.gateway.visitors import ADDRESS_CHARACTERS_MAX
 from colla.http.head import HEAD_END
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
-from colla.model.volume import VOLUME_RESERVE_BYTES
+from colla.node.volumes.budget import count_available_bytes
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import BULK_BYTES, GATE_POLL_S, ChangeIngest, VolumeOverLimitError
 from colla.node.volumes.relaxed_reads import RelaxedRead
 from colla.node.volumes.spools import Spool, choose_spool_to_evict
-from colla.node.volumes.store import RESERVE_BYTES
 from colla.tasks import spawn
 
 log = logging.getLogger(__name__)
@@ -218,7 +217,7 @@ class VolumeRequestPolicy:
         if not _has_room(self._ingest, request.length, self._ingest.volume_replica.head.totals.size_bytes):
             raise _volume_full_error()
         is_small = request.length < UPLOAD_BYTES_MIN and _has_room(self._ingest, request.length)
-        if is_small and not _count_lacking_bytes(self._ingest, request.length):
+        if is_small and _is_room_ready(self._ingest, request.length):
             self._is_small_write = request.method not in SAFE_METHODS
             return None
         client = (self._gateway, _find_visitor_network(request))
@@ -284,23 +283,23 @@ def _over_limit_error(outcome: str) -> RequestRejectedError:
     )
 
 
-def _count_lacking_bytes(ingest: ChangeIngest, body_bytes: int) -> int:
-    """Return how much contributed disk space this node lacks for a body, beside a reserve for small writes.
+def _is_room_ready(ingest: ChangeIngest, body_bytes: int) -> bool:
+    """Return whether a body is small, or the nodes can store it before anything has given way here."""
+    if body_bytes <= SMALL_BODY_BYTES:
+        return True
+    volume_replica = ingest.volume_replica
+    room = volume_replica.budget.get_room(volume_replica.service)
+    return body_bytes <= min(room.ready_bytes, volume_replica.get_quorum_room())
 
-    A store that outgrows the contribution takes the primary out of service, so uploads must stop earlier.
-    """
+
+async def _make_node_room(ingest: ChangeIngest, body_bytes: int) -> bool:
+    """Free this node's space for the content of a body, or return False if it or a quorum has no room."""
     volume_replica = ingest.volume_replica
     if body_bytes <= SMALL_BODY_BYTES:
-        return 0
-    reserve_bytes = min(VOLUME_RESERVE_BYTES, volume_replica.context.contributed_bytes() // 20)
-    return max(0, volume_replica.disk_bytes + body_bytes + reserve_bytes - volume_replica.capacity_bytes)
-
-
-async def has_node_room(ingest: ChangeIngest, new_bytes: int) -> bool:
-    """Return whether this node's contribution holds `new_bytes` more. Staged chunks count as free space."""
-    volume_replica = ingest.volume_replica
-    lacking_bytes = _count_lacking_bytes(ingest, new_bytes)
-    return lacking_bytes <= await volume_replica.run(volume_replica.store.chunks.measure_unreferenced_bytes)
+        return True
+    if body_bytes > volume_replica.get_quorum_room():
+        return False
+    return await volume_replica.budget.make_room(volume_replica.service, body_bytes)
 
 
 def _count_free_bytes(ingest: ChangeIngest) -> float:
@@ -358,8 +357,8 @@ def _disk_full_error() -> RequestRejectedError:
     return RequestRejectedError(
         507,
         "disk_full",
-        "The upload was refused because the node that runs the service cannot store it. Ask that node's "
-        "owner to free disk space or to run `colla node contribute --disk`.",
+        "The upload was refused because the nodes that store the service's data have no room. Ask their "
+        "owners to free disk space or to run `colla node contribute --disk`.",
     )
 
 
@@ -412,7 +411,8 @@ class StreamedUpload:
         self._received_bytes += len(content)
         # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
         await self._check_room(min(self._received_bytes, STEP_BYTES), content)
-        await self._check_node_room(min(self._received_bytes, STEP_BYTES))
+        if not await _make_node_room(self._ingest, min(self._received_bytes, STEP_BYTES)):
+            raise _disk_full_error()
         if self._received_bytes >= BULK_BYTES:
             self._ingest.on_large_body()
         if self._received_bytes >= UPLOAD_BYTES_MIN or not self._chunks.done:
@@ -433,14 +433,6 @@ class StreamedUpload:
                 raise ConnectionResetError(error.message) from error
         if not _has_room(self._ingest, body_bytes, self._replaced_bytes or 0):
             raise _volume_full_error()
-
-    async def _check_node_room(self, body_bytes: int) -> None:
-        try:
-            if not await has_node_room(self._ingest, body_bytes):
-                raise _disk_full_error()
-        except CollaError as error:
-            await self.abort()
-            raise ConnectionResetError(error.message) from error
 
     async def _open(self, head: bytes) -> None:
         try:
@@ -539,7 +531,7 @@ class SpooledUpload(StreamedUpload):
             self._file = tempfile.TemporaryFile(dir=ingest.volume_replica.directory)  # noqa: SIM115
         except OSError as error:
             raise _disk_full_error() from error
-        ingest.spools.append(self._spool)
+        ingest.volume_replica.spools.append(self._spool)
 
     async def write(self, data: bytes) -> None:
         try:
@@ -555,7 +547,7 @@ class SpooledUpload(StreamedUpload):
             self._head, expects_continue = _EXPECT_CONTINUE.subn(b"", head + HEAD_END)
             if not self._is_form:
                 await self._check_room(self._length)
-            await self._check_node_room(self._length)
+            await self._check_node_room()
             if expects_continue and head.partition(b"\r\n")[0].endswith(b"HTTP/1.1"):
                 self._own_response = CONTINUE_RESPONSE
             self._has_head.set()
@@ -577,26 +569,42 @@ class SpooledUpload(StreamedUpload):
             # A program may respond without reading the body, so the caller must not wait for the delivery.
             self._delivery = spawn(self._deliver_spool(), lambda _: spawn(self.abort()))
 
+    def _count_spool_space_bytes(self) -> int:
+        """Return what the volume's spools may take, so that the node can still store this body's content."""
+        volume_replica = self._ingest.volume_replica
+        space = volume_replica.budget.usage
+        spooled_bytes = sum(spool.size_bytes for spool in volume_replica.spools)
+        available_bytes = count_available_bytes(space, volume_replica.service) + spooled_bytes
+        content_cost = volume_replica.budget.get_space(volume_replica.service).write_cost * self._length
+        # Bodies that never end must leave room for the program's other writes.
+        return min(available_bytes - math.ceil(content_cost), available_bytes // 2)
+
+    async def _check_node_room(self) -> None:
+        """Raise a 507 unless the nodes would have room for the body if it were the only one."""
+        volume_replica = self._ingest.volume_replica
+        if self._count_spool_space_bytes() < self._length:
+            await volume_replica.budget.measure_usage()
+        if min(self._count_spool_space_bytes(), volume_replica.get_quorum_room()) < self._length:
+            raise _disk_full_error()
+
     async def _grow_spool(self, added_bytes: int) -> None:
         """Count more bytes as spooled, and evict other spools until all fit. May raise a 507."""
-        ingest = self._ingest
+        volume_replica = self._ingest.volume_replica
         spool = self._spool
-        try:
-            usage = await asyncio.to_thread(shutil.disk_usage, ingest.volume_replica.directory)
-        except OSError as error:
-            raise _disk_full_error() from error
-        # The program still has to write its own copy of the body.
-        disk_bytes = (
-            usage.free + sum(spool.size_bytes for spool in ingest.spools) - self._length - RESERVE_BYTES
-        )
+        await self._check_node_room()
         await self._check_open()
-        if disk_bytes < self._length:
-            raise _disk_full_error()
+        free_bytes = _count_free_bytes(self._ingest) + (self._replaced_bytes or 0)
+        total_bytes_max = min(2 * free_bytes, self._count_spool_space_bytes())
         spool.size_bytes = spool.size_bytes + added_bytes
         spool.advanced_s = time.monotonic()
-        free_bytes = _count_free_bytes(ingest) + (self._replaced_bytes or 0)
-        total_bytes_max = min(2 * free_bytes, ingest.volume_replica.capacity_bytes, disk_bytes)
-        while not self._aborted and (other := choose_spool_to_evict(ingest.spools, spool, total_bytes_max)):
+        await self._evict_others(total_bytes_max)
+        # The added bytes are charged already.
+        if not await volume_replica.budget.free_space(volume_replica.service, 0):
+            raise _disk_full_error()
+
+    async def _evict_others(self, total_bytes_max: float) -> None:
+        spools = self._ingest.volume_replica.spools
+        while not self._aborted and (other := choose_spool_to_evict(spools, self._spool, total_bytes_max)):
             await other.evict()
 
     async def _evict(self) -> None:
@@ -614,13 +622,20 @@ class SpooledUpload(StreamedUpload):
         """
         ingest = self._ingest
         while True:
-            await self._check_node_room(self._length)
+            await self._check_node_room()
             await self._check_room(self._length)
             await self._check_open()
-            total_bytes = sum(spool.reserved_bytes for spool in ingest.spools) + self._length
-            fits = total_bytes <= _count_free_bytes(ingest) and not _count_lacking_bytes(ingest, total_bytes)
-            if fits or total_bytes == self._length:
-                break
+            earlier_bytes = self._count_reserved_bytes()
+            if not earlier_bytes:
+                await self._evict_others(self._count_spool_space_bytes())
+            total_bytes = earlier_bytes + self._length
+            fits = not earlier_bytes or total_bytes <= _count_free_bytes(ingest)
+            if fits and await _make_node_room(ingest, total_bytes):
+                await self._check_open()
+                if self._count_reserved_bytes() <= earlier_bytes:  # Otherwise another body took the room.
+                    break
+            elif not earlier_bytes:
+                raise _disk_full_error()
             await asyncio.sleep(GATE_POLL_S)
         self._spool.unanswered_bytes = self._length
         self._spool.advanced_s = time.monotonic()
@@ -639,14 +654,21 @@ class SpooledUpload(StreamedUpload):
             # The response has passed the output gate, so the volume's size includes what the program kept.
             self._release_room()
 
+    def _count_reserved_bytes(self) -> int:
+        return sum(spool.reserved_bytes for spool in self._ingest.volume_replica.spools)
+
     def _release_room(self) -> None:
         self._spool.unanswered_bytes = 0
         self._forget_unused_spool()
 
     def _forget_unused_spool(self) -> None:
         spool = self._spool
-        if not spool.size_bytes and not spool.unanswered_bytes and spool in self._ingest.spools:
-            self._ingest.spools.remove(spool)
+        if (
+            not spool.size_bytes
+            and not spool.unanswered_bytes
+            and spool in self._ingest.volume_replica.spools
+        ):
+            self._ingest.volume_replica.spools.remove(spool)
 
     async def _check_open(self) -> None:
         # A gate that is only closed may open again, but a node that is no longer primary can deliver nothing.

@@ -101,8 +101,6 @@ ENTRY_PAGE = -1
 ZERO_PAGE_HASH = hash_page(b"")
 STAGED_S = 86400
 """How long a staged chunk is kept if no version comes to need it."""
-STAGING_RESERVE_BYTES = 16 << 20
-"""Contributed disk space that staged chunks leave free for writes."""
 COPY_CHECK_ROWS = 64
 """After how many rows of one copied file the free space is checked."""
 RENAMED_ENTRIES_MAX = 2 * ENTRIES_MAX
@@ -278,6 +276,19 @@ class CorruptStoreError(CollaError):
         )
 
 
+class NoRoomError(CollaError):
+    """This node has refused a write that needs at least `needed_bytes` on disk. Nothing has failed."""
+
+    def __init__(self, needed_bytes: int = 0, *, is_disk_short: bool = False) -> None:
+        if is_disk_short:
+            super().__init__("disk_full", disk_full_error().message, disk_full_error().hint)
+        else:
+            hint = "The node's owner can raise the limit with `colla node contribute --disk +SIZE`."
+            super().__init__("disk_full", "The disk space that this node contributes is used up.", hint)
+        self.needed_bytes = needed_bytes
+        self.is_disk_short = is_disk_short
+
+
 class VolumeStore:
     """The SQLite file that holds this node's copy of a volume, as several numbered versions of its file tree.
 
@@ -287,6 +298,8 @@ class VolumeStore:
     Attributes:
         clock_s: The volume's clock when its history was last stored.
         renamed_entries: How many entries the last call of `write` has moved.
+        used_bytes: The disk space of the content.
+        overhead_bytes: The further space that `shrink` can free.
     """
 
     def __init__(self, path: Path) -> None:
@@ -308,7 +321,7 @@ class VolumeStore:
             self.sync()
             for directory in path.parents[:3]:
                 sync_directory(directory)
-            self.used_bytes = self._used_bytes()
+            self._measure_files()
             self._closing = stack.pop_all()
 
     def _load_metadata(self) -> None:
@@ -371,6 +384,11 @@ class VolumeStore:
             * PAGE_BYTES
         )
 
+    def _measure_files(self) -> None:
+        free_pages = int(self._query_value("PRAGMA freelist_count"))
+        self.used_bytes = (int(self._query_value("PRAGMA page_count")) - free_pages) * PAGE_BYTES
+        self.overhead_bytes = free_pages * PAGE_BYTES + os.fstat(self._wal_fd).st_size
+
     # -- writing --------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
@@ -390,7 +408,7 @@ class VolumeStore:
             self.metadata = before
             self._db.rollback()
             raise
-        self.used_bytes = self._used_bytes()
+        self._measure_files()
 
     def write(
         self,
@@ -408,7 +426,7 @@ class VolumeStore:
         Raises:
             MalformedMessageError: A change does not fit the tree, for example because its parent directory is
                 missing, or the volume has too many files.
-            CollaError: `disk_full` if the database would outgrow `capacity_bytes` or the disk is nearly full.
+            NoRoomError: The database would outgrow `capacity_bytes`, or the disk is nearly full.
         """
         totals = self.open_version.totals
         self._changed = False
@@ -446,7 +464,7 @@ class VolumeStore:
             staged_bytes_max: The limit on all chunks without a reference. The oldest ones make room.
 
         Raises:
-            CollaError: `disk_full` if the chunks would leave too little space for writes.
+            NoRoomError: The database would outgrow `capacity_bytes`, or the disk is nearly full.
         """
         with self.transaction():
             for chunk in staged:
@@ -457,18 +475,18 @@ class VolumeStore:
                 self._staged_since_count = 0
                 excess = (self.chunks.measure_unreferenced_bytes() - staged_bytes_max) // BLOCK_BYTES
                 self.chunks.delete_unreferenced(math.inf, max(0, excess))
-            self._check_capacity(capacity_bytes - STAGING_RESERVE_BYTES)
+            self._check_capacity(capacity_bytes)
 
     def _check_listing(self) -> None:
         if self._entries > ENTRIES_MAX or self._listed > INVENTORY_BYTES_MAX:
             raise MalformedMessageError("the volume has too many files")
 
     def _check_capacity(self, capacity_bytes: int) -> None:
-        if self._used_bytes() > capacity_bytes:
-            hint = "The node's owner can raise the limit with `colla node contribute --disk +SIZE`."
-            raise CollaError("disk_full", "The disk space that this node contributes is used up.", hint)
+        used_bytes = self._used_bytes()
+        if used_bytes > capacity_bytes:
+            raise NoRoomError(used_bytes - self.used_bytes)
         if shutil.disk_usage(self.path).free < RESERVE_BYTES:
-            raise disk_full_error()
+            raise NoRoomError(used_bytes - self.used_bytes, is_disk_short=True)
 
     def commit(self, position: VolumePosition) -> VolumeVersion:
         """Turn the changes made by `write` into the volume's newest version, and return that version.
@@ -810,6 +828,14 @@ class VolumeStore:
             return False
         self._db.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES}); PRAGMA wal_checkpoint")
         return True
+
+    def shrink(self) -> None:
+        """Return the free pages and the write-ahead log to the file system."""
+        # Pages move through the log, so small steps need little space themselves.
+        for _ in range(0, self._query_value("PRAGMA freelist_count"), SLACK_PAGES):
+            self._db.executescript(f"PRAGMA wal_checkpoint; PRAGMA incremental_vacuum({SLACK_PAGES})")
+        self._db.executescript("PRAGMA wal_checkpoint(TRUNCATE)")
+        self._measure_files()
 
     # -- reading --------------------------------------------------------------------------------------------
 

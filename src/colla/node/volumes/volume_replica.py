@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import enum
 import logging
+import math
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -36,7 +37,7 @@ from colla.core.contract.events import (
 )
 from colla.core.volumes.invariants import VolumeInvariantError
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ServiceId, short_id
+from colla.model.ids import MemberId, NodeId, ServiceId, short_id
 from colla.model.volume import (
     BRANCHES_REPORTED_MAX,
     NEARLY_FULL,
@@ -51,12 +52,15 @@ from colla.model.volume import (
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import invariants, wire
+from colla.node.volumes.budget import NodeBudget, count_storable_bytes
 from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
+from colla.node.volumes.spools import Spool
 from colla.node.volumes.store import (
     EMPTY_VERSION,
     CorruptPageError,
     CorruptStoreError,
+    NoRoomError,
     PageKey,
     PlannedChange,
     RenameT,
@@ -91,6 +95,7 @@ GIVE_WAY_S = 1.0
 """How long a message of low priority waits for writes. The limit lets a move end under constant load."""
 REPAIR_TIMEOUT_S = 5.0
 WARN_AGAIN_BELOW = 0.7
+WRITE_ATTEMPTS_MAX = 32
 HALTED = VolumeBlocker("halted")
 
 T = TypeVar("T")
@@ -125,6 +130,8 @@ class VolumeContext:
     """Returns whether a node is allowed to store a service's volume."""
     describe_service: Callable[[ServiceId], ServiceDefinition | None] = lambda service: None
     """Returns the definition for a service's snapshots, or None if it is unknown or has no volume."""
+    find_share: Callable[[MemberId], tuple[MemberId, float]] = lambda creator: (creator, math.inf)
+    """Returns the member to whom a creator's volumes are charged, and that member's share in bytes."""
 
 
 class StorageRole(enum.Enum):
@@ -145,19 +152,9 @@ class VolumeReplica:
     """
 
     def __init__(
-        self,
-        service: ServiceId,
-        directory: Path,
-        context: VolumeContext,
-        total_used_bytes: Callable[[], int],
-        drop_staged_chunks: Callable[[], Awaitable[None]],
+        self, service: ServiceId, directory: Path, context: VolumeContext, budget: NodeBudget
     ) -> None:
-        """Create the object without touching the disk.
-
-        Args:
-            total_used_bytes: Returns the disk space that all volume replicas on this node use.
-            drop_staged_chunks: Deletes the staged chunks of all of them, which share that space.
-        """
+        """Create the object without touching the disk."""
         self.service = service
         self.directory = directory
         self.context = context
@@ -188,8 +185,14 @@ class VolumeReplica:
         self.pins: Counter[int] = Counter()
         self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
         """Is called with each committed version, while `head` is still the one before."""
-        self._total_used_bytes = total_used_bytes
-        self._drop_staged_chunks = drop_staged_chunks
+        self.budget = budget
+        self.get_quorum_room: Callable[[], float] = lambda: math.inf
+        """Returns the `Room.write_bytes` of the standbys that a commit needs."""
+        self.spools: list[Spool] = []
+        self.restoring_bytes = 0
+        """The disk space that is charged for staged restores."""
+        self.staged_s = -math.inf
+        """When chunks were last staged, in seconds of `time.monotonic()`."""
         self._store: VolumeStore | None = None
         self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
@@ -260,8 +263,8 @@ class VolumeReplica:
 
     @property
     def capacity_bytes(self) -> int:
-        """The size limit of this volume's database: the node's budget for volumes, less what others use."""
-        return self.context.contributed_bytes() - self._total_used_bytes() + self.disk_bytes
+        """The size to which this volume's database may grow before anything has given way."""
+        return self.disk_bytes + self.budget.count_growth_bytes(self.service)
 
     @property
     def contents(self) -> VolumeContents:
@@ -272,8 +275,15 @@ class VolumeReplica:
         """
         reported = self.branches[-BRANCHES_REPORTED_MAX:]
         synced = self.synced
+        space = self.budget.get_space(self.service)
         return VolumeContents(
-            synced.position, synced.totals.size_bytes, self.disk_bytes, synced.written_ms, reported
+            synced.position,
+            synced.totals.size_bytes,
+            self.disk_bytes,
+            synced.written_ms,
+            reported,
+            reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
+            plain_bytes=space.plain_bytes,
         )
 
     async def run(self, work: Callable[[], T]) -> T:
@@ -683,20 +693,32 @@ class VolumeReplica:
     async def write(self, work: Callable[[int], T]) -> T:
         """Run `work`, which writes to the volume's database, on the database thread and return its result.
 
-        `work` is passed the size in bytes that the file may grow to. If it fails with `disk_full`, the recent
-        versions that are kept for lagging peers and the staged chunks of all volumes on this node are
-        deleted, and it is run once more.
+        `work` is passed the size in bytes that the file may grow to. If that is too little, caches and
+        unprotected history give way, and it is run again.
+
+        Raises:
+            NoRoomError: The node's budget has no room for it, and the store is unchanged.
         """
-        capacity_bytes = self.capacity_bytes
-        try:
-            return await self.run(lambda: work(capacity_bytes))
-        except CollaError as error:
-            if error.code != "disk_full":
-                raise
-        self._recent.clear()
-        await self.collect_garbage()
-        await self._drop_staged_chunks()
-        return await self.run(partial(work, self.capacity_bytes))
+        for attempt in range(WRITE_ATTEMPTS_MAX):
+            try:
+                return await self.run(partial(work, self.capacity_bytes))
+            except NoRoomError as error:
+                needed_bytes = error.needed_bytes
+                if error.is_disk_short:
+                    await self.budget.restore_headroom()
+            if attempt:
+                # A copy of a file stops as soon as it lacks space, so its whole need is unknown.
+                storable_bytes = count_storable_bytes(self.budget.usage, self.service)
+                needed_bytes = max(needed_bytes, min(2 * needed_bytes, storable_bytes))
+            if not await self.budget.free_space(self.service, needed_bytes, uses_reserve=True):
+                break
+        raise NoRoomError(needed_bytes, is_disk_short=self.budget.usage.is_disk_short)
+
+    async def has_room(self, content_bytes: int) -> bool:
+        """Return whether this primary and a quorum have room for new content. Nothing gives way yet."""
+        if content_bytes > self.budget.get_room(self.service).write_bytes:
+            await self.budget.measure_usage()
+        return content_bytes <= min(self.budget.get_room(self.service).write_bytes, self.get_quorum_room())
 
     def _warn_if_nearly_full(self) -> None:
         if self.role is StorageRole.PRIMARY and (bytes_max := self.context.bytes_max(self.service)):

@@ -10,9 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 from colla.capture import stat_cache
@@ -37,11 +36,6 @@ REVOKED_MARKER = "stat-cache-revoked"
 """This file means that the volume has changed to a state that the live directories' program did not write."""
 BYTES_MIN = 32 << 20
 """Smaller volumes are not cached, because they materialize quickly anyway."""
-HEADROOM_BYTES = 256 << 20
-"""The space that must stay free, both on the disk and in the node's contribution.
-
-Creating a cache requires twice as much.
-"""
 REFRESH_INTERVAL_S = 5.0
 SAVE_INTERVAL_S = 30.0
 AFTER_FAILURE_S = 600.0
@@ -56,18 +50,15 @@ class WarmCache:
     def __init__(
         self,
         volume_replica: VolumeReplica,
-        free_bytes: Callable[[], int],
         is_idle: Callable[[], bool],
         delete_in_background: Callable[[Path], None],
     ) -> None:
         """Create the cache. Nothing is written until `run` is called.
 
         Args:
-            free_bytes: Returns the contributed disk space that no volume replica or warm cache uses.
             is_idle: Returns whether no replica of the service is running on this node.
         """
         self._volume_replica = volume_replica
-        self._free_bytes = free_bytes
         self._is_idle = is_idle
         self._delete_in_background = delete_in_background
         self._root = volume_replica.directory / CACHE_DIRECTORY
@@ -77,6 +68,7 @@ class WarmCache:
         self._save_due_s = 0.0
         self._lock = asyncio.Lock()
         self._meter = ProgressMeter(lambda: None)
+        self._is_giving_way = False
         self.size_bytes = 0
 
     async def run(self) -> None:
@@ -109,18 +101,29 @@ class WarmCache:
             self.size_bytes = (
                 size_bytes  # The files have survived a restart, and already take up their space.
             )
-        needed = size_bytes - self.size_bytes + HEADROOM_BYTES * (1 if self.size_bytes else 2)
-        if (
-            not self._is_idle()
-            or size_bytes < BYTES_MIN
-            or min(self._free_bytes(), shutil.disk_usage(volume_replica.directory).free) < needed
-        ):
+        space = volume_replica.budget.usage
+        # A new cache needs more space to spare, so that it is not created and deleted in turn.
+        needed_bytes = size_bytes - self.size_bytes + (0 if self.size_bytes else 4 * space.headroom_bytes)
+        if not self._is_idle() or size_bytes < BYTES_MIN or space.free_bytes < needed_bytes:
             self._discard()
         elif volume_replica.role is StorageRole.STANDBY:
             self.size_bytes = size_bytes
             await self._catch_up()
             if self._is_idle() and volume_replica.role is StorageRole.STANDBY:
                 self._delete_in_background(volume_replica.directory / LIVE_DIRECTORY)
+
+    async def give_way(self, delete: Callable[[Path], Awaitable[None]]) -> None:
+        """Interrupt an update, and free the cache's space with `delete`. Raises `OSError`."""
+        self._is_giving_way = True
+        try:
+            async with self._lock:
+                self._set_cached(None)
+                try:
+                    await delete(self._root)
+                finally:
+                    self._discard()
+        finally:
+            self._is_giving_way = False
 
     def _discard(self) -> None:
         self._set_cached(None)
@@ -214,8 +217,8 @@ class WarmCache:
         loop = asyncio.get_running_loop()
 
         def on_block() -> None:
-            if self._cached is not cached or not self._volume_replica.exists:
-                raise InterruptedError("the volume replica was promoted or closed")
+            if self._cached is not cached or not self._volume_replica.exists or self._is_giving_way:
+                raise InterruptedError("the volume replica was promoted or closed, or the space is needed")
             loop.call_soon_threadsafe(self._advance)
 
         return on_block
@@ -224,8 +227,8 @@ class WarmCache:
         self, store: VolumeStore, version: VolumeVersion, plan: Iterator[PlannedChange | PathRename]
     ) -> None:
         async for batch in self._volume_replica.read(version, plan, store):
-            if not self._is_idle():
-                raise InterruptedError("the service has started on this node")
+            if not self._is_idle() or self._is_giving_way:
+                raise InterruptedError("the service has started on this node, or the space is needed")
             await asyncio.to_thread(self._tree.write, batch)
             self._advance()
 

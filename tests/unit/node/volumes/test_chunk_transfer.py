@@ -258,7 +258,7 @@ async def test_staged_chunks_give_way_to_writes_to_another_volume(group: Group) 
     other = a.data.get_volume_replica(ServiceId(bytes(len(SERVICE))))
     await other.open(create=True)
     await other.write(partial(other.store.write, file(b"other", randbytes(1_000_000))))
-    assert a.data.disk_bytes() < 2_000_000
+    assert a.volume_replica.disk_bytes + other.disk_bytes < 2_000_000
 
 
 async def test_staged_chunk_with_a_corrupt_row_is_fetched_again(group: Group) -> None:

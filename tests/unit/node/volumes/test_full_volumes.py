@@ -137,7 +137,7 @@ async def test_upload_may_replace_a_file_that_it_does_not_fit_beside(
     assert (await server.request(method, replace, length, *other)).startswith("507")
     assert (await server.request("POST", server.write("photo", 200_000))).startswith("200")
     assert (await server.request(method, replace, length + 50_000, target, part)).startswith("507")
-    assert not server.ingest.spools
+    assert not server.ingest.volume_replica.spools
 
 
 async def test_full_volume_replicates_small_writes_and_recovers_by_a_deletion(server: FileServer) -> None:

@@ -41,7 +41,7 @@ RESTART = [SuspendProgram(SERVICE, SUSPEND_S), SuspendProgram(SERVICE, 0)]
 
 @pytest.fixture
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[VolumeHost]]:
-    for name, value in {"BYTES_MIN": 100_000, "HEADROOM_BYTES": 0, "REFRESH_INTERVAL_S": 0.02}.items():
+    for name, value in {"BYTES_MIN": 100_000, "REFRESH_INTERVAL_S": 0.02}.items():
         monkeypatch.setattr(warm_cache, name, value)
     monkeypatch.setattr(stat_cache, "sync_file_system", lambda tree: None)
     async with three_hosts(tmp_path) as made:

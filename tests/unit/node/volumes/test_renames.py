@@ -36,7 +36,7 @@ Listing = dict[str, tuple[bytes | str | None, tuple[tuple[bytes, bytes], ...], o
 
 @pytest.fixture
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[VolumeHost]]:
-    for name, value in {"BYTES_MIN": 1, "HEADROOM_BYTES": 0, "REFRESH_INTERVAL_S": 0.02}.items():
+    for name, value in {"BYTES_MIN": 1, "REFRESH_INTERVAL_S": 0.02}.items():
         monkeypatch.setattr(warm_cache, name, value)
     monkeypatch.setattr(stat_cache, "sync_file_system", lambda tree: None)
     async with three_hosts(tmp_path) as made:

@@ -144,7 +144,7 @@ async def test_program_gets_a_body_only_after_a_standby_has_its_files(group: Gro
     assert await has_all(b, FILM) and await program.receive_body(FILM[-20:]) == FILM
     a.sent_bytes = 0
     await program.sidecar.commit(*file(b"film", FILM))
-    assert a.sent_bytes < 3000 and not program.ingest.spools[0].size_bytes
+    assert a.sent_bytes < 3000 and not program.ingest.volume_replica.spools[0].size_bytes
     await client.abort()
 
 
@@ -169,7 +169,7 @@ async def test_response_before_the_end_of_the_body_reaches_the_client(group: Gro
     await program.connections[-1].write(OK)
     response = asyncio.ensure_future(client.read(999))
     await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number))
-    assert (await response).startswith(b"HTTP/1.1 200") and not program.ingest.spools
+    assert (await response).startswith(b"HTTP/1.1 200") and not program.ingest.volume_replica.spools
     await client.abort()
 
 
@@ -208,10 +208,11 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
     if limit == "volume":
         a.bytes_max = 1_600_000
     elif limit == "contribution":
-        a.contributed_bytes = a.volume_replica.disk_bytes + 2_000_000
+        a.contributed_bytes = a.volume_replica.disk_bytes + 6_000_000
     else:
-        free_bytes = RESERVE_BYTES + 3_100_000
-        monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free_bytes - measure_spools()))
+        free_bytes = RESERVE_BYTES + 6_000_000
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(total=0, free=free_bytes - measure_spools()))
+        await a.data.budget.measure_usage()
     for address in addresses:
         stalled.append(await program.send(put_from(address), FILM[:-1]))
         assert measure_spools() <= 3_200_000
@@ -225,7 +226,7 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
     for client in stalled:
         await client.abort()
     await eventually(lambda: not measure_spools())
-    assert not program.ingest.spools
+    assert not program.ingest.volume_replica.spools
 
 
 async def test_client_cannot_evict_the_slower_upload_of_another(group: Group) -> None:
@@ -252,7 +253,7 @@ async def test_second_of_two_uploads_gets_507_only_if_the_first_takes_its_room(
     connection = program.connections[-1]
     assert await program.receive_body(FILM[-20:]) == FILM
     finishing = asyncio.ensure_future(second.write(FILM[-1:]))
-    await eventually(lambda: program.ingest.spools[-1].size_bytes == len(FILM))
+    await eventually(lambda: program.ingest.volume_replica.spools[-1].size_bytes == len(FILM))
     if first_upload == "is aborted":
         await first.abort()
     elif first_upload == "is ignored":
@@ -271,7 +272,7 @@ async def test_second_of_two_uploads_gets_507_only_if_the_first_takes_its_room(
         assert await program.receive_body(FILM[-20:]) == FILM
     for client in (first, second):
         await client.abort()
-    assert not program.ingest.spools
+    assert not program.ingest.volume_replica.spools
 
 
 async def test_body_that_the_program_answers_without_reading_can_be_evicted(group: Group) -> None:
@@ -297,7 +298,7 @@ async def test_upload_fails_once_its_node_is_no_longer_primary(group: Group) -> 
     a.data.perform(SetOutputGate(SERVICE, GateState(lost=True)))
     with pytest.raises(ConnectionResetError):
         await client.write(FILM[500_000:])
-    assert len(program.connections) == 1 and not program.ingest.spools
+    assert len(program.connections) == 1 and not program.ingest.volume_replica.spools
     # A gateway on the same node ignores a failed write and waits for the response.
     with pytest.raises(ConnectionResetError):
         await client.read(999)
@@ -403,7 +404,7 @@ async def test_program_cannot_acknowledge_a_body_that_the_node_cut_short(
     assert not received.ended
     with pytest.raises(ConnectionError):
         await client.read(999)
-    assert not program.ingest.spools
+    assert not program.ingest.volume_replica.spools
 
 
 async def test_half_close_during_a_response_does_not_cut_the_body_short(group: Group) -> None:

@@ -290,7 +290,7 @@ def test_holes_are_not_read_and_a_new_hole_is_captured(volume: CapturedDirectory
 
 @pytest.fixture
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[VolumeHost]]:
-    for name, value in {"BYTES_MIN": 100_000, "HEADROOM_BYTES": 0, "REFRESH_INTERVAL_S": 0.02}.items():
+    for name, value in {"BYTES_MIN": 100_000, "REFRESH_INTERVAL_S": 0.02}.items():
         monkeypatch.setattr(warm_cache, name, value)
     monkeypatch.setattr(stat_cache, "sync_file_system", lambda tree: None)
     async with three_hosts(tmp_path) as made:

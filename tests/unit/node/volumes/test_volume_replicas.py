@@ -555,7 +555,7 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
 async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in {"BYTES_MIN": 100_000, "HEADROOM_BYTES": 0, "REFRESH_INTERVAL_S": 0.02}.items():
+    for name, value in {"BYTES_MIN": 100_000, "REFRESH_INTERVAL_S": 0.02}.items():
         monkeypatch.setattr(warm_cache, name, value)
 
     def photo(host: VolumeHost) -> Path:

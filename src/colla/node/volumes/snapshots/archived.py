@@ -23,10 +23,11 @@ from colla.model.ids import GroupId, ObjectId, ServiceId
 from colla.model.manifest import ChunkData
 from colla.node.objects import ObjectStore, StoredObject
 from colla.node.storage.settings import read_node_key, read_settings
+from colla.node.volumes.budget import NodeBudget
 from colla.node.volumes.manager import ReadView
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.entries import SnapshotEntry
-from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
+from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory, release_history
 from colla.node.volumes.snapshots.stateless import StatelessHistory, list_stored_services
 from colla.node.volumes.volume_replica import VolumeContext, VolumeReplica
 
@@ -57,7 +58,8 @@ class ArchivedHistory:
 
     @contextlib.asynccontextmanager
     async def _open_volume(self) -> AsyncIterator[VolumeReplica]:
-        volume_replica = VolumeReplica(self.service, self.path, self._context, int, lambda: asyncio.sleep(0))
+        no_space = NodeBudget(self.path, lambda: 0, lambda lacking_bytes: release_history((), lacking_bytes))
+        volume_replica = VolumeReplica(self.service, self.path, self._context, no_space)
         async with self._lock:
             try:
                 await volume_replica.open(create=False)

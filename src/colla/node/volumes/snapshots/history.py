@@ -589,12 +589,12 @@ class VolumeHistory(SnapshotHistory):
         current_bytes = disk_bytes - protected_bytes - diverged_bytes - reclaimable_bytes
         return HistorySpace(current_bytes, protected_bytes, diverged_bytes, reclaimable_bytes)
 
-    async def measure_space(self) -> HistorySpace:
-        """Return what the store's space is used for. After mere writes, this may lag by `MEASURE_SHARE`."""
+    async def measure_space(self, *, at_once: bool = False) -> HistorySpace:
+        """Return what the store's space is used for. Unless `at_once`, this may lag by `MEASURE_SHARE`."""
         volume_replica = self.volume_replica
         inputs = (volume_replica.disk_bytes, volume_replica.held_versions)
         began_s = self._boot_s()
-        is_recent = inputs == self._measured_inputs or began_s < self._measure_again_s
+        is_recent = inputs == self._measured_inputs or (began_s < self._measure_again_s and not at_once)
         if is_recent and self.entries is self._measured_entries:
             return self.space
         state = await self.measure_state()

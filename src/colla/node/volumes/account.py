@@ -1,0 +1,247 @@
+"""Measures what one volume takes of the node's budget, and deletes its parts that give way (`budget.py`).
+
+Plain files count with the size of the newest version. They are listed only where that says too little: if the
+volume has excluded paths, and once after its program has left this node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from colla.capture.protocol import PAGE_BYTES
+from colla.environments.runtime import ABANDONED_PREFIX, measure_disk_usage
+from colla.model.ids import MemberId
+from colla.node.volumes.budget import NO_SPACE, VolumeSpace
+from colla.node.volumes.snapshots.history import VolumeHistory
+from colla.node.volumes.snapshots.retention import is_removed
+from colla.node.volumes.store import VolumeTotals
+from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, StorageRole
+from colla.node.volumes.warm_cache import LIVE_DIRECTORY, WarmCache
+
+SALVAGED_DIRECTORY = "damaged"
+"""Where the live directories are preserved after a corrupt volume replica has been reset to empty."""
+SURVEY_INTERVAL_S = 2.0
+SURVEY_SHARE = 0.01
+"""The fraction of time that listing a volume's plain files may take."""
+STAGING_IDLE_S = 60.0
+"""After this time without a new one, staged chunks probably belong to an abandoned upload."""
+
+
+def estimate_plain_bytes(totals: VolumeTotals) -> int:
+    """Return the disk space of a version's plain files. Each one may leave nearly a page unused."""
+    return totals.size_bytes + totals.entries * PAGE_BYTES
+
+
+class VolumeAccount:
+    """One volume's use of this node's disk. Coroutines raise `CollaError` or `OSError` if the disk fails.
+
+    Args:
+        is_idle: Returns whether no replica of the service is running on this node.
+        delete: Moves a directory away at once, and returns when it is deleted.
+    """
+
+    def __init__(
+        self, history: VolumeHistory, is_idle: Callable[[], bool], delete: Callable[[Path], Awaitable[None]]
+    ) -> None:
+        self.warm_cache: WarmCache | None = None
+        self._history = history
+        self._volume_replica = history.volume_replica
+        self._is_idle = is_idle
+        self._delete = delete
+        self._size_bytes = 0
+        self._creator = MemberId(b"")
+        self._share_bytes = math.inf
+        self._is_removed = False
+        self._live_bytes = 0
+        """The space of the live directories when they were last listed or in use, or 0 if there are none."""
+        self._excluded_bytes = 0
+        self._corrupt_bytes = 0
+        self._salvaged_bytes = 0
+        self._measured_state: object = None
+        self._surveyed_state: object = None
+
+    @property
+    def _is_primary(self) -> bool:
+        return self._volume_replica.role is StorageRole.PRIMARY or not self._is_idle()
+
+    @property
+    def _is_standby(self) -> bool:
+        """Whether another node has the data, so that older copies here are dispensable."""
+        return self._volume_replica.role is StorageRole.STANDBY and self._is_idle()
+
+    @property
+    def _warm_bytes(self) -> int:
+        return self.warm_cache.size_bytes if self.warm_cache else 0
+
+    def _estimate_plain_bytes(self) -> int:
+        if not self._volume_replica.exists:
+            return 0
+        metadata = self._volume_replica.store.metadata
+        return estimate_plain_bytes(metadata.uncommitted or metadata.head.totals)
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """The plain files that must still be written before the program can start here."""
+        if not self._is_idle():
+            return 0
+        present_bytes = max(self._live_bytes, self._warm_bytes)
+        # The estimate is an upper bound, which must not make complete files look incomplete.
+        if present_bytes >= self._volume_replica.head.totals.size_bytes:
+            return 0
+        return max(0, self._estimate_plain_bytes() - present_bytes)
+
+    def get_space(self, overdraft_bytes: int) -> VolumeSpace:
+        """Return the last measurement with what has changed since, or `NO_SPACE` without a store."""
+        volume_replica = self._volume_replica
+        if not volume_replica.exists:
+            return NO_SPACE
+        store = volume_replica.store
+        stored = self._history.space
+        staged_bytes = min(store.chunks.unreferenced_bytes, stored.current_bytes)
+        is_primary = self._is_primary
+        cache_bytes = 0
+        plain_bytes = self._salvaged_bytes
+        if is_primary:  # A warm cache becomes the plain files.
+            plain_bytes += self._estimate_plain_bytes() + self._excluded_bytes + self._corrupt_bytes
+        elif self._is_standby:
+            cache_bytes = self._warm_bytes + self._live_bytes + self._corrupt_bytes
+        else:
+            cache_bytes = self._warm_bytes
+            plain_bytes += self._live_bytes + self._corrupt_bytes
+        spooled_bytes = sum(spool.size_bytes for spool in volume_replica.spools)
+        return VolumeSpace(
+            size_bytes=self._size_bytes,
+            creator=self._creator,
+            share_bytes=self._share_bytes,
+            is_removed=self._is_removed,
+            is_primary=is_primary,
+            current_bytes=stored.current_bytes - staged_bytes,
+            protected_bytes=stored.protected_bytes,
+            diverged_bytes=stored.diverged_bytes,
+            reclaimable_bytes=stored.reclaimable_bytes,
+            cache_bytes=cache_bytes,
+            staged_bytes=staged_bytes,
+            plain_bytes=plain_bytes,
+            transient_bytes=spooled_bytes + volume_replica.restoring_bytes,
+            overhead_bytes=store.overhead_bytes,
+            overdraft_bytes=overdraft_bytes,
+        )
+
+    async def measure(self, *, at_once: bool) -> None:
+        """Measure the store if it has changed. Without `at_once`, a costly measurement may be put off."""
+        volume_replica = self._volume_replica
+        context = volume_replica.context
+        if not volume_replica.exists:
+            return
+        self._size_bytes = context.bytes_max(volume_replica.service)
+        self._is_removed = not self._size_bytes or is_removed(self._history.entries)
+        if definition := self._history.definition:
+            self._creator, self._share_bytes = context.find_share(definition.specification.owner)
+        if not self._is_idle():
+            self._live_bytes = self._estimate_plain_bytes() + self._excluded_bytes
+        state = (volume_replica.disk_bytes, volume_replica.head)
+        if state != self._measured_state:
+            await volume_replica.run(lambda: volume_replica.store.chunks.measure_unreferenced_bytes())
+            self._measured_state = state
+        await self._history.measure_space(at_once=at_once)
+
+    async def run(self) -> None:
+        """Survey the files outside the store whenever they may have changed. Never returns."""
+        volume_replica = self._volume_replica
+        while True:
+            await volume_replica.wait_until(lambda: volume_replica.exists)
+            began_s = time.monotonic()
+            has_leftovers = (
+                self._corrupt_bytes or self._salvaged_bytes or (self._live_bytes and self._warm_bytes)
+            )
+            is_changing = self._has_excluded_paths() and not self._is_idle()
+            if has_leftovers or is_changing or self._surveyed_state != self._describe_state():
+                await self.survey()
+            await asyncio.sleep(max(SURVEY_INTERVAL_S, (time.monotonic() - began_s) / SURVEY_SHARE))
+
+    def _describe_state(self) -> object:
+        return (self._volume_replica.role, self._is_idle())
+
+    def _has_excluded_paths(self) -> bool:
+        definition = self._history.definition
+        volume = definition.specification.volume if definition else None
+        return bool(volume and volume.exclude)
+
+    async def survey(self) -> None:
+        """Measure the files outside the store."""
+        directory = self._volume_replica.directory
+        self._surveyed_state = self._describe_state()
+        self._corrupt_bytes, self._salvaged_bytes = await asyncio.to_thread(_measure_leftovers, directory)
+        if not (self._is_idle() or self._has_excluded_paths()):
+            self._excluded_bytes = 0
+            return
+        before_bytes = self._estimate_plain_bytes()
+        listed_bytes = await asyncio.to_thread(measure_disk_usage, [directory / LIVE_DIRECTORY], sys.maxsize)
+        replicated_bytes = max(before_bytes, self._estimate_plain_bytes())
+        if not 0 < listed_bytes <= sys.maxsize:  # A pod's user may own the directory, or a path is too long.
+            listed_bytes = replicated_bytes
+        if not await asyncio.to_thread((directory / LIVE_DIRECTORY).exists):
+            self.forget_live_directory()
+            return
+        self._live_bytes = listed_bytes
+        if not self._is_idle():
+            self._excluded_bytes = max(0, listed_bytes - replicated_bytes)
+
+    def forget_live_directory(self) -> None:
+        """Note that the live directories are gone."""
+        self._live_bytes = 0
+        self._excluded_bytes = 0
+
+    async def drop_waste(self) -> None:
+        """Shrink the store's files to its content, and delete the staged chunks of abandoned uploads."""
+        volume_replica = self._volume_replica
+        if time.monotonic() - volume_replica.staged_s > STAGING_IDLE_S:
+            await self.drop_staged_chunks()
+        await self._shrink_store()
+
+    async def drop_staged_chunks(self) -> None:
+        """Delete all staged chunks. The writes that need them then carry the content themselves."""
+        volume_replica = self._volume_replica
+        if volume_replica.exists and volume_replica.store.chunks.unreferenced_bytes:
+            await volume_replica.collect_garbage(including_staged=True)
+            await self.measure(at_once=True)
+            await self._shrink_store()
+
+    async def _shrink_store(self) -> None:
+        volume_replica = self._volume_replica
+        if volume_replica.exists and volume_replica.store.overhead_bytes:
+            await volume_replica.run(volume_replica.store.shrink)
+
+    async def drop_caches(self) -> None:
+        """Delete what `VolumeSpace.cache_bytes` counts."""
+        directory = self._volume_replica.directory
+        if self._is_standby and self._live_bytes:
+            await self._delete(directory / LIVE_DIRECTORY)
+            self.forget_live_directory()
+        if self._is_standby and self._corrupt_bytes:
+            await asyncio.to_thread(_delete_corrupt_store, directory)
+            self._corrupt_bytes = 0
+        if self.warm_cache and self._warm_bytes and not self._is_primary:
+            await self.warm_cache.give_way(self._delete)
+
+
+def _measure_leftovers(directory: Path) -> tuple[int, int]:
+    """Return the sizes of a volume's corrupt store, and of the live directories that were set aside."""
+    corrupt_bytes = 0
+    for path in directory.glob(f"{CORRUPT_STORE_FILE}*"):
+        with contextlib.suppress(FileNotFoundError):
+            corrupt_bytes += path.stat().st_size
+    set_aside = [directory / SALVAGED_DIRECTORY, *directory.glob(f"{ABANDONED_PREFIX}*")]
+    listed_bytes = measure_disk_usage(set_aside, sys.maxsize)
+    return corrupt_bytes, listed_bytes if listed_bytes <= sys.maxsize else 0
+
+
+def _delete_corrupt_store(directory: Path) -> None:
+    for path in directory.glob(f"{CORRUPT_STORE_FILE}*"):
+        path.unlink(missing_ok=True)

@@ -1,0 +1,428 @@
+"""The one budget for the disk space of a node's volumes, their history and their uploads (decision 0173).
+
+`compute_room` is the arithmetic. `NodeBudget` measures its inputs, and deletes what must give way. Space is
+*charged* to a volume if it cannot give way. Sizes are bytes on disk, unless they are called *content*.
+
+Invariants:
+- No write is admitted beyond the contribution or the disk's free space. If either has shrunk below what is
+  charged, only the reserve for deletions is still given out.
+- Nothing gives way to a write that is known not to fit.
+- A volume is refused before any smaller one of the same creator, whatever its primary sends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import shutil
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, ServiceId, short_id
+from colla.model.volume import STORE_SLACK_BYTES
+from colla.node.volumes.store import RESERVE_BYTES
+
+log = logging.getLogger(__name__)
+
+STORE_COST: Final = 1.15
+"""The bytes that a store needs for one byte of content, if that is written page by page."""
+NEIGHBOR_DIVISOR: Final = 16
+"""A volume leaves this fraction of its own space free for smaller ones."""
+DELETION_RESERVE_BYTES_MAX: Final = 64 << 20
+DELETION_RESERVES: Final = 2
+"""How many volumes of a node can use up their reserves for deletions at the same time."""
+HEADROOM_BYTES_MAX: Final = 256 << 20
+DISK_MARGIN_BYTES_MAX: Final = 512 << 20
+MEASURE_INTERVAL_S = 1.0
+RELEASE_ROUNDS_MAX: Final = 8
+
+
+class VolumeSpace(NamedTuple):
+    """What one volume takes on this node. The parts are disjoint, and the first four are a `HistorySpace`.
+
+    Attributes:
+        size_bytes: The volume's size limit, or 0 if it is unknown. This is not one of the parts.
+        creator: The member to whom it is charged.
+        share_bytes: What all volumes of that member may be charged.
+        is_primary: Whether new content also takes space as plain files.
+        cache_bytes: The warm cache, and on a standby the plain files or corrupt store of an earlier time.
+        staged_bytes: Chunks that were copied ahead of a write.
+        plain_bytes: The program's files, including excluded ones, and what was salvaged after corruption.
+        transient_bytes: Spooled uploads and staged restores.
+        overhead_bytes: The store's write-ahead log and free pages.
+        overdraft_bytes: How much of its reserve for deletions it has used. This is not a further part.
+    """
+
+    size_bytes: int = 0
+    creator: MemberId = MemberId(b"")
+    share_bytes: float = math.inf
+    is_removed: bool = False
+    is_primary: bool = False
+    current_bytes: int = 0
+    protected_bytes: int = 0
+    diverged_bytes: int = 0
+    reclaimable_bytes: int = 0
+    cache_bytes: int = 0
+    staged_bytes: int = 0
+    plain_bytes: int = 0
+    transient_bytes: int = 0
+    overhead_bytes: int = 0
+    overdraft_bytes: int = 0
+
+    @property
+    def charged_bytes(self) -> int:
+        """The space that cannot give way to a write."""
+        stored_bytes = self.current_bytes + self.protected_bytes + self.diverged_bytes
+        return stored_bytes + self.plain_bytes + self.transient_bytes
+
+    @property
+    def used_bytes(self) -> int:
+        """The sum of all parts."""
+        dispensable_bytes = self.cache_bytes + self.staged_bytes + self.overhead_bytes
+        return self.charged_bytes + self.reclaimable_bytes + dispensable_bytes
+
+    @property
+    def write_cost(self) -> float:
+        """The bytes on disk that one byte of new content may take."""
+        return STORE_COST + 1 if self.is_primary else STORE_COST
+
+
+NO_SPACE: Final = VolumeSpace()
+
+
+@dataclass(frozen=True)
+class NodeSpace:
+    """What all volumes take on this node, and what they may take.
+
+    Attributes:
+        contributed_bytes: The contribution, less what objects and hosted backups take of it.
+        limit_bytes: The same, or less if the disk does not have that much.
+        disk_free_bytes: What can be written before stores refuse even deletions.
+    """
+
+    contributed_bytes: int
+    limit_bytes: int
+    volumes: Mapping[ServiceId, VolumeSpace]
+    disk_free_bytes: float = math.inf
+
+    @cached_property
+    def used_bytes(self) -> int:
+        """What all volumes take."""
+        return sum(volume.used_bytes for volume in self.volumes.values())
+
+    @cached_property
+    def charged_bytes(self) -> int:
+        """The part of that which cannot give way."""
+        return sum(volume.charged_bytes for volume in self.volumes.values())
+
+    @property
+    def is_disk_short(self) -> bool:
+        """Whether the disk sets the limit, so that contributing more would not help."""
+        return self.limit_bytes < self.contributed_bytes
+
+    @property
+    def usable_bytes(self) -> int:
+        """The limit, less a margin for the transactions that are being written."""
+        return self.limit_bytes - min(STORE_SLACK_BYTES, self.limit_bytes // 32)
+
+    @property
+    def deletion_reserve_bytes(self) -> int:
+        """How far one volume may grow after its room has run out, because deleting takes writes too."""
+        return min(DELETION_RESERVE_BYTES_MAX, max(self.limit_bytes, self.charged_bytes) // 64)
+
+    @cached_property
+    def unused_reserves_bytes(self) -> int:
+        """What is left of the reserves for deletions."""
+        overdraft_bytes = sum(volume.overdraft_bytes for volume in self.volumes.values())
+        return max(0, DELETION_RESERVES * self.deletion_reserve_bytes - overdraft_bytes)
+
+    @property
+    def free_bytes(self) -> int:
+        """What can be written before anything has given way. It is negative if something must do so now."""
+        return max(self.usable_bytes, self.charged_bytes + self.unused_reserves_bytes) - self.used_bytes
+
+    @property
+    def headroom_bytes(self) -> int:
+        """What history leaves free, because a program writes its plain files before the node hears of it."""
+        return min(HEADROOM_BYTES_MAX, self.limit_bytes // 16)
+
+
+class Room(NamedTuple):
+    """How many bytes of new content a volume may write on one node. Overwriting counts as new content.
+
+    Attributes:
+        write_bytes: For any write. This includes the space of everything that would give way.
+        reserve_bytes: Beyond that, for deletions.
+        ready_bytes: The part of `write_bytes` for which nothing has to give way first.
+    """
+
+    write_bytes: int
+    reserve_bytes: int
+    ready_bytes: int
+
+
+def count_available_bytes(space: NodeSpace, service: ServiceId) -> int:
+    """Return how much more may be charged to a volume for any write. It is negative beyond that point.
+
+    A volume must leave free a part of its weight, which is the mean of its own space and that of all volumes
+    of its creator, including removed ones. The largest volume thus stops first, and splitting gains little.
+
+    Source: dynamic thresholds in shared buffers (Choudhury and Hahne, IEEE/ACM ToN 1998).
+    """
+    volume = space.volumes.get(service, NO_SPACE)
+    siblings = (other for other in space.volumes.values() if other.creator == volume.creator)
+    creator_bytes = sum(sibling.charged_bytes for sibling in siblings)
+    unused_bytes = min(space.usable_bytes - space.charged_bytes, volume.share_bytes - creator_bytes)
+    neighbors_bytes = (volume.charged_bytes + creator_bytes) // 2 // NEIGHBOR_DIVISOR
+    available_bytes = int(unused_bytes) - neighbors_bytes - DELETION_RESERVES * space.deletion_reserve_bytes
+    if available_bytes <= 0:
+        return available_bytes
+    # The growth adds to the weight too.
+    return available_bytes * NEIGHBOR_DIVISOR // (NEIGHBOR_DIVISOR + 1)
+
+
+def count_reserve_bytes(space: NodeSpace, service: ServiceId) -> int:
+    """Return what is left of a volume's reserve for deletions."""
+    own_bytes = space.deletion_reserve_bytes - space.volumes.get(service, NO_SPACE).overdraft_bytes
+    return int(max(0, min(own_bytes, space.unused_reserves_bytes, space.disk_free_bytes)))
+
+
+def count_storable_bytes(space: NodeSpace, service: ServiceId) -> int:
+    """Return how much a volume's store may grow. It cannot tell deletions apart, so the reserve counts."""
+    return max(0, count_available_bytes(space, service)) + count_reserve_bytes(space, service)
+
+
+def compute_room(space: NodeSpace, service: ServiceId) -> Room:
+    """Return a volume's room. A volume that the node does not have counts as an empty standby."""
+    volume = space.volumes.get(service, NO_SPACE)
+    write_bytes = max(0, count_available_bytes(space, service)) / volume.write_cost
+    reserve_bytes = count_reserve_bytes(space, service) / volume.write_cost
+    free_bytes = max(0, space.free_bytes)
+    # The store needs no further space for staged chunks, or else takes theirs.
+    ready_bytes = min(write_bytes, free_bytes, (free_bytes + volume.staged_bytes) / volume.write_cost)
+    return Room(int(write_bytes), int(reserve_bytes), int(ready_bytes))
+
+
+class SpaceConsumer(Protocol):
+    """A volume as the budget sees it. `VolumeAccount` implements and describes this."""
+
+    @property
+    def unwritten_bytes(self) -> int: ...
+    def get_space(self, overdraft_bytes: int) -> VolumeSpace: ...
+    async def measure(self, *, at_once: bool) -> None: ...
+    async def drop_waste(self) -> None: ...
+    async def drop_caches(self) -> None: ...
+    async def drop_staged_chunks(self) -> None: ...
+
+
+class NodeBudget:
+    """Admits every use of space by this node's volumes. Methods that are not coroutines do no I/O.
+
+    Args:
+        directory: The directory of the volumes, which need not exist yet.
+        get_contributed_bytes: Returns `NodeSpace.contributed_bytes`.
+        release_history: Frees about that many bytes of unprotected history, and returns whether it did.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        get_contributed_bytes: Callable[[], int],
+        release_history: Callable[[int], Awaitable[bool]],
+    ) -> None:
+        self.consumers: dict[ServiceId, SpaceConsumer] = {}
+        self._directory = directory
+        self._get_contributed_bytes = get_contributed_bytes
+        self._release_history = release_history
+        self._disk_limit_bytes = math.inf
+        self._disk_free_bytes = math.inf
+        self._last_spaces: dict[ServiceId, VolumeSpace] = {}
+        """Each measured volume's space when its overdraft was last updated."""
+        self._release_lock = asyncio.Lock()
+
+    # -- measuring ------------------------------------------------------------------------------------------
+
+    @property
+    def usage(self) -> NodeSpace:
+        """The present use of space. What was replaced since the last measurement still counts as current."""
+        contributed_bytes = max(0, self._get_contributed_bytes())
+        limit_bytes = int(min(contributed_bytes, self._disk_limit_bytes))
+        volumes = {service: self.get_space(service) for service in self.consumers}
+        present = {service: volume for service, volume in volumes.items() if volume is not NO_SPACE}
+        return NodeSpace(contributed_bytes, limit_bytes, present, self._disk_free_bytes)
+
+    def get_space(self, service: ServiceId) -> VolumeSpace:
+        """Return one volume's part of `usage`."""
+        if service not in self.consumers:
+            return NO_SPACE
+        return self.consumers[service].get_space(self._last_spaces.get(service, NO_SPACE).overdraft_bytes)
+
+    async def measure_usage(self, *, at_once: bool = True) -> NodeSpace:
+        """Return `usage` after a measurement. Without `at_once`, a costly one may be put off."""
+        for service, consumer in list(self.consumers.items()):
+            await _tolerate_failure(service, consumer.measure(at_once=at_once))
+        await self._measure_disk()
+        space = self.usage
+        for service, volume in space.volumes.items():
+            self._last_spaces.setdefault(service, volume)
+            self._update_overdraft(space, service)
+        return self.usage
+
+    async def _measure_disk(self) -> None:
+        try:
+            disk = await asyncio.to_thread(shutil.disk_usage, self._directory)
+        except OSError as error:
+            # There is no volume yet, or the stores will report the failure themselves.
+            log.debug("cannot measure the disk of the volumes: %s", error)
+            return
+        space = self.usage
+        written_bytes = space.used_bytes
+        for service, volume in space.volumes.items():
+            if volume.is_primary:
+                written_bytes -= self.consumers[service].unwritten_bytes
+        margin_bytes = max(RESERVE_BYTES, min(DISK_MARGIN_BYTES_MAX, disk.total // 50))
+        self._disk_limit_bytes = max(0, written_bytes + disk.free - margin_bytes)
+        self._disk_free_bytes = disk.free - RESERVE_BYTES
+
+    def _update_overdraft(self, space: NodeSpace, service: ServiceId) -> bool:
+        """Charge a volume's own growth beyond its room to its reserve, and return whether that changed.
+
+        A volume thus keeps its reserve if neighbors or other programs have taken its room.
+        """
+        volume = space.volumes.get(service, NO_SPACE)
+        last = self._last_spaces.get(service, volume)
+        grown_bytes = volume.charged_bytes - last.charged_bytes
+        grown_bytes -= volume.transient_bytes - last.transient_bytes
+        if not (volume.is_primary and last.is_primary):
+            grown_bytes -= volume.plain_bytes - last.plain_bytes
+        excess_bytes = -count_available_bytes(space, service)
+        overdraft_bytes = max(0, min(volume.overdraft_bytes + grown_bytes, excess_bytes))
+        self._last_spaces[service] = volume._replace(overdraft_bytes=overdraft_bytes)
+        return overdraft_bytes != volume.overdraft_bytes
+
+    def _settle(self, service: ServiceId) -> NodeSpace:
+        """Return `usage` with an overdraft that includes the volume's latest write."""
+        space = self.usage
+        return self.usage if service in space.volumes and self._update_overdraft(space, service) else space
+
+    # -- admitting ------------------------------------------------------------------------------------------
+
+    def get_room(self, service: ServiceId) -> Room:
+        """Return how much new content a volume may write here."""
+        return compute_room(self._settle(service), service)
+
+    def count_growth_bytes(self, service: ServiceId) -> int:
+        """Return how much a volume's store may grow before anything has given way."""
+        space = self._settle(service)
+        return max(0, min(count_storable_bytes(space, service), space.free_bytes))
+
+    def can_run(self, service: ServiceId) -> bool:
+        """Return whether the plain files that a volume's program needs are here, or would fit."""
+        space = self.usage
+        volume = space.volumes.get(service, NO_SPACE)
+        if volume is NO_SPACE or not (unwritten_bytes := self.consumers[service].unwritten_bytes):
+            return True
+        return space.charged_bytes + (0 if volume.is_primary else unwritten_bytes) <= space.usable_bytes
+
+    async def make_room(self, service: ServiceId, content_bytes: int) -> bool:
+        """Raise a volume's `Room.ready_bytes` to `content_bytes`, or return False if it has no such room."""
+
+        def count_needed_bytes(space: NodeSpace) -> int | None:
+            if compute_room(space, service).write_bytes < content_bytes:
+                return None
+            volume = space.volumes.get(service, NO_SPACE)
+            return max(content_bytes, math.ceil(content_bytes * volume.write_cost) - volume.staged_bytes)
+
+        return await self._admit(count_needed_bytes)
+
+    async def free_space(self, service: ServiceId, size_bytes: int, *, uses_reserve: bool = False) -> bool:
+        """Free `size_bytes` on disk that will be charged to a volume, or return False if they may not be."""
+        count_allowed_bytes = count_storable_bytes if uses_reserve else count_available_bytes
+        return await self._admit(
+            lambda space: size_bytes if size_bytes <= count_allowed_bytes(space, service) else None
+        )
+
+    async def free_space_for_staging(self, service: ServiceId, size_bytes: int) -> bool:
+        """Like `free_space`, but only if all of the volume's staged chunks could become its content."""
+
+        def count_needed_bytes(space: NodeSpace) -> int | None:
+            staged_bytes = space.volumes.get(service, NO_SPACE).staged_bytes
+            return size_bytes if staged_bytes + size_bytes <= count_available_bytes(space, service) else None
+
+        return await self._admit(count_needed_bytes)
+
+    async def _admit(self, count_needed_bytes: Callable[[NodeSpace], int | None]) -> bool:
+        """Free what the function returns, which is None for a request that must be refused."""
+
+        def count_lacking_bytes() -> int | None:
+            space = self.usage
+            needed_bytes = count_needed_bytes(space)
+            return None if needed_bytes is None else max(0, needed_bytes - space.free_bytes)
+
+        if count_lacking_bytes() == 0:
+            return True
+        async with self._release_lock:
+            await self.measure_usage()
+            await self._release(lambda: count_lacking_bytes() or 0, is_urgent=True)
+            return count_lacking_bytes() == 0
+
+    # -- giving way -----------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Follow writes, the contribution and the disk, and keep the headroom free. Never returns."""
+        while True:
+            await asyncio.sleep(MEASURE_INTERVAL_S)
+            if self.consumers:
+                await self.restore_headroom()
+
+    async def restore_headroom(self) -> None:
+        """Let caches and history give way until `NodeSpace.headroom_bytes` are free, as far as they can."""
+
+        def count_lacking_bytes() -> int:
+            space = self.usage
+            dispensable_bytes = space.used_bytes - space.charged_bytes
+            # No write needs this space yet, so the most valuable snapshots stay even on a full node.
+            return min(
+                space.headroom_bytes - space.free_bytes, dispensable_bytes - space.deletion_reserve_bytes
+            )
+
+        await self.measure_usage(at_once=False)
+        if count_lacking_bytes() > 0:
+            async with self._release_lock:
+                await self._release(count_lacking_bytes, is_urgent=False)
+
+    async def _release(self, count_lacking_bytes: Callable[[], int], *, is_urgent: bool) -> None:
+        """Delete the least valuable things until nothing is lacking."""
+
+        async def drop_from_each(drop: Callable[[SpaceConsumer], Awaitable[None]]) -> None:
+            for service, consumer in list(self.consumers.items()):
+                if count_lacking_bytes() > 0:
+                    await _tolerate_failure(service, drop(consumer))
+
+        await drop_from_each(lambda consumer: consumer.drop_waste())
+        await drop_from_each(lambda consumer: consumer.drop_caches())
+        # The sizes of snapshots are estimates, and other volumes write meanwhile.
+        for _ in range(RELEASE_ROUNDS_MAX):
+            if count_lacking_bytes() <= 0:
+                return
+            space = await self.measure_usage()
+            reclaimable_bytes = sum(volume.reclaimable_bytes for volume in space.volumes.values())
+            if count_lacking_bytes() > reclaimable_bytes and (is_urgent or space.free_bytes < 0):
+                await drop_from_each(lambda consumer: consumer.drop_staged_chunks())
+            if count_lacking_bytes() <= 0 or not await self._release_history(count_lacking_bytes()):
+                return
+            await self.measure_usage()
+            await drop_from_each(lambda consumer: consumer.drop_waste())
+
+
+async def _tolerate_failure(service: ServiceId, work: Awaitable[None]) -> None:
+    """Log the failure of one volume, which must not count against the one that needs the space."""
+    try:
+        await work
+    except (CollaError, OSError) as error:
+        log.warning("volume of %s: cannot measure or free its space: %s", short_id(service), error)
