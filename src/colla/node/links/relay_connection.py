@@ -47,7 +47,7 @@ from colla.node.links.relays import (
     SERVER_CHALLENGE,
     MessageQueue,
 )
-from colla.tasks import spawn_linked
+from colla.tasks import TaskScope
 
 logger = logging.getLogger("colla.relay")
 
@@ -160,7 +160,8 @@ class RelayConnection:
                 await self._authenticate(websocket)
             _limit_unsent_bytes(websocket)
             self._queue = MessageQueue(QUEUE_BYTES_MAX)
-            stack.callback(spawn_linked(self._queue.send_loop(websocket.send_bytes)).cancel)
+            scope = await stack.enter_async_context(TaskScope())
+            scope.spawn_linked(self._queue.send_loop(websocket.send_bytes))
             self._deadline = await stack.enter_async_context(asyncio.timeout(None))
             self._heard_s = self._clock()
             self._is_pinged = False

@@ -28,7 +28,7 @@ from colla.http.server import RedactingAppRunner
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SIGNATURE_BYTES, verify
-from colla.tasks import spawn_linked
+from colla.tasks import TaskScope
 
 logger = logging.getLogger("colla.relay")
 
@@ -256,19 +256,13 @@ class RelayServer:
                 older.put(bytes((STATUS, SAME_ENDPOINT_CONNECTED)))
             else:
                 older.put(bytes((HEALTH,)) + b"another endpoint connected with the same id")
-        sender = spawn_linked(client.send_loop(client.socket.send_bytes))
-        pinger = spawn_linked(self._ping(client))
         logger.debug("%s is connected", short_id(client.node_id))
         try:
-            await self._read(client)
+            async with TaskScope() as scope:
+                scope.spawn_linked(client.send_loop(client.socket.send_bytes))
+                scope.spawn_linked(self._ping(client))
+                await self._read(client)
         finally:
-            for task in (sender, pinger):
-                task.cancel()
-            await asyncio.wait((sender, pinger))
-            for task in (sender, pinger):
-                # A send fails if the client has disconnected, which also ended the read loop.
-                if not task.cancelled() and isinstance(task.exception(), ConnectionError):
-                    logger.debug("%s disconnected: %s", short_id(client.node_id), task.exception())
             self._on_disconnected(client)
 
     async def _read(self, client: _RelaySession) -> None:
