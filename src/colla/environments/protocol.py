@@ -577,8 +577,10 @@ class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
     """The container engine that runs the replicas, `Podman` or `Docker`, or ""."""
     engine_is_rootless: bool = False
     """Whether that engine runs as an ordinary user."""
+    uses_capture_fallback: bool = False
+    """Whether changes to volumes are captured with the slow fallback, so that other nodes are preferred."""
     tracking_problem: str = ""
-    """A sentence that says why changes to volumes are captured with the slow fallback, or ""."""
+    """A sentence for users that says why the fallback is used."""
 
     @property
     def lacks_resource_limits(self) -> bool:

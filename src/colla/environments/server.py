@@ -103,7 +103,7 @@ from colla.tasks import TaskFailureLog, TaskScope, describe_failure, spawn, spaw
 
 
 class HealthProblem(NamedTuple):
-    """Why a replica is not ready, as a clause for users or "" for no problem, and the cause if known."""
+    """Why a replica is not ready, as a clause for users, and the cause if known."""
 
     text: str
     cause: ExitCause | None = None
@@ -355,7 +355,7 @@ def validate_health_check(health: HealthCheck) -> None:
         )
 
 
-async def probe_http(socket: Path, path: str, timeout_s: float) -> HealthProblem:
+async def probe_http(socket: Path, path: str, timeout_s: float) -> HealthProblem | None:
     """Send `GET path` to a Unix socket, and return what went wrong. A status below 400 is no problem."""
     try:
         async with asyncio.timeout(timeout_s):
@@ -367,11 +367,11 @@ async def probe_http(socket: Path, path: str, timeout_s: float) -> HealthProblem
         return HealthProblem(f"GET {path} failed: {error}")
     if status is None:
         return HealthProblem(f"GET {path} was not answered in HTTP", "not_http")
-    return HealthProblem("" if status < HEALTHY_BELOW else f"GET {path} returned status {status}")
+    return None if status < HEALTHY_BELOW else HealthProblem(f"GET {path} returned status {status}")
 
 
-async def probe_tcp(socket: Path, timeout_s: float) -> str:
-    """Run a TCP health check on a replica's Unix socket, and return "" if it passes or else the problem.
+async def probe_tcp(socket: Path, timeout_s: float) -> HealthProblem | None:
+    """Run a TCP health check on a replica's Unix socket, and return the problem, if there is one.
 
     It passes if the connection delivers data or stays open for 0.1 seconds. Connecting alone proves nothing,
     because a proxy accepts every connection and then drops it if the program is not listening.
@@ -380,16 +380,16 @@ async def probe_tcp(socket: Path, timeout_s: float) -> str:
         async with asyncio.timeout(timeout_s):
             reader, writer = await open_local_connection(socket)
     except TimeoutError:
-        return f"no connection within {timeout_s:g} s"
+        return HealthProblem(f"no connection within {timeout_s:g} s")
     except OSError as error:
-        return f"no connection: {error}"
+        return HealthProblem(f"no connection: {error}")
     try:
         async with asyncio.timeout(TCP_PROBE_HOLD_S):
-            return "" if await reader.read(1) else "connections are closed immediately"
+            return None if await reader.read(1) else HealthProblem("connections are closed immediately")
     except TimeoutError:
-        return ""
+        return None
     except OSError as error:
-        return f"the connection failed immediately: {error}"
+        return HealthProblem(f"the connection failed immediately: {error}")
     finally:
         writer.close()
 
@@ -482,7 +482,8 @@ class ManagedReplica:
         self._driver = driver
         self._running = running
         self._events = events
-        self._unhealthy_reason = ""
+        self._health_problem: HealthProblem | None = None
+        """Why the replica is not ready yet, or why it is unhealthy, if a check has failed."""
         self._pod: PodHealth | None = None
         self._ended = asyncio.Event()
         self._stopping = False
@@ -490,8 +491,6 @@ class ManagedReplica:
         """The reason to report if the server itself stopped the replica."""
         self._monitor_task: asyncio.Task[None] | None = None
         self._monitoring_failed = False
-        self._start_problem: HealthProblem | None = None
-        """The result of the last failed health check before the replica was ready."""
 
     def start_monitoring(self, recovered: bool) -> None:
         """Emit a `ReplicaStartedEvent`, and start a task that watches the replica's health and exit.
@@ -518,7 +517,7 @@ class ManagedReplica:
             return "stopping"
         if self.record.ready_at is None:
             return "starting"
-        return "unhealthy" if self._unhealthy_reason else "ready"
+        return "ready" if self._health_problem is None else "unhealthy"
 
     @property
     def running(self) -> RunningReplica | None:
@@ -535,7 +534,7 @@ class ManagedReplica:
             endpoint=ReplicaUnixEndpoint(path=str(self.paths.endpoint)),
             started_at=self.record.started_at,
             ready_at=self.record.ready_at,
-            unhealthy_reason=self._unhealthy_reason,
+            unhealthy_reason=self._health_problem.text if self._health_problem else "",
             limits_enforced=self._running.limits_enforced if self._running else (),
             exit=self.record.exit,
             labels=self.record.spec.labels,
@@ -635,7 +634,7 @@ class ManagedReplica:
                 await wait_until_created()
             if not await self._wait_until_ready(running, check):
                 return
-            self._unhealthy_reason = ""
+            self._health_problem = None
             self._publish_pod_health(running)
             self._update_record(ready_at=time.time())
             self._emit_ready()
@@ -654,7 +653,7 @@ class ManagedReplica:
                 checking.result()
                 return True
             busy_s = period.result()
-        reason, cause = self._start_problem or running.explain_not_listening()
+        reason, cause = self._health_problem or running.explain_not_listening()
         busy = f", plus {busy_s:.0f} s in which it was busy" if busy_s else ""
         message = f"It was not ready within {check.start_period_s:g} s{busy}: {reason}."
         self._exit_override = ReplicaExit(reason="never_listened", message=message, cause=cause)
@@ -670,10 +669,9 @@ class ManagedReplica:
         while True:
             asked_s = clock()
             problem = await self._run_health_check(running, check)
-            if not problem.text:
+            if problem is None:
                 return
-            self._start_problem = problem
-            self._unhealthy_reason = problem.text
+            self._health_problem = problem
             if check.path and clock() >= overdue_s:
                 # A program must not count as busy because it renders an error page for each check.
                 rest_s = min(OVERDUE_CHECK_REST_FACTOR * (clock() - asked_s), OVERDUE_CHECK_INTERVAL_S_MAX)
@@ -687,25 +685,27 @@ class ManagedReplica:
         failures = 0
         while True:
             await asyncio.sleep(check.interval_s)
-            problem = (await self._run_health_check(running, check)).text
+            problem = await self._run_health_check(running, check)
             failures = failures + 1 if problem else 0
-            if problem and failures == check.retries and not self._unhealthy_reason:
-                self._unhealthy_reason = problem
-                self._emit(ReplicaUnhealthyEvent, message=problem)
+            if problem and failures == check.retries and self._health_problem is None:
+                self._health_problem = problem
+                self._emit(ReplicaUnhealthyEvent, message=problem.text)
                 return
-            if not problem and self._unhealthy_reason:
-                self._unhealthy_reason = ""
+            if problem is None and self._health_problem is not None:
+                self._health_problem = None
                 self._emit_ready()
                 return
 
-    async def _run_health_check(self, running: RunningReplica, check: HealthCheck) -> HealthProblem:
+    async def _run_health_check(self, running: RunningReplica, check: HealthCheck) -> HealthProblem | None:
         if self.record.spec.specification.containers and (problem := await running.get_health_error()):
             return HealthProblem(problem)
         if check.path:
             return await probe_http(self.paths.endpoint, check.path, check.timeout_s)
         if check.tcp:
-            return HealthProblem(await probe_tcp(self.paths.endpoint, check.timeout_s))
-        return HealthProblem(await running.get_health_error() if check.command else "")
+            return await probe_tcp(self.paths.endpoint, check.timeout_s)
+        if check.command and (problem := await running.get_health_error()):
+            return HealthProblem(problem)
+        return None
 
     def _emit_ready(self) -> None:
         assert self.record.ready_at is not None

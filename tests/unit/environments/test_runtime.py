@@ -409,7 +409,7 @@ async def test_http_health_check_classifies_responses(tmp_path, answer, problem)
 
     path = ReplicaPaths(tmp_path, tmp_path / "s.sock").endpoint
     async with await asyncio.start_unix_server(serve, path):
-        found, cause = await probe_http(path, "/up", 0.2)
+        found, cause = await probe_http(path, "/up", 0.2) or ("", None)
     assert problem in found and bool(problem) == bool(found)
     assert (cause == "not_http") == (problem == "not answered in HTTP")
     assert "failed" in (await probe_http(tmp_path / "nobody", "/up", 0.2)).text

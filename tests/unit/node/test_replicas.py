@@ -340,7 +340,7 @@ def attach_mock(directory: Path) -> tuple[Any, AsyncMock]:
     """Return a manager, and the mock that is its process environment."""
     replicas: Any = ReplicaManager(directory, AsyncMock(), print, bool)
     info = SimpleNamespace(
-        capabilities=("prepare",), isolation="none", lacks_resource_limits=False, tracking_problem=""
+        capabilities=("prepare",), isolation="none", lacks_resource_limits=False, uses_capture_fallback=False
     )
     client = replicas._clients["process"] = AsyncMock(info=info)
     client.start.return_value.endpoint = ReplicaUnixEndpoint(path="/socket")

@@ -540,6 +540,7 @@ class ContainerDriver:
             engine_is_rootless=self._capabilities.is_rootless,
             engine_name="Podman" if self._capabilities.is_podman else "Docker",
             engine_warnings=engine_warnings,
+            uses_capture_fallback=True,
             tracking_problem="The engine has not been probed.",
         )
 
@@ -554,10 +555,15 @@ class ContainerDriver:
         """
         await asyncio.to_thread(self._remove_leftovers)
         problem = self._find_missing_mount_support()
-        self.info = msgspec.structs.replace(self.info, tracking_problem=problem)  # `launch` reads this.
+        # `launch` reads this.
+        self.info = msgspec.structs.replace(
+            self.info, uses_capture_fallback=bool(problem), tracking_problem=problem
+        )
         if not problem and (reason := await self._probe_once(with_volume=True)):
             problem = f"A test container with a mounted volume has failed. {reason.rstrip('.')}."
-            self.info = msgspec.structs.replace(self.info, tracking_problem=problem)
+            self.info = msgspec.structs.replace(
+                self.info, uses_capture_fallback=True, tracking_problem=problem
+            )
         if problem and (reason := await self._probe_once(with_volume=False)):
             await self.close()
             name = self.info.engine_name
@@ -690,7 +696,7 @@ class ContainerDriver:
         helper_image = "" if self._capabilities.is_podman else (await self._load_helper_image()).id
         if spec.volume_dir and self._capabilities.is_rootless:
             await asyncio.to_thread(_remove_root_engines_files, Path(spec.volume_dir))
-        if is_tracked := bool(spec.volume_dir and not self.info.tracking_problem):
+        if is_tracked := bool(spec.volume_dir and not self.info.uses_capture_fallback):
             make_private_directory(paths.mount)
         node_variables = {}
         if spec.workload_api is not None:

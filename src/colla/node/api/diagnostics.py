@@ -125,7 +125,7 @@ def diagnose_engines(replicas: ReplicaManager) -> list[Finding]:
 
 def diagnose_tracking(info: EnvironmentInfo) -> list[Finding]:
     """Return a warning for `colla doctor` if the environment captures changes with the fallback."""
-    if not info.tracking_problem:
+    if not info.uses_capture_fallback:
         return []
     text = (
         f"The {escape_controls(info.kind)} environment cannot mount the file system that tracks a volume's "

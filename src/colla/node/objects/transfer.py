@@ -150,8 +150,9 @@ async def serve_objects(stream: LinkStream, source: ChunkSource) -> ServeResult:
     except BaseException:
         await stream.abort()
         raise
-    if served.violation or served.disconnect_reason:
-        await stream.abort()
+    else:
+        return served
+    await stream.abort()
     return served
 
 

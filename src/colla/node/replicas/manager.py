@@ -920,7 +920,11 @@ class ReplicaManager:
             kind
             for kind, seen in self._tools_seen.items()
             if (info := self.get_environment_info(kind)) is not None
-            and (info.tracking_problem or info.lacks_resource_limits or info.isolation == HOST_ROOT_ISOLATION)
+            and (
+                info.uses_capture_fallback
+                or info.lacks_resource_limits
+                or info.isolation == HOST_ROOT_ISOLATION
+            )
             and seen != read_tool_times()
         ]
 
@@ -970,7 +974,7 @@ class ReplicaManager:
         """Resume an idle environment. Raises `CollaError` if its isolation changed since admission."""
         before = client.info
         await client.resume()
-        if before.tracking_problem != client.info.tracking_problem:
+        if before.uses_capture_fallback != client.info.uses_capture_fallback:
             self.publish_kinds()
         if (before.isolation, before.lacks_resource_limits) != (
             client.info.isolation,
@@ -1089,7 +1093,9 @@ class ReplicaManager:
         unbounded = tuple(
             kind for kind in self.attached_kinds() if self._clients[kind].info.lacks_resource_limits
         )
-        untracked = tuple(kind for kind in self.attached_kinds() if self._clients[kind].info.tracking_problem)
+        untracked = tuple(
+            kind for kind in self.attached_kinds() if self._clients[kind].info.uses_capture_fallback
+        )
         self._post(EnvironmentsChanged(self.attached_kinds(), isolation, unbounded, untracked))
 
     # -- files ----------------------------------------------------------------------------------------------
