@@ -147,12 +147,16 @@ def spawn_restarting(start: Callable[[], Awaitable[object]]) -> asyncio.Task[Non
                 return
             except Exception as error:
                 report_failure(_name_of(start), error)
+                if task.cancelling():
+                    # The error has replaced a cancellation, and whoever waits for the end would wait forever.
+                    raise asyncio.CancelledError from error
             if loop.time() - started_s > RESTART_PAUSE_MAX_S:
                 pause_s = RESTART_PAUSE_FIRST_S
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, RESTART_PAUSE_MAX_S)
 
-    return spawn(supervise(), name=_name_of(start))
+    task = spawn(supervise(), name=_name_of(start))
+    return task
 
 
 def spawn_awaited(work: Awaitable[T]) -> asyncio.Task[T]:

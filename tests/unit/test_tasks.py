@@ -58,6 +58,23 @@ async def test_work_is_restarted_until_it_returns(failures: TaskFailureLog) -> N
     assert summarize(failures) == [("work", "OSError: Too many open files", 2)]
 
 
+async def test_canceled_task_is_not_restarted_if_its_cleanup_fails(failures: TaskFailureLog) -> None:
+    started = asyncio.Event()
+
+    async def work() -> None:
+        if not started.is_set():
+            started.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise KeyError
+
+    async with tasks.TaskScope() as scope:
+        task = scope.spawn_restarting(work)
+        await started.wait()
+    assert task.cancelled() and summarize(failures) == [("work", "KeyError", 1)]
+
+
 async def test_linked_failure_cancels_the_task_that_waits(failures: TaskFailureLog) -> None:
     async def wait_forever() -> None:
         spawn_linked(fail(KeyError()))
