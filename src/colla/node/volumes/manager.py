@@ -351,7 +351,7 @@ class VolumeManager:
         """
         volume_replica = self.get_volume_replica(effect.service)
         if isinstance(effect, SetOutputGate):
-            if volume_replica.is_halted:
+            if volume_replica.violation is not None:
                 return
             volume_replica.gate = effect.gate
             if effect.gate.confirmed >= 0:
@@ -423,7 +423,8 @@ class VolumeManager:
     async def _apply_effect(
         self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]
     ) -> None:
-        if volume_replica.is_halted and not isinstance(effect, FenceVolume):
+        if volume_replica.violation is not None and not isinstance(effect, FenceVolume):
+            self._context.post(volume_replica.violation)  # The core forgets it when it restarts.
             raise CollaError("volume_unavailable", HALTED.describe())
         match effect:
             case FenceVolume(reader=reader):

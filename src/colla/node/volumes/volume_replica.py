@@ -170,8 +170,8 @@ class VolumeReplica:
         self.authorized_peers: tuple[NodeId, ...] = ()
         """The nodes that the core last authorized. No other node receives any data."""
         self.gate = GateState()
-        self.is_halted = False
-        """Whether an invariant was violated, after which it stays fenced and its gate stays closed."""
+        self.violation: VolumeInvariantViolated | None = None
+        """The report of a violated invariant, after which it stays fenced and its gate stays closed."""
         self.head = self.synced = self.committed = EMPTY_VERSION
         self.branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
         self.generation = 0
@@ -424,14 +424,14 @@ class VolumeReplica:
         try:
             yield
         except VolumeInvariantError as error:
-            if not self.is_halted:
+            if self.violation is None:
                 log.error(
                     "volume of %s: invariant violated: %s", short_id(self.service), error, stack_info=True
                 )
-                self.is_halted = True
+                self.violation = VolumeInvariantViolated(self.service, str(error))
                 self.gate = GateState(blocker=HALTED, lost=True)
                 self.fence()
-                self.context.post(VolumeInvariantViolated(self.service, str(error)))
+                self.context.post(self.violation)
             raise CollaError("volume_unavailable", HALTED.describe()) from error
 
     async def refresh_and_sync(self) -> None:

@@ -361,7 +361,7 @@ async def test_sidecar_that_repeats_and_reorders_answers_violates_no_invariant(g
     await program.send(protocol.WorkloadExited())
     await held
     await a.data.wait_replicated(SERVICE, program.replica)
-    assert not a.volume_replica.is_halted
+    assert not a.volume_replica.violation
 
 
 async def test_primary_that_sends_an_older_segment_violates_no_invariant(
@@ -374,7 +374,7 @@ async def test_primary_that_sends_an_older_segment_violates_no_invariant(
         held = await program.answer(*file(b"note", b"text"))
         await eventually(lambda: "older than the current state" in caplog.text)
     await held
-    assert not b.volume_replica.is_halted and not c.volume_replica.is_halted
+    assert not b.volume_replica.violation and not c.volume_replica.violation
 
 
 async def test_halted_volume_replica_ignores_the_core(group: Group) -> None:
@@ -388,6 +388,9 @@ async def test_halted_volume_replica_ignores_the_core(group: Group) -> None:
     a.data.perform(SetOutputGate(SERVICE, gate))
     assert a.data.find_gate_blocker(SERVICE, program.replica).code == "halted"
     assert isinstance(await a.do(BecomePrimary, gate.ballot, ()), VolumeOperationFailed)
+    # Only a core that has restarted would ask for that, so it is told again.
+    first, repeated = a.events_of(VolumeInvariantViolated)
+    assert repeated == first
 
 
 async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group) -> None:
