@@ -166,6 +166,7 @@ class NodeEventLog:
 
     def __init__(self) -> None:
         self._recent: deque[NodeEventInfo] = deque(maxlen=RECENT_EVENTS_MAX)
+        self._warnings: deque[NodeEventInfo] = deque(maxlen=RECENT_EVENTS_MAX)
         self._subscribers: dict[asyncio.Queue[NodeEventInfo | None], None] = {}
         self._event_added = asyncio.Event()
 
@@ -191,7 +192,10 @@ class NodeEventLog:
         Unlike `publish`, this takes an event that already has its timestamp. A subscriber whose queue is full
         loses its oldest event.
         """
-        log.info("%s: %s", event.kind, event.text)
+        # The text may quote a peer, whose lines must not look like entries of this log.
+        log.info("%s: %s", event.kind, event.text.replace("\n", "\n  "))
+        if event.kind in WARNING_FIXES:
+            self._warnings.append(event)
         self._recent.append(event)
         self._event_added.set()
         self._event_added = asyncio.Event()
@@ -204,8 +208,7 @@ class NodeEventLog:
         """Return a finding for each retained event of a kind in `WARNING_FIXES`. That kind is its code."""
         return [
             Finding("warning", event.kind, event.text, fixes=(Fix(WARNING_FIXES[event.kind]),))
-            for event in self._recent
-            if event.kind in WARNING_FIXES
+            for event in self._warnings
         ]
 
     def list_recent(self) -> list[NodeEventInfo]:
