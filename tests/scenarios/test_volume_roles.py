@@ -150,3 +150,13 @@ def test_transition_that_the_table_lacks_is_refused() -> None:
 
 def test_every_trigger_is_in_the_table() -> None:
     assert {row.trigger for row in TRANSITIONS} == set(RoleTrigger)
+
+
+def test_master_logs_why_the_program_moves() -> None:
+    wiki = SimulatedWiki("consistent")
+    old = wiki.primary
+    wiki.apply(acts.Partition(at_s=0, side=(old.name,)))
+    wiki.group.run(30.0)
+    lines = [notice.text for host in wiki.group.hosts for _, notice in host.notices]
+    assert f"wiki: the master has placed a replica on {wiki.primary.name}" in lines
+    assert any(line.startswith("wiki: elected master") and "because" in line for line in lines)

@@ -150,7 +150,7 @@ def asks_no_witness(patch: MonkeyPatch) -> None:
 
 
 def takes_no_inventory(patch: MonkeyPatch) -> None:
-    def at_once(supervisor: ReplicaSupervisor, mastership: Mastership, now: Any) -> bool:
+    def at_once(supervisor: ReplicaSupervisor, mastership: Mastership, service: object, now: Any) -> bool:
         mastership.phase = MastershipPhase.ACTING
         mastership.survey = None
         return True

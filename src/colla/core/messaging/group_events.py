@@ -1032,7 +1032,7 @@ def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) ->
             text = f"{node_event.text} (on {node})"
         case "replica_refused":
             text = f"{node} refused {node_event.text}"
-        case "service_transferred" | "service_removed":
+        case "service_transferred" | "service_removed" | "repaired":
             text = node_event.text
         case "master_elected":
             text = f"{node} is now the master of {service}"

@@ -254,6 +254,15 @@ class VacancyKind(enum.StrEnum):
     """The master left, restarted, or announced that it no longer masters the service."""
 
 
+VACANCY_TEXTS = {
+    VacancyKind.ACTIVATED: "the service was just started",
+    VacancyKind.UNKNOWN: "no master was known",
+    VacancyKind.SILENT: "the last master fell silent",
+    VacancyKind.GONE: "the last master is gone",
+    VacancyKind.RELEASED: "the last master resigned or restarted",
+}
+
+
 class MasterVacancy(msgspec.Struct, frozen=True):
     """The finding that an active service has no master (no elected scheduler), which leads to an election.
 

@@ -32,6 +32,7 @@ from colla.core.contract.time import Instant
 from colla.core.services.known_executors import KnownExecutors
 from colla.core.services.mastership import (
     SERVING,
+    VACANCY_TEXTS,
     Mastership,
     MastershipPhase,
     MastershipTable,
@@ -178,7 +179,9 @@ class ReplicaSupervisor:
         if service.replicas < mastership.wanted:
             mastership.trim_now = True
         mastership.wanted = service.replicas
-        if mastership.phase is MastershipPhase.INVENTORY and not self._inventory_done(mastership, now):
+        if mastership.phase is MastershipPhase.INVENTORY and not self._inventory_done(
+            mastership, service, now
+        ):
             return
         self._outages.observe(mastership, service, now)
         self._expire(mastership, now)
@@ -348,7 +351,7 @@ class ReplicaSupervisor:
             self._context.config.election.witness_s if just_activated else self._config.inventory_s
         )
 
-    def _inventory_done(self, mastership: Mastership, now: Instant) -> bool:
+    def _inventory_done(self, mastership: Mastership, service: Service, now: Instant) -> bool:
         survey = mastership.survey
         if not (survey is None or survey.is_complete() or now.boot_s >= self._inventory_until_s(mastership)):
             return False
@@ -356,7 +359,11 @@ class ReplicaSupervisor:
         mastership.survey = None
         running = mastership.ready_count()
         mastership.add_history(self._config, f"became master with {running} running")
-        text = f"elected master in term {mastership.ballot.term}, with {running} replicas running"
+        cause = f", because {VACANCY_TEXTS[survey.vacancy.kind]}" if survey else ""
+        text = (
+            f"{service.name}: elected master (which places its replicas) in term {mastership.ballot.term}"
+            f"{cause}; replicas last reported as running: {running}"
+        )
         self._context.outbox.notify("master_elected", text, service=mastership.service, node=self._context.me)
         return True
 
@@ -377,7 +384,7 @@ class ReplicaSupervisor:
                 text = f"{wanted} of {wanted} replicas are running after {now.boot_s - short_s:.1f} s"
                 mastership.add_history(self._config, text)
                 if is_repaired:
-                    outbox.notify("repaired", text, service=mastership.service)
+                    outbox.notify("repaired", f"{service.name}: {text}", service=mastership.service)
             for reported in mastership.replicas.values():
                 reported.spare = reported.spare and decision.surplus > 0
             return
@@ -562,6 +569,9 @@ class ReplicaSupervisor:
         if answer.accepted:
             kind = "spare replica" if pending.spare else "replica"
             mastership.add_history(self._config, f"{self._context.node_name(peer)} accepted a {kind}")
+            if known := self._context.catalog.service(answer.service):
+                text = f"{known.name}: the master has placed a {kind} on {self._context.node_name(peer)}"
+                self._context.outbox.notify("replica_placed", text, service=known.id, node=peer)
             mastership.refusals.pop(peer, None)
             if peer not in mastership.replicas:
                 phase = ReplicaPhase.PREPARING

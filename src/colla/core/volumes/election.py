@@ -160,10 +160,10 @@ class PrimaryElection:
                 if node == me or self._answers[node][0].granted
             )
             adopted = log.format_position(self.result.status.contents.position)
-            log.write(
-                "volume_election",
-                f"has the promises of {votes}; adopts {adopted} from {name(self.result.source)}",
-            )
+            outcome = f"adopts {adopted} from {name(self.result.source)}"
+            if self.result.status.contents.position == NO_POSITION:
+                outcome = "begins with an empty volume"
+            log.write("volume_election", f"has the promises of {votes}; {outcome}")
         elif self.wait_reason != ELECTING:
             state = (self.began_s, self.wait_reason.code)
             log.write_detail("volume_election", state, self.wait_reason.describe(), now)

@@ -23,7 +23,7 @@ class VolumeEventLog:
     def __init__(self, context: Context, service: ServiceId) -> None:
         self._context = context
         self._service = service
-        self._last_states: dict[str, object] = {"volume_gate": "not_primary"}
+        self._last_states: dict[str, object] = {"volume_gate": ("not_primary", False)}
         self._window_began_s = NEVER
         self._detail_count = 0
 
@@ -59,7 +59,7 @@ class VolumeEventLog:
         else:
             fate = "are discarded" if gate.lost else "wait"
             text = f"the output gate is closed, and responses {fate}: {blocker.describe()}"
-            self.write_detail("volume_gate", blocker.code, text, now)
+            self.write_detail("volume_gate", (blocker.code, gate.lost), text, now)
 
     def write_configuration(self, configuration: VolumeConfiguration, now: Instant) -> None:
         """Log who votes on the volume, if that or the primary has changed."""

@@ -161,7 +161,7 @@ class VolumeVoter:
                 self.contents = outcome.contents
                 if not self.surveyed:
                     stored = self.log.format_position(self.contents.position)
-                    self.log.write("volume_loaded", f"began as Standby, and found {stored} on its disk")
+                    self.log.write("volume_loaded", f"has read its disk, and found {stored}")
                 self.surveyed = True
             if isinstance(outcome, VolumeOperationFailed):
                 then(VolumeBlocker("storage_failed", outcome.why), now)
