@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import volume_replicas
@@ -25,6 +25,7 @@ from colla.api.snapshots import (
     SnapshotsQuery,
 )
 from colla.core.contract.effects import RequestRefusal
+from colla.core.services.requests import SetSecrets, UpdateService
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.service import VolumeSpec
 from colla.node.api import restore, snapshots
@@ -49,12 +50,14 @@ class SnapshotNode:
         self.storage = storage
         storage.node = host.node
         storage.hosts[host.node] = storage
-        storage.definition = ServiceDefinitions(lambda: self.core).describe(wiki.service)
+        self.follow_catalog()
         storage.start()
         self.volumes = storage.data
         self.history = self.volumes.get_history(wiki.service)
         self.rpc = wiki.network.add(self.core)
         self.files = AsyncMock()
+        self.objects = MagicMock()
+        self.node_events = MagicMock()
         self.core_client = SimpleNamespace(submit=self.submit)
         self.snapshots = SnapshotClient(lambda: self.core, self.rpc)
         self.snapshot_service = SnapshotService(lambda: self.core, self.volumes, self.snapshots, self.rpc)
@@ -65,11 +68,19 @@ class SnapshotNode:
             lambda: self.core, self.held_snapshots, self.snapshots, self.core_client, host.post
         )
 
+    def follow_catalog(self) -> None:
+        self.storage.definition = ServiceDefinitions(lambda: self.core).describe(self.wiki.service)
+
     async def submit(self, request: Any) -> Any:
         response = self.wiki.group.call(self.host, request)
         assert not isinstance(response, RequestRefusal), response
+        if isinstance(request, UpdateService | SetSecrets):
+            self.wiki.group.run(10.0)
+            for node in self.wiki.nodes:
+                node.follow_catalog()
         if isinstance(request, DescribeVolume):
-            return replace(response, primary=self.wiki.ben.host.node)
+            primary = self.wiki.ben
+            return replace(response, primary=primary.host.node, confirmed=primary.history.head.position)
         return response
 
     async def maintain(self) -> None:

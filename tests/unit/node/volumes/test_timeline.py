@@ -12,17 +12,21 @@ from snapshot_nodes import SnapshotNode, Wiki, start_wiki
 
 from colla.api.snapshots import (
     SnapshotCreateRequest,
+    SnapshotRestoreRequest,
     choose_snapshot_at,
 )
 from colla.core.members.requests import RemoveNode
 from colla.core.services.manual_snapshots import KIND_MANUAL, ManualSnapshotsBody, SnapshotDeletion
-from colla.core.services.requests import TransferService
+from colla.core.services.requests import SetActive, TransferService, UpdateService
 from colla.model.errors import CollaError
 from colla.model.record import TOPIC_SNAPSHOTS, RecordKey, encode_body
-from colla.node.api import snapshots
+from colla.model.service import SecretText
+from colla.model.service_settings import ServiceSettings
+from colla.node.api import restore, snapshots
 from colla.node.api.departure import GroupDeparture
 from colla.node.api.exclusion import warn_about_removal
 from colla.node.api.routes import ApiCall, ApiContext
+from colla.node.api.volumes import read_secrets
 from colla.node.volumes.snapshots.rpc import (
     RETAIN_VERSION,
     RetainVersionRequest,
@@ -224,3 +228,34 @@ async def test_a_new_owner_takes_over_the_list_of_manual_snapshots(wiki: Wiki) -
     assert [(manual.name, len(manual.nodes)) for manual in registry.read(wiki.service).listed] == [
         ("first", 3)
     ]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_a_restore_returns_the_whole_state_and_can_be_undone(wiki: Wiki, is_removed: bool) -> None:
+    core = wiki.anna.core
+
+    async def change(edition: str) -> None:
+        settings = ServiceSettings.from_service(core.catalog.service(wiki.service))
+        settings = replace(settings, specification=replace(settings.specification, command=(edition,)))
+        await wiki.anna.submit(UpdateService(wiki.service, settings, secrets=(("KEY", SecretText(edition)),)))
+        await wiki.write(edition.encode())
+
+    async def restore_edition(snapshot: str, edition: str) -> str:
+        assert len((await wiki.plan(snapshot)).changes) == 2
+        outcome = await restore._restore(wiki.make_call(SnapshotRestoreRequest(wiki.service.hex()), snapshot))
+        service = core.catalog.service(wiki.service)
+        assert (service.active, service.specification.command) == (True, (edition,))
+        assert read_secrets(core, service) == ({"KEY": edition}, ())
+        assert (await wiki.ben.storage.tree())[b"notes"][1] == edition.encode()
+        return outcome.undo_snapshot
+
+    await change("good")
+    created = await wiki.create("first")
+    await change("evil")
+    # A restore waits for the program to stop, which the scripted one does not do by itself.
+    wiki.sidecar.die()
+    await wiki.ben.volumes.on_replica_ended(wiki.sidecar.replica)
+    if is_removed:
+        await wiki.anna.submit(SetActive(wiki.service, False, trashed_ms=1))
+    await restore_edition(await restore_edition(created.snapshot, "good"), "evil")
