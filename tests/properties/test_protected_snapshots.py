@@ -47,7 +47,7 @@ from colla.core.volumes.branches import describe_loss
 from colla.core.volumes.messages import BallotRange
 from colla.model.ids import MemberId, ObjectId, ServiceId
 from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition, VolumeStatus
-from colla.node.api.restore_points import _with_replicated_paths
+from colla.node.api.snapshots import _with_replicated_paths
 from colla.node.volumes.request_bodies import has_node_room
 from colla.node.volumes.snapshots import history, holders, placement, retention
 from colla.node.volumes.snapshots.entries import HistoryRecord, SnapshotEntry
@@ -207,7 +207,7 @@ async def test_every_moment_of_the_last_week_can_be_undone(siege: Siege, seed: i
     await siege.run(seed)
 
 
-def take_no_restore_points(patch: pytest.MonkeyPatch) -> None:
+def take_no_snapshots(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(history.VolumeHistory, "_append", lambda *_: None)
 
 
@@ -232,7 +232,7 @@ def expire_when_replaced(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("mutate", "seed"),
     [
-        (take_no_restore_points, 0),
+        (take_no_snapshots, 0),
         (expire_by_the_wall_clock, 1),
         (give_way_to_writes, 1),
         (expire_when_replaced, 3),
@@ -246,7 +246,7 @@ async def test_the_property_fails_without_the_protection(
         await siege.run(seed)
 
 
-async def test_two_protected_restore_points_remain_after_the_first_weeks(siege: Siege) -> None:
+async def test_two_protected_snapshots_remain_after_the_first_weeks(siege: Siege) -> None:
     await siege.overwrite()
     await siege.settle()
     await siege.wait(HOUR_S)
@@ -256,7 +256,7 @@ async def test_two_protected_restore_points_remain_after_the_first_weeks(siege: 
     assert [round((siege.running_s - point.clock_s) / DAY_S) for point in siege.points] == [10, 3]
 
 
-async def test_the_first_hours_of_a_large_rewritten_volume_get_restore_points_that_give_way(
+async def test_the_first_hours_of_a_large_rewritten_volume_get_snapshots_that_give_way(
     siege: Siege,
 ) -> None:
     await create_precious_state(siege)
@@ -301,21 +301,21 @@ async def test_a_volume_that_is_rewritten_daily_keeps_only_two_old_states(siege:
     await siege.check()
 
 
-async def test_a_write_fails_before_a_protected_restore_point_goes(siege: Siege) -> None:
+async def test_a_write_fails_before_a_protected_snapshot_goes(siege: Siege) -> None:
     siege.victim.contributed_bytes = 1_000_000
     await siege.send(*file(b"notes", Random(1).randbytes(600_000)))
     await siege.settle()
     await siege.empty()
     await siege.send(*file(b"notes", Random(2).randbytes(600_000)))
     (failure,) = siege.victim.events_of(VolumeReplicaFailed)
-    assert "Protected restore points take part of it" in failure.why
-    await siege.victim.data.delete_restore_points(SERVICE, [point.id for point in siege.points])
+    assert "Protected snapshots take part of it" in failure.why
+    await siege.victim.data.delete_snapshots(SERVICE, [point.id for point in siege.points])
     await siege.settle()
     await siege.send(*file(b"more", b"fits"))
     assert b"more" in await siege.victim.tree()
 
 
-async def test_an_unprotected_restore_point_gives_way_to_an_upload(siege: Siege) -> None:
+async def test_an_unprotected_snapshot_gives_way_to_an_upload(siege: Siege) -> None:
     await siege.empty()
     await siege.settle()
     await siege.send(*file(b"notes", Random(1).randbytes(1_500_000)))
@@ -398,7 +398,7 @@ async def test_a_node_that_stores_a_volume_again_gives_a_former_owner_no_later_s
 
 
 @pytest.mark.extended
-async def test_a_volume_that_keeps_coming_back_has_a_bounded_number_of_restore_points(siege: Siege) -> None:
+async def test_a_volume_that_keeps_coming_back_has_a_bounded_number_of_snapshots(siege: Siege) -> None:
     await siege.empty()
     await siege.settle()
     for _ in range(retention.PROTECTED_POINTS_MAX):
@@ -421,8 +421,8 @@ def make_service(siege: Siege, core: Any) -> holders.RestorePointService:
 
 
 @pytest.fixture
-async def restore_points(siege: Siege) -> holders.RestorePointService:
-    """The victim's service for restore points, on one of Anna's nodes."""
+async def snapshots(siege: Siege) -> holders.RestorePointService:
+    """The victim's service for snapshots, on one of Anna's nodes."""
     core: Any = SimpleNamespace(
         identity=SimpleNamespace(node=siege.victim.node, group=b"g"),
         membership=SimpleNamespace(owner_of=lambda node: ANNA),
@@ -460,7 +460,7 @@ async def test_only_the_node_itself_may_restore_for_an_owner_who_was_removed(
 
 
 async def test_a_fetched_program_counts_against_the_contribution(
-    siege: Siege, restore_points: holders.RestorePointService
+    siege: Siege, snapshots: holders.RestorePointService
 ) -> None:
     holdings = LocalObjects(())
     fetched = asyncio.Event()
@@ -469,21 +469,21 @@ async def test_a_fetched_program_counts_against_the_contribution(
         holdings.on_stored(program, 1000, is_own, None)
         fetched.set()
 
-    restore_points._object_service = SimpleNamespace(ensure_local=ensure_local)
+    snapshots._object_service = SimpleNamespace(ensure_local=ensure_local)
     await create_precious_state(siege)
-    siege.victim.background_tasks.spawn(restore_points.fetch_programs())
+    siege.victim.background_tasks.spawn(snapshots.fetch_programs())
     await eventually(fetched.is_set)
     assert holdings.count_bytes_besides_volumes() == 1000
 
 
 async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
-    siege: Siege, restore_points: holders.RestorePointService, monkeypatch: pytest.MonkeyPatch
+    siege: Siege, snapshots: holders.RestorePointService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create_precious_state(siege)
     await siege.purge()
     await siege.victim.data.close()
     siege.victim.start()
-    core = restore_points._core()
+    core = snapshots._core()
     restarted = make_service(siege, core)
     monkeypatch.setattr(holders, "OPEN_RETRY_S", 0.01)
     with monkeypatch.context() as patch:
@@ -498,7 +498,7 @@ async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
 
 @pytest.mark.parametrize(("is_purged", "expected_bytes"), [(False, 700), (True, 720)])
 async def test_programs_count_with_their_real_size_unless_the_core_counts_them(
-    siege: Siege, restore_points: holders.RestorePointService, is_purged: bool, expected_bytes: int
+    siege: Siege, snapshots: holders.RestorePointService, is_purged: bool, expected_bytes: int
 ) -> None:
     await create_precious_state(siege)
     # A false size would otherwise use up the creator's share, so that no node accepts the restored volume.
@@ -507,12 +507,12 @@ async def test_programs_count_with_their_real_size_unless_the_core_counts_them(
     await siege.settle()
     if is_purged:
         await siege.purge()
-    core = restore_points._core()
-    core.volumes = SimpleNamespace(controllers={} if is_purged else {SERVICE: None}, restore_point_usages=())
+    core = snapshots._core()
+    core.volumes = SimpleNamespace(controllers={} if is_purged else {SERVICE: None}, snapshot_usages=())
     core.holdings = LocalObjects([(SPECIFICATION.object, 700), (forged.object, 20)])
     posted: list[Any] = []
-    restore_points._post = posted.append
-    siege.victim.background_tasks.spawn(restore_points.report_usage())
+    snapshots._post = posted.append
+    siege.victim.background_tasks.spawn(snapshots.report_usage())
     await eventually(lambda: posted)
     (usage,) = posted[0].volumes
     assert (usage.creator, usage.program_bytes) == (ANNA, expected_bytes)
@@ -530,31 +530,31 @@ async def set_key_values(siege: Siege, *letters: bytes) -> None:
 
 
 async def test_values_are_fetched_within_the_share_and_kept_for_a_week(
-    siege: Siege, restore_points: holders.RestorePointService
+    siege: Siege, snapshots: holders.RestorePointService
 ) -> None:
     await create_precious_state(siege)
     await set_key_values(siege, b"x")
     await set_key_values(siege, b"a", b"b", b"c")
     await siege.purge()
     real_sizes = {b"a" * 32: 100, b"b" * 32: 150, b"c" * 32: 100}
-    core = restore_points._core()
+    core = snapshots._core()
     holdings = core.holdings = LocalObjects(())
     core.volumes = SimpleNamespace(controllers={})
     core.contribution = SimpleNamespace(disk_bytes=1000)
     core.shares = SimpleNamespace(fits=lambda value, size, member: holdings.bytes_given() + size <= 300)
     fetch = AsyncMock(side_effect=lambda value, node, is_own: holdings.add(value, real_sizes[value]))
-    restore_points._object_service = AsyncMock(ensure_local=fetch)
-    siege.victim.background_tasks.spawn(restore_points.fetch_values())
+    snapshots._object_service = AsyncMock(ensure_local=fetch)
+    siege.victim.background_tasks.spawn(snapshots.fetch_values())
     await eventually(holdings.object_ids)
-    (history,) = await restore_points.list_local()
+    (history,) = await snapshots.list_local()
     assert holders.measure_usage(core, history, holdings.contributed_objects()).program_bytes == 250
     await siege.wait(retention.PROTECTION_S - HOUR_S)
-    assert list(filter(restore_points.needs_object, real_sizes)) == [b"a" * 32]
+    assert list(filter(snapshots.needs_object, real_sizes)) == [b"a" * 32]
     await siege.wait(2 * HOUR_S)
-    assert not restore_points.needs_object(b"a" * 32)
+    assert not snapshots.needs_object(b"a" * 32)
 
 
-async def test_only_the_return_of_a_value_causes_a_restore_point(siege: Siege) -> None:
+async def test_only_the_return_of_a_value_causes_a_snapshot(siege: Siege) -> None:
     await create_precious_state(siege)
     await set_key_values(siege, b"a")
     await siege.wait(24 * HOUR_S)
@@ -566,7 +566,7 @@ async def test_only_the_return_of_a_value_causes_a_restore_point(siege: Siege) -
 
 
 @pytest.mark.parametrize("remaining", [0, 7])
-async def test_keys_that_are_deleted_one_by_one_stay_in_a_restore_point(siege: Siege, remaining: int) -> None:
+async def test_keys_that_are_deleted_one_by_one_stay_in_a_snapshot(siege: Siege, remaining: int) -> None:
     await create_precious_state(siege)
     letters = [bytes([number]) for number in range(20)]
     for count in range(20, remaining - 1, -1):
@@ -576,7 +576,7 @@ async def test_keys_that_are_deleted_one_by_one_stay_in_a_restore_point(siege: S
     assert counts[-2:] == [("emptied", 20), ("removal", remaining)]
 
 
-async def test_keys_that_are_deleted_again_and_again_cause_one_restore_point(siege: Siege) -> None:
+async def test_keys_that_are_deleted_again_and_again_cause_one_snapshot(siege: Siege) -> None:
     await create_precious_state(siege)
     count = len(siege.points)
     for letter in (b"a", b"b", b"c"):
@@ -591,7 +591,7 @@ def test_the_keys_beyond_the_limit_are_counted() -> None:
 
 
 async def test_many_deploys_do_not_keep_many_large_programs(
-    siege: Siege, restore_points: holders.RestorePointService
+    siege: Siege, snapshots: holders.RestorePointService
 ) -> None:
     await create_precious_state(siege)
     programs = [ObjectId(bytes([number]) * 32) for number in range(20)]
@@ -600,12 +600,12 @@ async def test_many_deploys_do_not_keep_many_large_programs(
         siege.victim.definition = replace(DEFINITION, specification=specification)
         await siege.settle()
         await siege.wait(HOUR_S / 2 if program == programs[7] else 1)
-    assert list(filter(restore_points.needs_object, programs)) == [programs[7], programs[-1]]
-    assert restore_points.needs_object(SPECIFICATION.object)
+    assert list(filter(snapshots.needs_object, programs)) == [programs[7], programs[-1]]
+    assert snapshots.needs_object(SPECIFICATION.object)
 
 
 async def test_services_with_the_same_name_do_not_hide_an_older_one(
-    siege: Siege, restore_points: holders.RestorePointService, monkeypatch: pytest.MonkeyPatch
+    siege: Siege, snapshots: holders.RestorePointService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create_precious_state(siege)
     await siege.wait(60)
@@ -616,23 +616,23 @@ async def test_services_with_the_same_name_do_not_hide_an_older_one(
     decoy = siege.victim.data.get_volume_replica(ServiceId(b"d" * 16))
     store = VolumeStore(decoy.directory / STORE_FILE)
     points = tuple(replace(siege.points[0], id=f"point-{number:08x}") for number in range(len(wanted)))
-    store.set_restore_points(HistoryRecord(points, DEFINITION), 0.0)
+    store.set_snapshots(HistoryRecord(points, DEFINITION), 0.0)
     store.close()
     await decoy.open(create=False)
     monkeypatch.setattr(holders, "LISTED_MAX", len(wanted))
-    (listed,) = (await restore_points.search(holders.RestorePointQuery("wiki"))).values()
+    (listed,) = (await snapshots.search(holders.RestorePointQuery("wiki"))).values()
     assert wanted <= {summary.id for summary in listed}
 
 
-async def test_the_node_of_a_guest_is_not_asked_for_restore_points(
-    siege: Siege, restore_points: holders.RestorePointService
+async def test_the_node_of_a_guest_is_not_asked_for_snapshots(
+    siege: Siege, snapshots: holders.RestorePointService
 ) -> None:
     roles = {b"shed": Role.MEMBER, b"den": Role.GUEST}
-    core = restore_points._core()
+    core = snapshots._core()
     core.context.online_peers = roles.keys
     core.membership.role_of = roles.get
-    restore_points._rpc = AsyncMock()
-    assert list(await restore_points.search(holders.RestorePointQuery())) == [siege.victim.node, b"shed"]
+    snapshots._rpc = AsyncMock()
+    assert list(await snapshots.search(holders.RestorePointQuery())) == [siege.victim.node, b"shed"]
 
 
 def test_a_restore_in_place_ends_an_import_that_would_keep_the_service_down() -> None:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig, QuotaConfig
-from colla.core.contract.events import RestorePointsMeasured, RestorePointUsage
+from colla.core.contract.events import SnapshotsMeasured, SnapshotUsage
 from colla.core.members.removal import RemovalScope, trace_removal
 from colla.core.members.requests import RemoveMember
 from colla.core.node import SetContribution
@@ -81,18 +81,18 @@ def test_disk_share_cannot_be_bypassed_by_false_size_or_local_program() -> None:
     group.run_until(lambda: contributed_bytes(anna) < 7 * MB, 5.0)
 
 
-def test_restore_points_of_a_removed_volume_count_against_its_creators_share() -> None:
+def test_snapshots_of_a_removed_volume_count_against_its_creators_share() -> None:
     group, anna, otto, twin = trio()
     service_id = group.deploy("wiki", 1, twin, 1000, active=False, volume=VolumeSpec(("/data",)))
     group.run(2.0)
     service = anna.core.catalog.service(service_id)
     assert anna.core.volumes.storage_refusal(service, 5 * MB) is None
     before_bytes = contributed_bytes(anna)
-    usage = RestorePointUsage(ServiceId(b"p" * 16), otto.core.context.require_member(), 4 * MB, 2 * MB)
-    anna.post(RestorePointsMeasured((usage,)))
+    usage = SnapshotUsage(ServiceId(b"p" * 16), otto.core.context.require_member(), 4 * MB, 2 * MB)
+    anna.post(SnapshotsMeasured((usage,)))
     group.run(0.1)
     refusal = anna.core.volumes.storage_refusal(service, 5 * MB).describe()
-    assert "share" in refusal and "restore points" in refusal
+    assert "share" in refusal and "snapshots" in refusal
     assert contributed_bytes(anna) == before_bytes + 4 * MB
 
 
@@ -103,10 +103,10 @@ def test_old_programs_of_a_live_volume_count_against_its_creators_share() -> Non
     service = anna.core.catalog.service(service_id)
     anna.core.volumes._ensure_controller(service_id, anna.clock.now())
     assert anna.core.volumes.storage_refusal(service, 5 * MB) is None
-    usage = RestorePointUsage(service_id, otto.core.context.require_member(), 0, 6 * MB)
-    anna.core.volumes.on_restore_points_measured((usage,), anna.clock.now())
+    usage = SnapshotUsage(service_id, otto.core.context.require_member(), 0, 6 * MB)
+    anna.core.volumes.on_snapshots_measured((usage,), anna.clock.now())
     refusal = anna.core.volumes.storage_refusal(service, 5 * MB).describe()
-    assert "share" in refusal and "restore points" in refusal
+    assert "share" in refusal and "snapshots" in refusal
 
 
 def test_copies_beyond_a_smaller_share_move_away() -> None:
@@ -161,9 +161,7 @@ def test_the_program_of_a_removed_service_counts_against_its_creators_share() ->
     program = ObjectId(digest(b"old"))
     anna.core.holdings.add(program, 6 * MB)
     creator = otto.core.context.require_member()
-    anna.post(
-        RestorePointsMeasured((RestorePointUsage(ServiceId(b"p" * 16), creator, 0, 6 * MB, (program,)),))
-    )
+    anna.post(SnapshotsMeasured((SnapshotUsage(ServiceId(b"p" * 16), creator, 0, 6 * MB, (program,)),)))
     assert not put(group, otto, "new", 6 * MB)
-    anna.post(RestorePointsMeasured(()))
+    anna.post(SnapshotsMeasured(()))
     assert put(group, otto, "newer", 6 * MB)

@@ -116,8 +116,8 @@ class HostedBackupsMeasured(CoreEvent, frozen=True):
     size_bytes: int
 
 
-class RestorePointUsage(msgspec.Struct, frozen=True):
-    """The disk space that a service's restore points take, and that of their programs.
+class SnapshotUsage(msgspec.Struct, frozen=True):
+    """The disk space that a service's snapshots take, and that of their programs.
 
     While the core manages the volume, it knows the size of its store and of its current program, so both are
     left out.
@@ -130,10 +130,10 @@ class RestorePointUsage(msgspec.Struct, frozen=True):
     programs: tuple[ObjectId, ...] = ()
 
 
-class RestorePointsMeasured(CoreEvent, frozen=True):
-    """These are now the volumes whose restore points take space that the core does not measure itself."""
+class SnapshotsMeasured(CoreEvent, frozen=True):
+    """These are now the volumes whose snapshots take space that the core does not measure itself."""
 
-    volumes: tuple[RestorePointUsage, ...]
+    volumes: tuple[SnapshotUsage, ...]
 
 
 class BackupScheduled(CoreEvent, frozen=True):

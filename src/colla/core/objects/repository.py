@@ -27,9 +27,9 @@ from colla.core.contract.events import (
     ObjectCorrupted,
     ObjectFetched,
     PresenceChanged,
-    RestorePointsMeasured,
-    RestorePointUsage,
     RoundBegan,
+    SnapshotsMeasured,
+    SnapshotUsage,
 )
 from colla.core.contract.time import Instant
 from colla.core.contract.views import CatalogView, MembershipView, RecordsView
@@ -392,10 +392,10 @@ class DiskShares:
         self._granted: dict[ObjectId, tuple[MemberId, int]] = {}
         """The charged member and declared size in bytes of each stored or pending requested object."""
         self._retained: list[tuple[ObjectId, MemberId]] = []
-        """The programs of this node's restore points, with the creators of their services."""
+        """The programs of this node's snapshots, with the creators of their services."""
 
-    @handles(RestorePointsMeasured)
-    def on_restore_points_measured(self, usages: tuple[RestorePointUsage, ...], now: Instant) -> None:
+    @handles(SnapshotsMeasured)
+    def on_snapshots_measured(self, usages: tuple[SnapshotUsage, ...], now: Instant) -> None:
         self._retained = [(program, usage.creator) for usage in usages for program in usage.programs]
 
     def holds(self, wanted: ObjectId) -> bool:

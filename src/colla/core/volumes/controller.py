@@ -48,9 +48,9 @@ from colla.core.contract.events import (
     MembershipChanged,
     NodeResumed,
     PresenceChanged,
-    RestorePointsMeasured,
-    RestorePointUsage,
     SegmentStored,
+    SnapshotsMeasured,
+    SnapshotUsage,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
     VolumeInvariantViolated,
@@ -1088,7 +1088,7 @@ class VolumeSubsystem:
         self._objects_bytes = objects_bytes
         self.programs = programs
         self.controllers: dict[ServiceId, VolumeController] = {}
-        self.restore_point_usages: tuple[RestorePointUsage, ...] = ()
+        self.snapshot_usages: tuple[SnapshotUsage, ...] = ()
         self.awake_s = NEVER
         self._handover_requests: list[int] = []
 
@@ -1156,12 +1156,12 @@ class VolumeSubsystem:
         )
         return managed_bytes + sum(usage.disk_bytes for usage in self._list_removed_volumes())
 
-    def _list_removed_volumes(self) -> list[RestorePointUsage]:
-        return [usage for usage in self.restore_point_usages if usage.service not in self.controllers]
+    def _list_removed_volumes(self) -> list[SnapshotUsage]:
+        return [usage for usage in self.snapshot_usages if usage.service not in self.controllers]
 
-    @handles(RestorePointsMeasured)
-    def on_restore_points_measured(self, volumes: tuple[RestorePointUsage, ...], now: Instant) -> None:
-        self.restore_point_usages = volumes
+    @handles(SnapshotsMeasured)
+    def on_snapshots_measured(self, volumes: tuple[SnapshotUsage, ...], now: Instant) -> None:
+        self.snapshot_usages = volumes
 
     def storage_refusal(
         self, service: Service, size_bytes: int, as_voter: bool = False
@@ -1190,7 +1190,7 @@ class VolumeSubsystem:
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)
         removed = self._list_removed_volumes()
         removed_bytes = sum(usage.disk_bytes for usage in removed)
-        cause = ", counting restore points" if self.restore_point_usages else ""
+        cause = ", counting snapshots" if self.snapshot_usages else ""
         if self._objects_bytes() + sum(taken.values()) + removed_bytes > contribution.disk_bytes:
             return VolumeBlocker("over_quota", f"not enough contributed disk space is free{cause}")
         share = contribution.share
@@ -1199,7 +1199,7 @@ class VolumeSubsystem:
             known = filter(None, map(context.catalog.service, taken))
             charges = [(hosted.specification.owner, taken[hosted.id]) for hosted in known]
             charges += [(usage.creator, usage.disk_bytes) for usage in removed]
-            charges += [(usage.creator, usage.program_bytes) for usage in self.restore_point_usages]
+            charges += [(usage.creator, usage.program_bytes) for usage in self.snapshot_usages]
             charged_bytes = sum(
                 size for creator, size in charges if context.quota_member(creator) == quota_member
             )

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from colla.api.paths import RESTORE_POINTS_NAME
 from colla.capture.protocol import FileChange
-from colla.core.contract.events import CoreEvent, ObjectStored, RestorePointsMeasured, RestorePointUsage
+from colla.core.contract.events import CoreEvent, ObjectStored, SnapshotsMeasured, SnapshotUsage
 from colla.core.contract.views import NodeIdentity
 from colla.core.node import Core
 from colla.core.objects.service_objects import is_service_key
@@ -207,8 +207,8 @@ class HeldSnapshots:
             stored = core.holdings.contributed_objects() if found else {}
             measured = (measure_usage(core, history, stored) for history in found)
             usages = tuple(usage for usage in measured if usage.disk_bytes or usage.program_bytes)
-            if usages != core.volumes.restore_point_usages:
-                self._post(RestorePointsMeasured(usages))
+            if usages != core.volumes.snapshot_usages:
+                self._post(SnapshotsMeasured(usages))
             await asyncio.sleep(MEASURE_INTERVAL_S)
 
     def needs_object(self, object_id: ObjectId) -> bool:
@@ -452,7 +452,7 @@ def _list_programs(history: SnapshotHistory) -> dict[ObjectId, int]:
     return retention.choose_programs(history.entries, history.definition)
 
 
-def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, int]) -> RestorePointUsage:
+def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, int]) -> SnapshotUsage:
     """Return what a service's snapshots take. If the core manages it, that is only its old programs.
 
     The values of its key-value store count like programs.
@@ -470,7 +470,7 @@ def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, i
     if is_managed and history.definition:
         del programs[history.definition.specification.object]
     programs |= history.values
-    return RestorePointUsage(
+    return SnapshotUsage(
         history.service,
         history.entries[-1].definition.specification.owner,
         disk_bytes,
