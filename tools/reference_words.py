@@ -292,7 +292,11 @@ VOLUME = {
     ),
     "size": (
         'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: '
-        "the current limit, or at first half of the smallest disk contribution among its nodes."
+        "a seventh of the smallest disk contribution among its nodes. It grows with them, and never shrinks."
+    ),
+    "only_grows": (
+        "Whether files are added but seldom rewritten, like photos. The default size is then a third of the "
+        "contribution, because snapshots of such data take no space."
     ),
 }
 

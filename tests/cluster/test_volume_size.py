@@ -37,7 +37,7 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         await first.run_colla("deploy", project, prefix=())
         primary = await cluster.wait_for_primary(2)
         (other,) = cluster.running_except(primary)
-        assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 512 << 20
+        assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 144 << 20
         await other.run_colla("volume", "set", "wiki", "--size", "2M", prefix=())
         await first.run_colla("restart", "wiki", prefix=())
         await eventually(lambda: other.ask(is_serving_version_2))

@@ -43,7 +43,6 @@ from colla.model.errors import CollaError
 from colla.model.service import KIND_PATTERN
 from colla.platforms import IS_LINUX, check_environments
 
-DEFAULT_DISK_BYTES_MAX = 10_000_000_000
 BUILT_IN_ENVIRONMENTS = ("static", "process", "container", "kubernetes")
 FORWARDING_HINT = " (turn it on with --forwarding)"
 ANY = "any"
@@ -349,14 +348,14 @@ def inspect_host(home: Path) -> HostResources:
 def build_default_contribution(host: HostResources) -> Contribution:
     """Return the resources that a node on the computer `host` offers to its group by default.
 
-    These are half of the cores, a quarter of the memory, and a tenth of the free disk up to 10 GB. The node
+    These are half of the cores, a quarter of the memory, and half of the free disk space. The node
     takes on every role, such as running replicas, storing files and forwarding, but enables only the runtimes
     that can isolate other members' code on this computer.
     """
     defaults = full_contribution(
         cpus=max(0.5, host.cpus / 2),
         memory_bytes=host.memory_bytes // 4,
-        disk_bytes=min(DEFAULT_DISK_BYTES_MAX, host.disk_free_bytes // 10),
+        disk_bytes=host.disk_free_bytes // 2,
         environments=list_safe_environments(host),
     )
     defaults = msgspec.structs.replace(defaults, forwarding=True)

@@ -45,7 +45,13 @@ from colla.cli.volume_import import show_import
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
-from colla.model.service_settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
+from colla.model.service_settings import (
+    FLAG,
+    OWN_RECORD_SETTINGS,
+    format_setting,
+    has_default_size,
+    parse_unset,
+)
 from colla.model.single_sign_on import OIDC_CLIENT_ID, OIDC_CLIENT_SECRET, OIDC_PORT, OIDC_URL_VARIABLE
 from colla.tasks import TaskScope
 
@@ -639,10 +645,8 @@ def _print_deploy_result(
         done = f"{change.name} is unchanged, so nothing was restarted."
     context.out.note(f"{done} Its files are stored on {format_count(stored.copies, 'node')}.")
     if change.created and (volume := report.specification.volume):
-        context.out.note(
-            f"Its volume can hold {format_size(volume.max_size_bytes)}. With its snapshots, data that "
-            "is often rewritten takes up to three times its size on each node."
-        )
+        later = ", and more when its nodes contribute more" if has_default_size(report.origins) else ""
+        context.out.note(f"Its volume can hold {format_size(volume.max_size_bytes)}{later}.")
     if took_s is not None:
         running = format_replicas(len(report.locations))
         context.out.note(f"{running} ready after {took_s:.1f} s, on {format_node_names(report)}.")

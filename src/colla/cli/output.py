@@ -29,7 +29,8 @@ from colla.cli.advice import add_global_options
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
-from colla.model.text import ERROR_LABEL, escape_controls, escape_json_controls, format_number
+from colla.model.text import ERROR_LABEL, escape_controls, escape_json_controls
+from colla.model.text import format_size as format_size
 from colla.platforms.processes import HANGUP_SIGNAL
 from colla.tasks import start_thread
 
@@ -442,24 +443,11 @@ KIB = 1 << 10
 MIB = 1 << 20
 GIB = 1 << 30
 TIB = 1 << 40
-SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(i?b)?", re.IGNORECASE)
 DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(s|m|min|h|d|w)?", re.IGNORECASE)
 DURATION_S = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
 SHORT_ID_LENGTH = 10
 ERROR_INDENT = len(ERROR_LABEL)
-
-
-def format_size(size_bytes: float) -> str:
-    """Format a size in binary units, such as `1.5 GiB` or `1023 KiB`."""
-    value = size_bytes
-    for unit in SIZE_UNITS:
-        if round(value) < 1024 or unit == SIZE_UNITS[-1]:
-            break
-        value /= 1024
-    if unit == "B":
-        return f"{value:.0f} B"
-    return f"{format_number(max(value, 1.0), 3)} {unit}"
 
 
 def format_duration(seconds: float) -> str:

@@ -211,7 +211,7 @@ async def create(
 
     The command asks for your name, what the node should contribute, and whether to use public relays. With
     --contribute or --environments, or without a terminal, it asks nothing. The defaults are your login name,
-    half of the CPU cores, a quarter of the memory and up to 10 GB of disk, for websites and sandboxed
+    half of the CPU cores, a quarter of the memory and half of the free disk, for websites and sandboxed
     programs without Internet access, and yes. `colla node contribute` has all settings.
 
     Examples:

@@ -100,6 +100,7 @@ from colla.core.services.catalog import ServiceCatalog
 from colla.core.services.catalog_editor import CatalogEditor
 from colla.core.services.catalog_records import register_catalog
 from colla.core.services.confirmations import ConfirmationWriter
+from colla.core.services.default_size import DefaultSizeWatch
 from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
@@ -418,6 +419,7 @@ class Core:
             self.release_phases,
             self.jobs,
             self.manual_snapshots,
+            DefaultSizeWatch(context, self.writes),
         )
 
     # State that the runtime and the API read.

@@ -155,6 +155,8 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """With `sites`, the copies are at different sites, so writes cross an uplink. With `nodes`, they stay at
     one site as long as it has enough nodes.
     """
+    only_grows: bool = False
+    """Whether the data is seldom rewritten. Snapshots then need no room, so the default size is larger."""
 
 
 NAMED_MAX = 64

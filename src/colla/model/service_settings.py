@@ -148,6 +148,11 @@ def with_setting(specification: SpecificationT, path: str, value: Any) -> Specif
     return replace(specification, **{name: value})
 
 
+def has_default_size(origins: SettingOrigins) -> bool:
+    """Return whether nobody has chosen the size of a service's volume, so it follows the nodes' space."""
+    return VOLUME_SIZE in origins.defaults and VOLUME_SIZE not in origins.flags
+
+
 def format_setting(path: str) -> str:
     """Return the name by which users know a setting, which is that of its flag if it has one."""
     if path in FLAG_NAMES or "." in path:

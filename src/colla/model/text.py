@@ -9,6 +9,7 @@ ELSEWHERE = "\N{NO-BREAK SPACE}"
 """Replaces the space after a suggested command that is for another computer. The CLI then adds no --home."""
 ERROR_LABEL = "colla: "
 """Starts the first line of a fatal error on stderr."""
+SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 # Control characters (C0, DEL, C1), line and paragraph separators, and bidirectional text controls.
 UNSAFE_CHARACTERS = re.compile(
@@ -38,6 +39,25 @@ def escape_json_controls(text: str) -> str:
 def _escape(character: str) -> str:
     code = ord(character)
     return f"\\x{code:02x}" if code < 256 else f"\\u{code:04x}"
+
+
+def format_size(size_bytes: float) -> str:
+    """Format a size in binary units, such as `1.5 GiB` or `1023 KiB`."""
+    value = size_bytes
+    for unit in SIZE_UNITS:
+        if round(value) < 1024 or unit == SIZE_UNITS[-1]:
+            break
+        value /= 1024
+    if unit == "B":
+        return f"{value:.0f} B"
+    return f"{format_number(max(value, 1.0), 3)} {unit}"
+
+
+def format_size_argument(size_bytes: int) -> str:
+    """Format a size for a suggested command, such as `640MiB` or `12GiB`. It is rounded up."""
+    if size_bytes >= 10 << 30:
+        return f"{math.ceil(size_bytes / 2**30)}GiB"
+    return f"{math.ceil(size_bytes / 2**20)}MiB"
 
 
 def format_number(value: float, digits: int = 6) -> str:

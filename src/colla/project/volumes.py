@@ -42,6 +42,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         background: Patterns of files that are replicated without any response waiting for them.
         min_replicas: How many disks must hold an acknowledged write (1 or 2), or None for the default.
         spread: `sites` or `nodes`: whether the copies are at different sites, or stay on one LAN.
+        only_grows: Whether the data is seldom rewritten, which allows a larger default size.
     """
 
     paths: str | tuple[str, ...] = "/data"
@@ -53,6 +54,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     background: tuple[str, ...] = ()
     min_replicas: int | None = None
     spread: str = DEFAULT_VOLUME.spread
+    only_grows: bool = False
 
     @property
     def directories(self) -> tuple[str, ...]:
@@ -204,6 +206,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         "background": [posixpath.normpath(path) for path in settings.background],
         "min_replicas": settings.min_replicas,
         "spread": settings.spread,
+        "only_grows": settings.only_grows,
     }
     try:
         return msgspec.convert(fields, VolumeSpec)

@@ -39,8 +39,8 @@ SMALL = HostResources(
 def test_the_default_contribution_scales_with_the_host() -> None:
     big = build_default_contribution(BIG)
     small = build_default_contribution(SMALL)
-    assert (big.cpus, big.memory_bytes, big.disk_bytes) == (4, 4 << 30, 10**10)
-    assert (small.cpus, small.memory_bytes, small.disk_bytes) == (0.5, 1 << 28, 10**8)
+    assert (big.cpus, big.memory_bytes, big.disk_bytes) == (4, 4 << 30, 5 * 10**11)
+    assert (small.cpus, small.memory_bytes, small.disk_bytes) == (0.5, 1 << 28, 5 * 10**8)
     assert big.environments == ("static", "process") and small.environments == ("static",)
     assert big.agents == ALL_AGENTS and not big.unsandboxed
 
@@ -276,7 +276,7 @@ def test_signs_edit_lists_and_raise_limits() -> None:
         environments=("process", "container"),
         agents=tuple(agent for agent in ALL_AGENTS if agent != AgentKind.GROUP),
         memory_bytes=5 << 30,
-        disk_bytes=11 * 10**9,
+        disk_bytes=501 * 10**9,
     )
     for wrong in ({"environments": "+container,static"}, {"environments": "-proces"}, {"memory": "+13GiB"}):
         with pytest.raises(typer.BadParameter):

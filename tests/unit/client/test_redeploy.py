@@ -25,7 +25,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId
 from colla.model.record import TOPIC_CATALOG
 from colla.model.service import AllowedNodes, Service, SettingOrigins, substitute_secrets
-from colla.model.service_settings import ServiceSettings, list_changes, parse_unset
+from colla.model.service_settings import ServiceSettings, has_default_size, list_changes, parse_unset
 from colla.node.api.deploy_settings import merge_request
 from colla.node.api.services import _build_specification
 from colla.node.api.variable_changes import describe_variables, plan_variable_change
@@ -293,6 +293,18 @@ def test_volume_settings_follow_the_rule(shop: DeployedProject) -> None:
     assert (volume.replicas, volume.consistency, volume.max_size_bytes) == (5, "available", 10 << 30)
     shop.roll_back()
     assert shop.service.specification.volume.max_size_bytes == 50 << 30
+
+
+def test_size_is_a_default_only_while_nobody_has_chosen_it(shop: DeployedProject) -> None:
+    open_size = 'volume.paths = "/data"'
+    for toml in (open_size, open_size, 'volume.size = "10G"', open_size):
+        shop.deploy(toml)
+        assert has_default_size(shop.service.origins) == (toml == open_size)
+    shop.write(shop.editor.resize_volume(shop.service.id, 1 << 30, ADA))
+    shop.deploy(open_size)
+    assert not has_default_size(shop.service.origins)
+    shop.deploy(open_size, unset=("volume.max_size_bytes",))
+    assert has_default_size(shop.service.origins)
 
 
 @pytest.mark.parametrize("name", ["volume", "volume.paths", "domian"])

@@ -23,6 +23,7 @@ from colla.core.services.catalog_records import (
     KIND_PREFERRED,
     KIND_REPLICAS,
     KIND_RUNS_ON,
+    KIND_SIZE,
     KIND_SPEC,
     KIND_WANTED,
     AllowedNodesBody,
@@ -30,6 +31,7 @@ from colla.core.services.catalog_records import (
     TransferBody,
     decode_activation,
     decode_allowed_nodes,
+    decode_default_size,
     decode_fallback,
     decode_origin,
     decode_replicas,
@@ -57,7 +59,13 @@ from colla.model.service import (
     SignedSpecification,
     VolumeOrigin,
 )
-from colla.model.service_settings import keep_restriction_origins, keep_restrictions
+from colla.model.service_settings import (
+    VOLUME_SIZE,
+    has_default_size,
+    keep_restriction_origins,
+    keep_restrictions,
+    with_setting,
+)
 
 
 class MergedService(msgspec.Struct, frozen=True):
@@ -127,7 +135,7 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
     merged = Service(
         id=service,
         specification=msgspec.structs.replace(
-            body.specification, version=version + revisions, runs_on=allowed_nodes.runs_on
+            _apply_default_size(records, body), version=version + revisions, runs_on=allowed_nodes.runs_on
         ),
         # A service whose owner left or was removed stays stopped until it is transferred.
         active=bool(wanted)
@@ -158,6 +166,15 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
     names = (merged.name, *list_valid_domains(body.specification.domains))
     claimed = body.claimed or valid[0].stamp
     return MergedService(merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names)
+
+
+def _apply_default_size(records: ServiceRecords, body: SpecificationBody) -> SignedSpecification:
+    """Return the specification with the size to which its volume has grown, unless that size was chosen."""
+    volume = body.specification.volume
+    if volume is None or not has_default_size(body.origins):
+        return body.specification
+    sizes = [decode_default_size(record.body).size_bytes for record in records.authorized(KIND_SIZE)]
+    return with_setting(body.specification, VOLUME_SIZE, max([volume.max_size_bytes, *sizes]))
 
 
 def _merge_release(

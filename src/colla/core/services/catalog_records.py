@@ -13,6 +13,7 @@ changes to different aspects do not conflict:
 - `delegates`: the other members who may change the service.
 - `runs_on`: the nodes that may run it.
 - `preferred`: the node to which it returns, or an empty body for none.
+- `size`: the size to which its volume has grown by default (see `default_size`).
 - `origin`: the node on which its volume is bootstrapped.
 - `gone`: the tombstone, which has no body.
 - `secret`: one key per secret, with the secret's name appended to the id.
@@ -54,6 +55,7 @@ from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId
 from colla.model.processes import check_processes
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
 from colla.model.service import (
+    BYTES_MAX,
     EPOCH_MAX,
     REPLICAS_MAX,
     AccessRevisions,
@@ -80,19 +82,20 @@ KIND_ADOPTED = "adopted"
 KIND_DELEGATES = "delegates"
 KIND_RUNS_ON = "runs_on"
 KIND_PREFERRED = "preferred"
+KIND_SIZE = "size"
 KIND_ORIGIN = "origin"
 KIND_SECRET = "secret"
 KINDS: tuple[str, ...] = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
-    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE),
 )
 DELEGATES_MAX = 64
 ACCEPTED_MAX = 512
 """The most records that a transfer keeps valid."""
 COPIED_KINDS = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN),
-    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE),
 )
 """The records that the confirmation of a transfer copies. A secret's id is its record's hash, so it stays."""
 FRONTIERS_MAX = 1024
@@ -104,6 +107,12 @@ VERSION_MAX = 2**53
 TRASHED_MS_MAX = 2**47
 
 RecordItems = list[tuple[RecordKey, bytes]]
+
+
+class DefaultSizeBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `size` record. The largest of them counts."""
+
+    size_bytes: Annotated[int, Meta(ge=1, le=BYTES_MAX)]
 
 
 class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
@@ -247,6 +256,7 @@ decode_spec = msgspec.msgpack.Decoder(SpecificationBody).decode
 decode_fallback = msgspec.msgpack.Decoder(FallbackBody).decode
 decode_activation = msgspec.msgpack.Decoder(ActivationBody).decode
 decode_replicas = msgspec.msgpack.Decoder(ReplicaCountBody).decode
+decode_default_size = msgspec.msgpack.Decoder(DefaultSizeBody).decode
 decode_transfer = msgspec.msgpack.Decoder(TransferBody).decode
 decode_delegates = msgspec.msgpack.Decoder(DelegatesBody).decode
 decode_allowed_nodes = msgspec.msgpack.Decoder(AllowedNodesBody).decode
@@ -321,6 +331,8 @@ def check_record(record: Record) -> None:
     elif kind == KIND_PREFERRED:
         if len(body) not in (0, KEY_BYTES):
             raise ValueError("the preferred node is not a node")
+    elif kind == KIND_SIZE:
+        decode_default_size(body)
     elif kind == KIND_ORIGIN:
         decode_origin(body)
     elif body:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import math
+
 from colla.api.apps import AppCheckRequest, AppCheckResponse, AppNodeCheck
 from colla.api.services import NodePlacementInfo
+from colla.core.services.default_size import compute_default_size
 from colla.model.contribution import PolicyRefusal
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.kubernetes import choose_environment
 from colla.model.service import AllowedNodes, ResourceLimits, Service, SignedSpecification, VolumeSpec
 from colla.model.text import ELSEWHERE
-from colla.model.volume import choose_default_size
+from colla.model.volume import compute_space_needed
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.services import find_refusal, parse_runs_on, poll_executors
-from colla.node.api.volume_size import list_contributed_disks
 from colla.project.diagnosis import suggest_node_change
 from colla.tasks import run_all
 
@@ -46,11 +48,12 @@ async def _check_app(call: ApiCall[AppCheckRequest]) -> AppCheckResponse:
         warnings.append("No online node runs services. Run `colla node contribute --agents all`.")
     if sum(node.can_run for node in nodes) == 1:
         warnings.append("Only one online node can run it, so no other could take over.")
-    size_bytes = choose_default_size(list_contributed_disks(call, wanted), VolumeSpec().replicas)
+    size_bytes = compute_default_size(call.core.context, service, VolumeSpec())
     if size_bytes < body.volume_bytes:
+        needed_gib = math.ceil(compute_space_needed(body.volume_bytes) / 2**30)
         warnings.append(
             f"Its volume would hold only {size_bytes / 2**30:.1f} GiB. For more, run `colla node contribute "
-            f"--disk {2 * body.volume_bytes >> 30}GiB`{ELSEWHERE}on the nodes that contribute less."
+            f"--disk {needed_gib}GiB`{ELSEWHERE}on the nodes that contribute less."
         )
     return AppCheckResponse(tuple(nodes), tuple(warnings))
 

@@ -20,9 +20,11 @@ from colla.model.service_settings import (
     OWN_RECORD_SETTINGS,
     SITE_REPLICAS,
     VOLUME_PATHS,
+    VOLUME_SIZE,
     ServiceSettings,
     SettingChange,
     format_setting,
+    has_default_size,
     keep_settings,
     list_changes,
     list_kept,
@@ -53,11 +55,10 @@ def merge_request(
     """
     asked = body.origins
     unset = parse_unset(body.unset)
-    if requested.jobs:
-        from colla.cron import check_schedule
-
-        for job in requested.jobs.values():
-            check_schedule(job, time.time())
+    _check_schedules(requested)
+    defaults = [setting for setting in asked.defaults if setting != VOLUME_SIZE]
+    if requested.volume and _leaves_size_open(body, current):
+        defaults.append(VOLUME_SIZE)
     default_replicas = SITE_REPLICAS if requested.environment == "static" else 1
     if current is None:
         current = ServiceSettings(
@@ -105,7 +106,7 @@ def merge_request(
                     - {*OWN_RECORD_SETTINGS, *(setting for setting in unset if setting not in asked.flags)}
                 )
             ),
-            tuple(setting for setting in asked.defaults if setting not in kept),
+            tuple(setting for setting in defaults if setting not in kept),
             origins.replicas if requested.volume else replicas_origin,
             runs_on_origin,
             origins.secrets,
@@ -117,6 +118,28 @@ def merge_request(
         own = {"replicas": not requested.volume and replicas_origin, "runs_on": runs_on_origin}
         kept += [path for path, origin in own.items() if origin == FLAG and path not in asked.flags]
     return merged, kept
+
+
+def _check_schedules(requested: SignedSpecification) -> None:
+    if requested.jobs:
+        from colla.cron import check_schedule
+
+        for job in requested.jobs.values():
+            check_schedule(job, time.time())
+
+
+def _leaves_size_open(body: DeployRequest, current: ServiceSettings | None) -> bool:
+    """Return whether neither this deploy nor an earlier one that still counts chooses the volume's size."""
+    asked = body.specification.volume
+    is_unspecified = asked is None or "max_size_bytes" in body.volume_unspecified
+    if current is None or (before := current.specification.volume) is None:
+        return is_unspecified
+    was_open = has_default_size(current.origins)
+    if asked and not is_unspecified:
+        # A program that edits a specification sends the size back as it was.
+        return was_open and body.origins.source != FILES and asked.max_size_bytes == before.max_size_bytes
+    has_left_files = current.origins.source == body.origins.source == FILES
+    return was_open or has_left_files or VOLUME_SIZE in parse_unset(body.unset)
 
 
 def describe_changes(call: ApiContext, before: Service) -> list[SettingChange]:

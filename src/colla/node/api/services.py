@@ -41,6 +41,7 @@ from colla.api.services import (
 )
 from colla.core.contract.constraints import PlacementCandidate, unfit_reason
 from colla.core.services.catalog import may_change
+from colla.core.services.default_size import compute_default_size
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
@@ -89,7 +90,7 @@ from colla.model.service_settings import (
     restricted_site_error,
 )
 from colla.model.service_state import list_container_warnings
-from colla.model.volume import VolumeStatus, choose_default_size
+from colla.model.volume import VolumeStatus
 from colla.node.api.audience import (
     MEMBER_PREFIX,
     format_audience,
@@ -116,7 +117,7 @@ from colla.node.api.routes import (
     RouteTable,
     parse_object_id,
 )
-from colla.node.api.volume_size import list_contributed_disks
+from colla.node.api.volume_size import warn_about_size
 from colla.node.api.volumes import snapshot_before_change
 from colla.node.domains.setup import offer_host
 from colla.node.ingress.single_sign_on import generate_oidc_secrets
@@ -702,6 +703,7 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
         written = await call.submit(SetActive(written.service, True))
     response = _build_change_response(call, written, created=True)
     findings = (*list_name_conflicts(core, written.service), *_check_audience(call, written.service))
+    findings += _check_size(call, written.service, None)
     return msgspec.structs.replace(
         response, findings=findings, release=_get_release_id(call, written, release)
     )
@@ -715,6 +717,15 @@ def _refuse_restricted_site(specification: SignedSpecification, runs_on: Allowed
 def _check_audience(call: ApiContext, service_id: ServiceId) -> tuple[Finding, ...]:
     service = call.core.catalog.service(service_id)
     return warn_about_audience(call.core, service) if service else ()
+
+
+def _check_size(call: ApiContext, service_id: ServiceId, before: VolumeSpec | None) -> tuple[Finding, ...]:
+    """Return a warning if a deploy has raised the volume's size beyond what its nodes have room for."""
+    service = call.core.catalog.service(service_id)
+    volume = service.specification.volume if service else None
+    if not (service and volume) or (before and volume.max_size_bytes <= before.max_size_bytes):
+        return ()
+    return warn_about_size(call.core, service, volume)
 
 
 def _get_release_id(call: ApiContext, written: ServiceWritten, release: ReleaseAction) -> int:
@@ -804,6 +815,7 @@ async def _update_service(
         written = await call.submit(SetActive(existing.id, True))
         changes.append(SettingChange("active", values="no -> yes"))
     findings += list_name_conflicts(core, existing.id)
+    findings += _check_size(call, existing.id, existing.specification.volume)
     if any(change.setting in (AUDIENCE, "public", "public-port", "runs-on") for change in changes):
         findings += _check_audience(call, existing.id)
     else:
@@ -850,7 +862,10 @@ def _merge_volume_spec(
             else requested.max_size_bytes,
             consistency_source=before.consistency_source if "consistency" in unspecified else source,
         )
-    default_bytes = choose_default_size(list_contributed_disks(call, specification), requested.replicas)
+    owned = msgspec.structs.replace(specification, owner=call.core.context.require_member())
+    default_bytes = compute_default_size(
+        call.core.context, Service(ServiceId(b""), owned, False, 1), requested
+    )
     if "max_size_bytes" in unspecified and default_bytes:
         requested = msgspec.structs.replace(requested, max_size_bytes=default_bytes)
     consistency = None if "consistency" in unspecified else requested.consistency

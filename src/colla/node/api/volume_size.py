@@ -1,4 +1,4 @@
-"""The size limit of a volume in the API: its default and the resize route."""
+"""The size limit of a volume in the API: the resize route, and the warning about a large size."""
 
 from __future__ import annotations
 
@@ -6,16 +6,19 @@ import asyncio
 import contextlib
 from typing import Final
 
+from msgspec.structs import replace
+
 from colla.api.volumes import VolumeResizeRequest, VolumeResizeResponse
+from colla.core.node import Core
+from colla.core.services.default_size import compute_default_size
 from colla.core.services.requests import ResizeVolume
 from colla.core.volumes.requests import DescribeVolume
-from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
-from colla.model.ids import ServiceId
-from colla.model.service import BYTES_MAX, Service, SignedSpecification
-from colla.model.volume import VolumeStatus, add_reserve
-from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.model.service import BYTES_MAX, Service, VolumeSpec
+from colla.model.text import ELSEWHERE, format_size, format_size_argument
+from colla.model.volume import VolumeStatus, add_reserve, compute_space_needed
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.volumes.capture_report import fetch_capture_report
 
 CONFIRM_WAIT_S: Final = 10.0
@@ -24,18 +27,21 @@ CONFIRM_POLL_S: Final = 0.2
 routes = RouteTable()
 
 
-def list_contributed_disks(call: ApiContext, specification: SignedSpecification) -> list[int]:
-    """Return the contributed disk bytes of each online node that may store the volume of a new service."""
-    core = call.core
-    found = []
-    service = Service(ServiceId(b""), specification, False, 1)
-    for node in core.presence.present():
-        role = core.membership.role_of(node)
-        entry = core.context.presence.entry(node)
-        may_store = role is not None and role.allows_agent(AgentKind.REPOSITORY)
-        if entry and may_store and service.allows_node(node, core.membership.owner_of(node)):
-            found.append(entry.announcement.contribution.disk_bytes)
-    return found
+def warn_about_size(core: Core, service: Service, volume: VolumeSpec) -> tuple[Finding, ...]:
+    """Return a warning if the service's nodes may be full before a volume of this size is."""
+    size_bytes = volume.max_size_bytes
+    default_bytes = compute_default_size(core.context, service, volume)
+    if not 0 < default_bytes < size_bytes:
+        return ()
+    growing_bytes = compute_default_size(core.context, service, replace(volume, only_grows=True))
+    name = core.display_name(service)
+    text = f"The nodes of {name} have room for {format_size(growing_bytes)} of data that only grows"
+    if not volume.only_grows:
+        text += f", or for {format_size(default_bytes)} that is often rewritten"
+    text += ", so they may be full before its volume is. `colla status` warns before that."
+    needed = format_size_argument(compute_space_needed(size_bytes, only_grows=volume.only_grows))
+    hint = f"To be safe, run `colla node contribute --disk {needed}`{ELSEWHERE}on those that contribute less."
+    return (warn_about_service(name, "disk_too_small", text, hint=hint),)
 
 
 @routes.post(
@@ -61,18 +67,7 @@ async def _resize_volume(call: ApiCall[VolumeResizeRequest]) -> VolumeResizeResp
     if size_bytes < volume.max_size_bytes:
         await _check_shrink(call, service, status)
     await call.submit(ResizeVolume(service.id, size_bytes))
-    findings = []
-    for volume_replica in status.replicas:
-        entry = (
-            core.context.presence.entry(volume_replica.node)
-            if volume_replica.role not in ("witness", "former")
-            else None
-        )
-        if entry and entry.announcement.contribution.disk_bytes < size_bytes:
-            node = core.node_name(volume_replica.node)
-            text = f"{node} contributes less disk space than that, so it will be full before the volume is."
-            hint = "Run `colla node contribute --disk SIZE` there."
-            findings.append(Finding("warning", "disk_too_small", text, hint, service=name, node=node))
+    findings = list(warn_about_size(core, service, replace(volume, max_size_bytes=size_bytes)))
     if service.active and status.primary and not await _wait_until_enforced(call, service, status):
         text = f"The replica on {core.node_name(status.primary)} has not confirmed the new size."
         hint = f"If that persists, run `colla restart {name}`."

@@ -19,7 +19,7 @@ const defaultContribution = resources => ({
   agents: ALL_AGENTS,
   cpus: Math.max(0.5, resources.cpus / 2),
   memory_bytes: roundDown(resources.memory_bytes / 4, MEMORY_STEP),
-  disk_bytes: Math.min(10 * GIB, Math.floor(resources.disk_free_bytes / 10)),
+  disk_bytes: Math.floor(resources.disk_free_bytes / 2),
   environments: ['static', 'process'],
   paused: false,
   draining: false,
