@@ -292,7 +292,7 @@ VOLUME = {
     ),
     "size": (
         'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: '
-        "a seventh of the smallest disk contribution among its nodes. It grows with them, and never shrinks."
+        "an eighth of the smallest disk contribution among its nodes. It grows with them, and never shrinks."
     ),
     "only_grows": (
         "Whether files are added but seldom rewritten, like photos. The default size is then a third of the "

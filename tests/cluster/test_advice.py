@@ -521,6 +521,7 @@ WITHOUT_CASE = {
     ),
     "The problem needs two services that claimed one name during a partition.": ("rename",),
     "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume set --size",),
+    "The problem needs a volume that fills its owner's share of a node.": ("node contribute --share",),
     "The problem needs a volume beyond its reserve.": ("restart",),
     "The problem needs an export of a development version.": ("volume import",),
     "The problem is a denied home page. `test_directory_content.py` runs it.": ("deploy --name",),

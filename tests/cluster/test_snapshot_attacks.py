@@ -116,7 +116,7 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
 
 async def test_status_says_that_protected_snapshots_make_writes_fail(club: Club) -> None:
     await club.wait_until_connected()
-    assert "three times its size" in " ".join((await club.deploy("attic", "first")).split())
+    assert "Its volume can hold" in " ".join((await club.deploy("attic", "first")).split())
     await eventually(lambda: club.request("attic", data=Random(1).randbytes(900_000)))
     await club.colla("attic", "rm wiki --purge --yes")
     await club.wait_for_snapshot("attic", reason="removal")

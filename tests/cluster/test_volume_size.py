@@ -16,6 +16,7 @@ from waiting import eventually
 from wiki_cluster import wiki_cluster
 
 from colla import Client
+from colla.model.volume import compute_fitting_size
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(600)]
 
@@ -37,7 +38,9 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         await first.run_colla("deploy", project, prefix=())
         primary = await cluster.wait_for_primary(2)
         (other,) = cluster.running_except(primary)
-        assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 144 << 20
+        assert (
+            await other.ask(lambda client: client.get_volume("wiki"))
+        ).max_size_bytes == compute_fitting_size(1 << 30)
         await other.run_colla("volume", "set", "wiki", "--size", "2M", prefix=())
         await first.run_colla("restart", "wiki", prefix=())
         await eventually(lambda: other.ask(is_serving_version_2))

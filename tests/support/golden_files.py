@@ -58,7 +58,7 @@ from colla.node.install.installer_server import InstallerQuery
 from colla.node.install.upgrades.consent import UpgradeConsent
 from colla.node.links import discovery
 from colla.node.links.peer_rpc import RpcFrame
-from colla.node.monitoring import history, usage
+from colla.node.monitoring import history, space, usage
 from colla.node.monitoring.service import MetricsEndpointSettings
 from colla.node.objects import materializer, transfer
 from colla.node.replicas import rpc as replica_rpc
@@ -99,6 +99,7 @@ _TYPES: dict[str, Any] = {
     "record/activation": catalog_records.ActivationBody,
     "record/replica-count": catalog_records.ReplicaCountBody,
     "record/owner": catalog_records.TransferBody,
+    "record/default-size": catalog_records.DefaultSizeBody,
     "record/delegates": catalog_records.DelegatesBody,
     "record/allowed-nodes": catalog_records.AllowedNodesBody,
     "record/origin": VolumeOrigin,
@@ -162,6 +163,8 @@ _TYPES: dict[str, Any] = {
     "monitoring/timeline": history.StoredTimeline,
     "rpc/timeline-push": history.TimelinePush,
     "rpc/timeline-query": history.TimelineQuery,
+    "rpc/shortage-query": space.ShortageQuery,
+    "rpc/shortage-report": space.ShortageReport,
     "rpc/usage-query": usage.NodeUsageQuery,
     "rpc/usage-report": usage.NodeUsageReport,
     "json/metrics-endpoint": MetricsEndpointSettings,

@@ -19,7 +19,7 @@ from colla.core.contract.effects import Persist, StoreLocalEntry
 from colla.core.presence.last_seen import UPTIME_ENTRY
 from colla.node.storage.record_store import RecordStore
 
-MOUNT = 'mount -t tmpfs -o size=4g none "$0" && cp -a . "$0" && echo mounted && read _'
+MOUNT = 'mount -t tmpfs -o size="$1" none "$0" && cp -a . "$0" && echo mounted && read _'
 SLOW_COMMITS = """
 import functools, os, sqlite3, time
 class Slow(sqlite3.Connection):
@@ -55,9 +55,9 @@ time.time = lambda right=time.time: right() + offset.value
 
 
 @contextlib.contextmanager
-def private_disk(node: RealNode) -> Iterator[None]:
+def private_disk(node: RealNode, size_bytes: int = 4 << 30) -> Iterator[None]:
     """Move the node's group directory to a tmpfs in a mount namespace that only this node uses."""
-    command = ["unshare", "-Urm", "sh", "-c", MOUNT, str(node.directory)]
+    command = ["unshare", "-Urm", "sh", "-c", MOUNT, str(node.directory), str(size_bytes)]
     with subprocess.Popen(
         command, cwd=node.directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as holder:

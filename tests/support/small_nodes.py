@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import aiohttp
-from hardware_faults import MovableClocks
+from hardware_faults import MovableClocks, private_disk
 from msgspec.structs import replace
 from real_nodes import RealNode, everything, sees_nodes
 from waiting import eventually
@@ -90,8 +90,9 @@ class SmallGroup:
         self._clocks = MovableClocks(base / "clocks")
         self.nodes = [RealNode(base, name) for name in ("attic", "shed", "barn")]
         self.owner = self.nodes[0]
+        self.disks = contextlib.ExitStack()
 
-    async def start(self) -> None:
+    async def start(self, disk_bytes: int) -> None:
         """Found the group, and wait until all nodes see each other."""
         contribution = replace(everything(("process",)), disk_bytes=CONTRIBUTED_BYTES)
         for node in self.nodes:
@@ -101,6 +102,8 @@ class SmallGroup:
                 invite = await self.owner.ask(lambda client: client.create_invite(InviteRequest()))
                 node.prepare_to_join(invite.join_token, contribution, f"owner-of-{node.name}")
             self._clocks.attach(node)
+            if disk_bytes:
+                self.disks.enter_context(private_disk(node, disk_bytes))
             await node.up()
         for node in self.nodes:
             await eventually(lambda node=node: sees_nodes(node, len(self.nodes)), f"{node.name} sees all")
@@ -166,13 +169,14 @@ class SmallGroup:
 
 
 @contextlib.asynccontextmanager
-async def start_small_group(base: Path) -> AsyncIterator[SmallGroup]:
-    """Start the nodes, and cut their power at the end."""
+async def start_small_group(base: Path, disk_bytes: int = 0) -> AsyncIterator[SmallGroup]:
+    """Start the nodes, and cut their power at the end. With `disk_bytes`, each has a disk of that size."""
     group = SmallGroup(base)
     try:
-        await group.start()
+        await group.start(disk_bytes)
         yield group
     finally:
         for node in group.nodes:
             node.cut_power()
             print(node.log_tail())
+        group.disks.close()

@@ -9,6 +9,40 @@ import msgspec
 UsagePeriod = Literal["hour", "day", "week"]
 
 
+class ServiceSpaceInfo(msgspec.Struct, frozen=True):
+    """What one service's snapshots take on this node, beyond its current data.
+
+    Attributes:
+        is_removed: Whether only snapshots are left of its volume here.
+        diverged_bytes: Writes that a failover set aside.
+        reclaimable_bytes: The history that gives way to writes.
+        program_bytes: Earlier programs and values, which are stored as objects.
+    """
+
+    service_id: str
+    service: str
+    is_removed: bool
+    protected_bytes: int
+    diverged_bytes: int
+    reclaimable_bytes: int
+    program_bytes: int
+
+
+class NodeSpaceResponse(msgspec.Struct, frozen=True):
+    """The budget of this node's volumes.
+
+    Attributes:
+        limit_bytes: The contribution without objects and hosted backups, or less if `is_disk_short`.
+        charged_bytes: The part of `used_bytes` that does not give way to writes.
+    """
+
+    limit_bytes: int
+    is_disk_short: bool
+    used_bytes: int
+    charged_bytes: int
+    services: tuple[ServiceSpaceInfo, ...]
+
+
 class IncidentInfo(msgspec.Struct, frozen=True):
     """A period in which an active service had no replica that served. Times are Unix seconds.
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.api import paths
+from colla.api.monitoring import NodeSpaceResponse, ServiceSpaceInfo
 from colla.cli.context import CommandContext
 from colla.cli.output import format_size
 from colla.client.client import Client
@@ -47,9 +49,9 @@ class DiskUsageRow(msgspec.Struct, frozen=True):
 async def show_disk_usage(context: CommandContext) -> None:
     """Show what takes space on this computer: volumes, objects, container images and versions of colla.
 
-    The row for a volume's restore points includes its snapshots, and needs a running node. To free that
-    space, see `colla snapshot rm`. Images may share layers, so their sizes are upper bounds. A running node
-    deletes its unused images, and all versions but the current and the previous one, within an hour.
+    A running node also shows what snapshots take, and how much space its volumes have left. If that runs
+    out, `colla status` says what helps. Images may share layers, so their sizes are upper bounds. A running
+    node deletes its unused images, and all versions but the current and the previous one, within an hour.
 
     Examples:
         colla df
@@ -57,6 +59,7 @@ async def show_disk_usage(context: CommandContext) -> None:
     """
     meter = DiskUsageMeter()
     rows = []
+    budgets = []
     try:
         images = engine_images.list_reachable_images(engine_images.get_image_prefix())
     except CollaError as error:
@@ -65,7 +68,10 @@ async def show_disk_usage(context: CommandContext) -> None:
     for directory in (
         [context.find_group_directory()] if context.group else paths.list_group_directories(context.home)
     ):
-        rows += _measure_group(meter, directory, await _describe_volumes(directory))
+        space = await _fetch_space(directory)
+        rows += _measure_group(meter, directory, space.services if space else ())
+        if space and space.used_bytes:
+            budgets.append(_describe_budget(directory.name, space))
         repository = engine_images.get_node_repository(directory / paths.CONTAINER_RUNTIME_NAME)
         rows += _sum_images(directory.name, [image for image in images if image.repository == repository])
     if context.group is None:
@@ -85,6 +91,8 @@ async def show_disk_usage(context: CommandContext) -> None:
         ],
     )
     context.out.note(f"colla uses {format_size(sum(row.size_bytes for row in rows))} in all.")
+    for budget in budgets:
+        context.out.note(budget)
 
 
 class DiskUsageMeter:
@@ -125,25 +133,55 @@ class DiskUsageMeter:
         return 0
 
 
-async def _describe_volumes(directory: Path) -> dict[str, str]:
-    """Return the services' names by ID, or nothing if the node is stopped."""
+async def _fetch_space(directory: Path) -> NodeSpaceResponse | None:
+    """Return the node's budget, or None if the node is stopped."""
     with contextlib.suppress(CollaError):
         async with Client(directory) as client:
-            return {service.id: service.name for service in await client.list_services()}
-    return {}
+            return await client.get_space()
+    return None
 
 
-def _measure_group(meter: DiskUsageMeter, directory: Path, names: dict[str, str]) -> list[DiskUsageRow]:
+def _describe_budget(group: str, space: NodeSpaceResponse) -> str:
+    source = "the disk has room for" if space.is_disk_short else "this node contributes for them"
+    protected_bytes = sum(service.protected_bytes for service in space.services)
+    return (
+        f"Volumes of {group} take {format_size(space.used_bytes)} of the {format_size(space.limit_bytes)} "
+        f"that {source}. Of that, {format_size(space.used_bytes - space.charged_bytes)} gives way to writes, "
+        f"and {format_size(protected_bytes)} is protected history."
+    )
+
+
+def _split_row(row: DiskUsageRow, snapshot_bytes: Iterable[tuple[str, int]]) -> list[DiskUsageRow]:
+    """Return what is left of `row`, followed by a row for each service's snapshots that are part of it."""
+    parts = []
+    for service, size_bytes in snapshot_bytes:
+        if part_bytes := min(size_bytes, row.size_bytes):
+            parts.append(replace(row, kind="snapshots", name=service, size_bytes=part_bytes))
+            row = replace(row, size_bytes=row.size_bytes - part_bytes)
+    return [row, *parts]
+
+
+def _measure_group(
+    meter: DiskUsageMeter, directory: Path, services: Sequence[ServiceSpaceInfo]
+) -> list[DiskUsageRow]:
     rows = []
+    by_id = {service.service_id: service for service in services}
     for path in sorted((directory / paths.VOLUMES_NAME).glob("*")):
-        row = DiskUsageRow(
-            directory.name, "volume", names.get(path.name, path.name[:10]), meter.measure(path), str(path)
-        )
-        rows.append(row)
+        row = DiskUsageRow(directory.name, "volume", path.name[:10], meter.measure(path), str(path))
+        if (usage := by_id.pop(path.name, None)) is None:
+            rows.append(row)
+        elif usage.is_removed:
+            rows.append(replace(row, kind="snapshots", name=usage.service))
+        else:
+            old_bytes = usage.protected_bytes + usage.diverged_bytes + usage.reclaimable_bytes
+            rows += _split_row(replace(row, name=usage.service), [(usage.service, old_bytes)])
+    # Without a volume, snapshots consist of objects.
+    programs = [(usage.service, usage.program_bytes) for usage in by_id.values()]
     for name, kind in KINDS.items():
         path = directory / name
         if path.exists():
-            rows.append(DiskUsageRow(directory.name, kind, "", meter.measure(path), str(path)))
+            row = DiskUsageRow(directory.name, kind, "", meter.measure(path), str(path))
+            rows += _split_row(row, programs if kind == "objects" else ())
     rest = [path for path in directory.iterdir() if path.name not in (paths.VOLUMES_NAME, *KINDS)]
     return [*rows, DiskUsageRow(directory.name, "other", "", meter.measure(*rest), str(directory))]
 

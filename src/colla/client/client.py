@@ -95,6 +95,7 @@ from colla.api.messaging import (
 from colla.api.monitoring import (
     MetricsEndpointInfo,
     MetricsEndpointRequest,
+    NodeSpaceResponse,
     StatsResponse,
     UptimeResponse,
     UsagePeriod,
@@ -918,6 +919,10 @@ class Client:
     async def get_usage(self, service: str = "", period: UsagePeriod = "hour") -> StatsResponse:
         """Return the resource usage of the nodes and of one service or all, with its history in `period`."""
         return await self._call("GET", "stats", StatsResponse, query={"service": service, "period": period})
+
+    async def get_space(self) -> NodeSpaceResponse:
+        """Return how much space this node's volumes and snapshots take, and how much they may take."""
+        return await self._call("GET", "node/space", NodeSpaceResponse)
 
     async def get_metrics_endpoint(self) -> MetricsEndpointInfo:
         """Return where the node serves `/metrics`, with the token if it serves other computers."""

@@ -88,6 +88,7 @@ from colla.node.logs import NodeEventLog
 from colla.node.memory import trim_periodically
 from colla.node.monitoring.service import MonitoringService
 from colla.node.monitoring.sites import choose_site
+from colla.node.monitoring.space import SpaceMonitor
 from colla.node.objects import ChunkCorruption, ObjectStore, serve_objects
 from colla.node.objects.service import ObjectService
 from colla.node.objects.store import ChunkScrubber
@@ -417,6 +418,7 @@ class NodeDaemon:
         )
         stack.push_async_callback(self.held_snapshots.stateless.save, with_clock=True)
         self.objects.is_needed = self.held_snapshots.needs_object
+        self.space = SpaceMonitor(self.directory, core, self.volumes, self.held_snapshots, self.rpc)
         self.snapshot_maintenance = SnapshotMaintenance(
             core, self.held_snapshots, self.snapshots, self.core_client, self.runner.post
         )

@@ -21,7 +21,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from colla.core.alerts.subscriptions import REASON_CHARS_MAX, AlertReason, decode_bodies
+from colla.core.alerts.subscriptions import REASON_CHARS_MAX, decode_bodies
 from colla.core.contract.codec import Timer
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
@@ -51,6 +51,8 @@ NODE_CAUSES = ("disk", "certificate", "upgrade", "unsent")
 SERVICE_CAUSES = ("job", "backup", "snapshot")
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253
+DISK_TEXT_CHARS_MAX = 1600
+"""The text about a disk may be longer than the others, because it ends with its advice."""
 PROBLEMS_PER_NODE_MAX = 32
 """The most open problems of one author that count, so that no member can crowd out other alerts."""
 UNWRITTEN_MAX = 256
@@ -72,7 +74,7 @@ class ProblemBody(msgspec.Struct, frozen=True):
     cause: Annotated[str, Meta(max_length=12)]
     subject: Annotated[bytes, Meta(max_length=KEY_BYTES)]
     name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)] = ""
-    text: AlertReason = ""
+    text: Annotated[str, Meta(max_length=DISK_TEXT_CHARS_MAX)] = ""
     is_missed: bool = False
 
     @property
@@ -244,8 +246,9 @@ class ProblemRegistry:
 
     def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:
         for problem in problems:
+            chars_max = DISK_TEXT_CHARS_MAX if problem.cause == "disk" else REASON_CHARS_MAX
             body = msgspec.structs.replace(
-                problem, name=problem.name[:NAME_CHARS_MAX], text=problem.text[:REASON_CHARS_MAX]
+                problem, name=problem.name[:NAME_CHARS_MAX], text=problem.text[:chars_max]
             )
             if body.key in self._unwritten or len(self._unwritten) < UNWRITTEN_MAX:
                 self._unwritten[body.key] = body

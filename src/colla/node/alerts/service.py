@@ -39,7 +39,10 @@ from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_ris
 from colla.node.monitoring.connectivity import NAMED_MAX
 from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
 from colla.node.monitoring.service import MonitoringService
+from colla.node.monitoring.space import SpaceMonitor
+from colla.node.monitoring.space_advice import describe_shortage
 from colla.node.runner import CoreRunner
+from colla.tasks import run_all
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +100,7 @@ class InspectedNode(ObservingNode, UpgradingNode, Protocol):
     runner: CoreRunner
     https: HttpsService
     monitoring: MonitoringService
+    space: SpaceMonitor
 
 
 class AlertService:
@@ -131,7 +135,7 @@ class AlertService:
 
     async def _survey(self) -> tuple[ServiceRisk, ...]:
         core = self._node.core
-        observed = await observe_group(self._node)
+        observed, shortages = await run_all(observe_group(self._node), self._node.space.list_warnings())
         reports = {report.service: report for report in await describe_fault_tolerance(self._node, observed)}
         risks = []
         for service in (listed for listed in core.catalog.services() if listed.active):
@@ -144,7 +148,9 @@ class AlertService:
             tolerance = classify_tolerance(
                 (forecast.outcome, forecast.blocked_by) for forecast in report.forecasts.values()
             )
-            fullness = " ".join(str(finding) for finding in report.findings if finding.code in FULLNESS_CODES)
+            findings = [finding for finding in report.findings if finding.code in FULLNESS_CODES]
+            findings += [finding for finding in shortages if report.service in finding.services]
+            fullness = " ".join(map(str, findings))
             single_disk = find_single_disk_warning(volume)
             risk = ServiceRisk(service.id, tolerance, report.summary, volume, fullness, single_disk)
             risks.append(replace(risk, is_serving=is_serving))
@@ -166,7 +172,10 @@ class AlertService:
         """Return this node's problems as in `NodeInspected`."""
         usage = await asyncio.to_thread(shutil.disk_usage, self._node.directory)
         # Blocks that are reserved for root are neither used nor free.
-        disk = self._inspect_disk(usage.used + usage.free, usage.free)
+        disk = list(self._inspect_disk(usage.used + usage.free, usage.free))
+        if shortage := await self._node.space.find_own_shortage():
+            core = self._node.core
+            disk = [("disk", "", str(describe_shortage(core.node_name(core.context.me), shortage)))]
         return (*disk, *self.inspect_volumes(), *self._inspect_upgrade(), *self._inspect_certificates())
 
     def inspect_volumes(self) -> list[tuple[str, str, str]]:

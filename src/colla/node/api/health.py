@@ -74,7 +74,9 @@ routes = RouteTable()
 async def _get_health(call: ApiCall[None]) -> HealthResponse:
     """Get what needs attention, grouped by cause, and how safe each service is."""
     core = call.core
-    services, observed = await run_all(list_services(call), observe_group(call.node))
+    services, observed, shortages = await run_all(
+        list_services(call), observe_group(call.node), call.node.space.list_warnings()
+    )
     own, reports = await run_all(list_findings(call, services), describe_fault_tolerance(call.node, observed))
     findings = [*own, *(finding for report in reports for finding in report.findings)]
     explained = [finding.service for finding in findings if finding.code in CAUSE_CODES]
@@ -91,6 +93,7 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
     # Why this node is cut off is said once, together with its effect on the services if it has any.
     stated = [cause.code for cause in causes if cause.code in OFFLINE_CAUSES]
     causes += merge_findings(finding for finding in shown if finding.code not in stated)
+    causes += shortages
     relayed = describe_relayed_links(core.context, observed)
     if relayed is not None and not any(cause.code == "relay_needed" for cause in causes):
         causes.append(relayed)

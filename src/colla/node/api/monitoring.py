@@ -41,6 +41,12 @@ async def _get_usage(call: ApiCall[monitoring.StatsQuery]) -> monitoring.StatsRe
     return await collect_usage(call.core, call.node.rpc, service, query.period, now().wall_s)
 
 
+@routes.get("node/space")
+async def _get_space(call: ApiCall[None]) -> monitoring.NodeSpaceResponse:
+    """Get how much space this node's volumes and snapshots take, and how much they may take."""
+    return await call.node.space.describe_usage()
+
+
 @routes.get("metrics-endpoint")
 async def _get_metrics_endpoint(call: ApiCall[None]) -> monitoring.MetricsEndpointInfo:
     """Get the addresses at which this node serves Prometheus metrics."""

@@ -63,6 +63,7 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.links.port_mapping import PortMapper
 from colla.node.logs import NodeEventLog
 from colla.node.monitoring.service import MonitoringService
+from colla.node.monitoring.space import SpaceMonitor
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.operations import ApiOperation, OperationRegistry
@@ -170,6 +171,7 @@ class NodeComponents(Protocol):
     forwarding: PacketForwarding
     installer_server: InstallerServer
     monitoring: MonitoringService
+    space: SpaceMonitor
     port_mapper: PortMapper
     replicas: ReplicaManager
     rpc: PeerRpc

@@ -3,6 +3,7 @@
 - `service`: the component that the daemon starts, which owns the others.
 - `history`: stores the availability timelines and exchanges them with other nodes.
 - `usage`: samples this node's resource usage and keeps a bounded history of it.
+- `space`, `space_advice`: warn before a node's volumes run out of space, and choose the action that helps.
 - `sites`: chooses this node's site, and checks it against the LAN.
 - `fault_tolerance`: asks the nodes, and reports whether each service would survive a failure.
 - `causes`: says why services are down or have no spare, once for each cause.

@@ -16,6 +16,7 @@ import asyncio
 import logging
 import math
 import shutil
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -39,6 +40,7 @@ DELETION_RESERVES: Final = 2
 HEADROOM_BYTES_MAX: Final = 256 << 20
 DISK_MARGIN_BYTES_MAX: Final = 512 << 20
 MEASURE_INTERVAL_S = 1.0
+REFUSAL_MEMORY_S: Final = 600.0
 RELEASE_ROUNDS_MAX: Final = 8
 
 
@@ -239,10 +241,13 @@ class NodeBudget:
         self._directory = directory
         self._get_contributed_bytes = get_contributed_bytes
         self._release_history = release_history
-        self._disk_limit_bytes = math.inf
+        self.disk_limit_bytes = math.inf
+        """What the disk would let the volumes take, whatever the contribution is."""
         self._disk_free_bytes = math.inf
         self._last_spaces: dict[ServiceId, VolumeSpace] = {}
         """Each measured volume's space when its overdraft was last updated."""
+        self._refusals: dict[ServiceId, tuple[int, float]] = {}
+        """The size of each volume's last refused upload, and when it is forgotten (monotonic clock)."""
         self._release_lock = asyncio.Lock()
 
     # -- measuring ------------------------------------------------------------------------------------------
@@ -251,7 +256,7 @@ class NodeBudget:
     def usage(self) -> NodeSpace:
         """The present use of space. What was replaced since the last measurement still counts as current."""
         contributed_bytes = max(0, self._get_contributed_bytes())
-        limit_bytes = int(min(contributed_bytes, self._disk_limit_bytes))
+        limit_bytes = int(min(contributed_bytes, self.disk_limit_bytes))
         volumes = {service: self.get_space(service) for service in self.consumers}
         present = {service: volume for service, volume in volumes.items() if volume is not NO_SPACE}
         return NodeSpace(contributed_bytes, limit_bytes, present, self._disk_free_bytes)
@@ -286,7 +291,7 @@ class NodeBudget:
             if volume.is_primary:
                 written_bytes -= self.consumers[service].unwritten_bytes
         margin_bytes = max(RESERVE_BYTES, min(DISK_MARGIN_BYTES_MAX, disk.total // 50))
-        self._disk_limit_bytes = max(0, written_bytes + disk.free - margin_bytes)
+        self.disk_limit_bytes = max(0, written_bytes + disk.free - margin_bytes)
         self._disk_free_bytes = disk.free - RESERVE_BYTES
 
     def _update_overdraft(self, space: NodeSpace, service: ServiceId) -> bool:
@@ -315,6 +320,18 @@ class NodeBudget:
     def get_room(self, service: ServiceId) -> Room:
         """Return how much new content a volume may write here."""
         return compute_room(self._settle(service), service)
+
+    def note_upload(self, service: ServiceId, content_bytes: int, *, has_room: bool) -> None:
+        """Remember a refused upload for a while, so that `colla status` can say what it needs."""
+        if not has_room:
+            self._refusals[service] = (content_bytes, time.monotonic() + REFUSAL_MEMORY_S)
+        elif content_bytes >= self.get_refused_bytes(service):
+            self._refusals.pop(service, None)
+
+    def get_refused_bytes(self, service: ServiceId) -> int:
+        """Return the size of the upload that `note_upload` remembers, or 0."""
+        content_bytes, until_s = self._refusals.get(service, (0, 0.0))
+        return content_bytes if time.monotonic() < until_s else 0
 
     def count_growth_bytes(self, service: ServiceId) -> int:
         """Return how much a volume's store may grow before anything has given way."""

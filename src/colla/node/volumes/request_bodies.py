@@ -297,9 +297,11 @@ async def _make_node_room(ingest: ChangeIngest, body_bytes: int) -> bool:
     volume_replica = ingest.volume_replica
     if body_bytes <= SMALL_BODY_BYTES:
         return True
-    if body_bytes > volume_replica.get_quorum_room():
-        return False
-    return await volume_replica.budget.make_room(volume_replica.service, body_bytes)
+    budget = volume_replica.budget
+    service = volume_replica.service
+    has_room = body_bytes <= volume_replica.get_quorum_room() and await budget.make_room(service, body_bytes)
+    budget.note_upload(service, body_bytes, has_room=has_room)
+    return has_room
 
 
 def _count_free_bytes(ingest: ChangeIngest) -> float:
@@ -357,8 +359,8 @@ def _disk_full_error() -> RequestRejectedError:
     return RequestRejectedError(
         507,
         "disk_full",
-        "The upload was refused because the nodes that store the service's data have no room. Ask their "
-        "owners to free disk space or to run `colla node contribute --disk`.",
+        "The upload was refused because the nodes that store the service's data have no room. Ask its "
+        "owner to run `colla status`, which says what helps.",
     )
 
 

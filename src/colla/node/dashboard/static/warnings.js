@@ -50,6 +50,9 @@ const labels = {
   address: 'Fixed public address of this node',
   resume: ['Resume this node', 'Let this node run services again?'],
   port25: ['Allow port 25', 'Let the services that request it send mail directly from this computer?'],
+  contributeDisk: size => ['Contribute more', `Let the group use ${size} of this computer’s disk?`],
+  raiseShare: percent => ['Raise the share', `Let one member use ${percent}% of what this node contributes?`],
+  reviewSnapshots: name => `Review ${name}`,
   allowEnvironment: kind => ['Allow it here', `Let this computer run services of the type “${kind}”?`],
   settings: 'Change what this node contributes',
   chooseService: 'Choose one service',
@@ -98,6 +101,7 @@ const REFUSAL_FIXES = {
   environment_not_given: 'allow_environment',
 }
 const RECOVERY_COMMAND = 'colla group recovery export FILE'
+const UNIT_BYTES = { MiB: 2 ** 20, GiB: 2 ** 30 }
 const SHOWN_MAX = 3
 
 const link = (href, label) => html`<a class="button" href=${href}>${label}</a>`
@@ -125,6 +129,8 @@ export const describeFinding = ({ text, hint }) => `${text} ${hint}`.trim()
 
 const linkUnlessOpen = (href, label) => location.hash !== href && link(href, label)
 const showAlerts = () => linkUnlessOpen('#/settings/alerts', labels.alerts)
+const reviewSnapshots = reference =>
+  link(`#/snapshots/${encode(reference.split('@')[0])}`, labels.reviewSnapshots(reference))
 const showNodes = () => link('#/settings/nodes', labels.nodes)
 const focusButton = (selector, label) =>
   html`<button type="button" onClick=${() => document.querySelector(selector).focus()}>${label}</button>`
@@ -173,6 +179,15 @@ const BUTTONS = {
   show_node_logs: ({ delegate }) => delegate('colla node logs'),
   show_disk_usage: ({ node, delegate }) =>
     node.me ? link('#/settings/usage', labels.diskUsage) : delegate('colla df'),
+  contribute_disk: ({ fix: { value: size }, ...context }) => /^\d+([MG]iB)?$/.test(size) && change(
+    labels.contributeDisk(size), { disk_bytes: parseInt(size) * (UNIT_BYTES[size.slice(-3)] ?? 1) },
+    `colla node contribute --disk ${size}`)(context),
+  raise_share: ({ fix: { value: percent }, ...context }) => /^\d+$/.test(percent) && change(
+    labels.raiseShare(percent), { share_percent: Number(percent) },
+    `colla node contribute --share ${percent}`)(context),
+  purge_service: ({ fix }) => reviewSnapshots(fix.value),
+  delete_snapshot: ({ fix, node, delegate }) =>
+    node.me ? reviewSnapshots(fix.value) : delegate(`colla snapshot rm ${fix.value} --protected`),
   correct_clock: ({ node, delegate }) =>
     delegate(CLOCK_COMMANDS[node.platform.split('-')[0]] || CLOCK_COMMANDS.linux),
   upgrade_node: ({ node, status }) => html`<${AskToUpgrade} ...${{ node, status }} />`,

@@ -1,0 +1,213 @@
+"""Gathers the facts for `space_advice` on this node, and asks the other nodes for their shortages.
+
+Invariant: another node supplies only figures and an action. This node words them, and passes on no advice to
+purge a service that has not been removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.api.monitoring import NodeSpaceResponse, ServiceSpaceInfo
+from colla.core.contract.roles import Permission
+from colla.core.node import Core
+from colla.core.volumes.placement import describe_candidate
+from colla.core.volumes.quorum import is_eligible_voter
+from colla.model.errors import CollaError
+from colla.model.findings import Finding
+from colla.model.ids import NodeId, ServiceId, short_id
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
+from colla.node.monitoring import space_advice
+from colla.node.monitoring.space_advice import NodeFacts, SpaceAdvice, SpaceShortage, VolumeFacts
+from colla.node.storage.durable_files import translate_disk_errors
+from colla.node.volumes.account import estimate_plain_bytes
+from colla.node.volumes.budget import NO_SPACE, VolumeSpace
+from colla.node.volumes.manager import VolumeManager
+from colla.node.volumes.snapshots.held import HeldSnapshots, measure_usage
+from colla.node.volumes.snapshots.history import SnapshotHistory
+from colla.node.volumes.snapshots.retention import HistoryState
+from colla.node.volumes.snapshots.timeline import shorten_id
+from colla.tasks import run_all
+
+log = logging.getLogger(__name__)
+
+NODES_ASKED_MAX: Final = 64
+RPC_TIMEOUT_S: Final = 2.0
+
+
+class ShortageQuery(msgspec.Struct, frozen=True):
+    """Asks a node whether it is running out of space."""
+
+
+class ShortageReport(msgspec.Struct, frozen=True):
+    """The answer to `ShortageQuery`."""
+
+    shortage: SpaceShortage | None
+
+
+READ_SHORTAGE: Final = RpcMethod("read-shortage", ShortageQuery, ShortageReport, concurrent_max=16)
+
+
+class SpaceMonitor:
+    """Reports the use of this node's contributed space, and the shortages of all online nodes."""
+
+    def __init__(
+        self,
+        directory: Path,
+        core: Callable[[], Core],
+        volumes: VolumeManager,
+        held: HeldSnapshots,
+        rpc: PeerRpc,
+    ) -> None:
+        self._directory = directory
+        self._core = core
+        self._volumes = volumes
+        self._held = held
+        self._rpc = rpc
+        self._is_short = False
+        self._reported: dict[NodeId, SpaceShortage] = {}
+        self._measured: tuple[object, HistoryState] | None = None
+        """The last history from which snapshots were chosen, and what it depended on. Measuring is costly."""
+        rpc.register(READ_SHORTAGE, self._report, authorize=self._authorize)
+
+    async def describe_usage(self) -> NodeSpaceResponse:
+        """Return a new measurement of what each service's volume and snapshots take here."""
+        core = self._core()
+        held = [*await self._held.list_local(), *self._held.stateless.list_histories()]
+        stored = core.holdings.contributed_objects()
+        programs = {history.service: measure_usage(core, history, stored).program_bytes for history in held}
+        histories = {history.service: history for history in held}
+        space = await self._volumes.budget.measure_usage()
+        services = []
+        for service in dict.fromkeys((*space.volumes, *histories)):
+            volume = space.volumes.get(service, NO_SPACE)
+            services.append(
+                ServiceSpaceInfo(
+                    service_id=service.hex(),
+                    service=self._get_name(service, histories.get(service)),
+                    is_removed=volume.is_removed,
+                    protected_bytes=volume.protected_bytes,
+                    diverged_bytes=volume.diverged_bytes,
+                    reclaimable_bytes=volume.reclaimable_bytes,
+                    program_bytes=programs.get(service, 0),
+                )
+            )
+        return NodeSpaceResponse(
+            space.limit_bytes, space.is_disk_short, space.used_bytes, space.charged_bytes, tuple(services)
+        )
+
+    def _get_name(self, service: ServiceId, history: SnapshotHistory | None) -> str:
+        core = self._core()
+        if known := core.catalog.service(service):
+            return core.display_name(known)
+        return (
+            history.entries[-1].definition.specification.name
+            if history and history.entries
+            else short_id(service)
+        )
+
+    async def find_own_shortage(self) -> SpaceShortage | None:
+        """Return this node's shortage, if it has one. Raises `CollaError` if the disk cannot be read."""
+        with translate_disk_errors(self._directory):
+            disk = await asyncio.to_thread(shutil.disk_usage, self._directory)
+        core = self._core()
+        budget = self._volumes.budget
+        space = budget.usage
+        object_bytes = core.holdings.count_bytes_besides_volumes()
+        facts = NodeFacts(
+            [self._describe_volume(service, volume) for service, volume in space.volumes.items()],
+            core.contribution.disk_bytes,
+            object_bytes,
+            int(min(budget.disk_limit_bytes, disk.total)),
+            max(0, disk.used - space.used_bytes - object_bytes),
+        )
+        is_storing = facts.contribution_bytes > 0 and not core.contribution.draining
+        shortage = space_advice.find_shortage(facts, was_short=self._is_short) if is_storing else None
+        if self._is_short != (shortage is not None):
+            log.info("this node %s", "is running out of space" if shortage else "has enough space again")
+        self._is_short = shortage is not None
+        return replace(shortage, advice=await self._add_snapshots(shortage.advice)) if shortage else None
+
+    def _describe_volume(self, service: ServiceId, space: VolumeSpace) -> VolumeFacts:
+        context = self._core().context
+        known = context.catalog.service(service)
+        history = self._volumes.get_history(service)
+        totals = history.head.totals
+        candidate = describe_candidate(context, known, context.me) if known and known.active else None
+        sizes = [entry.version.totals.size_bytes for entry in history.entries if entry.is_protected]
+        # What an older snapshot shares with the current data, the newest has too.
+        shared_bytes = max(0, min(sum(sizes[-1:]), sum(sizes) - space.protected_bytes))
+        return VolumeFacts(
+            service,
+            self._get_name(service, history),
+            space,
+            can_purge=bool(known and known.trashed_ms) and not space.is_removed,
+            running_bytes=estimate_plain_bytes(totals) if candidate and candidate.can_run else 0,
+            unprotected_bytes=max(0, totals.size_bytes - shared_bytes),
+            refused_bytes=int(self._volumes.budget.get_refused_bytes(service) * space.write_cost),
+        )
+
+    async def _add_snapshots(self, advice: SpaceAdvice) -> SpaceAdvice:
+        if advice.volume is None or advice.action not in ("delete_diverged", "delete_protected"):
+            return advice
+        history = self._volumes.get_history(advice.volume.service)
+        inputs = (history.entries, advice.volume.protected_bytes, advice.volume.diverged_bytes)
+        if self._measured is None or self._measured[0] != inputs:
+            self._measured = (inputs, await history.measure_state())
+        chosen = space_advice.choose_snapshots(self._measured[1], advice)
+        return replace(advice, snapshots=tuple(map(shorten_id, chosen[: space_advice.SNAPSHOTS_NAMED_MAX])))
+
+    async def _authorize(self, caller: NodeId, query: ShortageQuery) -> None:
+        role = self._core().membership.role_of(caller)
+        if role is None or not role.has_permission(Permission.OFFER):
+            raise CollaError("not_allowed", "Guests may not read a node's usage.", "Ask an administrator.")
+
+    async def _report(self, caller: NodeId, query: ShortageQuery) -> ShortageReport:
+        return ShortageReport(await self.find_own_shortage())
+
+    async def list_warnings(self) -> list[Finding]:
+        """Return a finding for each online node that is short of space. `services` names what takes it."""
+        core = self._core()
+        has_volumes = any(service.specification.volume for service in core.catalog.services())
+        asked = [core.identity.node, *(core.context.online_peers() if has_volumes else ())][:NODES_ASKED_MAX]
+        answers = zip(asked, await run_all(*map(self._ask, asked)), strict=True)
+        self._reported = {node: shortage for node, shortage in answers if shortage}
+        findings = []
+        for node, shortage in self._reported.items():
+            services = filter(None, (core.catalog.service(volume.service) for volume in shortage.largest))
+            owner = core.membership.owner_of(node)
+            names = tuple(
+                core.display_name(service) for service in services if service.allows_node(node, owner)
+            )
+            finding = space_advice.describe_shortage(core.node_name(node), shortage)
+            findings.append(replace(finding, services=names))
+        return sorted(findings, key=lambda finding: finding.node)
+
+    async def _ask(self, node: NodeId) -> SpaceShortage | None:
+        try:
+            shortage = (await self._rpc.call(node, READ_SHORTAGE, ShortageQuery(), RPC_TIMEOUT_S)).shortage
+        except CollaError as error:
+            log.debug("could not ask a node about its space: %s", error)
+            shortage = self._reported.get(node)  # Silence does not mean that it has room again.
+        return shortage if shortage and is_credible(self._core(), node, shortage.advice) else None
+
+
+def is_credible(core: Core, node: NodeId, advice: SpaceAdvice) -> bool:
+    """Return whether advice that would delete something on all nodes agrees with this node's catalog."""
+    if advice.action not in ("purge", "delete_data"):
+        return True
+    if advice.volume is None or (service := core.catalog.service(advice.volume.service)) is None:
+        return False
+    return (
+        core.display_name(service) == advice.volume.name
+        and is_eligible_voter(core.context, service.id, node)
+        and bool(service.trashed_ms) == (advice.action == "purge")
+    )

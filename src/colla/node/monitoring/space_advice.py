@@ -1,0 +1,337 @@
+"""Decides whether a node is running out of space, and which one action helps. Everything here is pure.
+
+The forecast assumes that the data which protected snapshots show to be rewritten will be rewritten again. It
+ignores what gives way to writes. Data that only grows and unprotected history therefore cause no early
+warning. All sizes are bytes on disk.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Final, Literal, NamedTuple, assert_never
+
+import msgspec
+from msgspec import Meta
+
+from colla.api.snapshots import PROTECTION_DAYS
+from colla.model.findings import Finding, Fix
+from colla.model.ids import RANDOM_ID_BYTES, ServiceId
+from colla.model.text import format_size, format_size_argument
+from colla.model.volume import Count
+from colla.node.volumes.budget import NodeSpace, VolumeSpace, count_available_bytes
+from colla.node.volumes.snapshots import retention
+
+WARNING_SHARE: Final = 0.75
+"""The share of its limit from which a node's forecast is a shortage. Writes stop at about 0.88."""
+RECOVERED_SHARE: Final = 0.7
+"""The share below which a shortage is over, so that alerts do not flap."""
+TARGET_SHARE: Final = 0.6
+"""The share at which the advice aims."""
+FULL_SHARE: Final = 0.02
+"""A volume with less than this share of the limit left counts as refused."""
+WORTHWHILE_SHARE: Final = 0.05
+"""Deleting something that does not end a shortage is advised only if it frees this share of the limit."""
+REWRITTEN_COPIES: Final = 3
+"""The old copies of rewritten data: two protected snapshots, and the state that is being replaced."""
+VOLUMES_NAMED_MAX: Final = 3
+SNAPSHOTS_NAMED_MAX: Final = 4
+ATTACK_WARNING: Final = (
+    "An attack that overwrites or removes the data looks the same, and protected snapshots are what undoes "
+    "it. Ask the app's owner first whether all is as it should be."
+)
+
+SpaceAction = Literal[
+    "contribute", "raise_share", "free_disk", "delete_data", "purge", "delete_diverged", "delete_protected",
+    "add_disk",
+]  # fmt: skip
+
+
+class VolumeFacts(NamedTuple):
+    """What the advice needs to know about one volume on this node.
+
+    Attributes:
+        can_purge: Whether its service was removed, and can still be restored as it is.
+        running_bytes: The plain files that its program needs here, or 0 if it would not run here.
+        unprotected_bytes: A lower bound on the current data that no protected snapshot has.
+        refused_bytes: What a recently refused write would have taken.
+    """
+
+    service: ServiceId
+    name: str
+    space: VolumeSpace
+    can_purge: bool = False
+    running_bytes: int = 0
+    unprotected_bytes: int = 0
+    refused_bytes: int = 0
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether it may still be written to."""
+        return not (self.can_purge or self.space.is_removed)
+
+    @property
+    def kept_bytes(self) -> int:
+        """What it takes beyond the moment, and cannot give up."""
+        return self.space.charged_bytes - self.space.transient_bytes
+
+
+class NodeFacts(NamedTuple):
+    """What the advice needs to know about this node.
+
+    Attributes:
+        contribution_bytes: The owner's setting.
+        object_bytes: What objects and hosted backups take of that.
+        disk_limit_bytes: What the disk would let the volumes take.
+        foreign_bytes: What other programs' files take on that disk.
+    """
+
+    volumes: Sequence[VolumeFacts]
+    contribution_bytes: int
+    object_bytes: int
+    disk_limit_bytes: int
+    foreign_bytes: int
+
+    @property
+    def offered_bytes(self) -> int:
+        """What the contribution would let the volumes take."""
+        return max(0, self.contribution_bytes - self.object_bytes)
+
+    @property
+    def limit_bytes(self) -> int:
+        """What the volumes may take."""
+        return min(self.offered_bytes, self.disk_limit_bytes)
+
+
+class VolumeCharge(msgspec.Struct, frozen=True):
+    """What one volume takes and cannot give up. `protected_bytes` and `diverged_bytes` are parts of that."""
+
+    service: Annotated[ServiceId, Meta(max_length=RANDOM_ID_BYTES)]
+    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,127}\Z")]
+    kept_bytes: Count
+    protected_bytes: Count
+    diverged_bytes: Count
+    is_in_use: bool
+
+
+class SpaceAdvice(msgspec.Struct, frozen=True):
+    """The action that helps.
+
+    Attributes:
+        amount_bytes: How much to free, delete or add.
+        setting: The new contribution in bytes, or the new share in percent, or 0 if it stays.
+        volume: The volume from which to delete.
+        snapshots: The short IDs of the snapshots to delete (`choose_snapshots`).
+    """
+
+    action: SpaceAction
+    amount_bytes: Count = 0
+    setting: Count = 0
+    volume: VolumeCharge | None = None
+    snapshots: Annotated[
+        tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{1,64}\Z")], ...], Meta(max_length=SNAPSHOTS_NAMED_MAX)
+    ] = ()
+
+
+class SpaceShortage(msgspec.Struct, frozen=True):
+    """A node's report that its volumes may need more than it has room for. It has no free text.
+
+    Attributes:
+        is_full: Whether it already refuses a volume's writes.
+        largest: The volumes that take the most, largest first.
+    """
+
+    is_full: bool
+    limit_bytes: Count
+    needed_bytes: Count
+    object_bytes: Count
+    largest: Annotated[tuple[VolumeCharge, ...], Meta(max_length=VOLUMES_NAMED_MAX)]
+    advice: SpaceAdvice
+
+
+def forecast_bytes(volume: VolumeFacts, deleted_bytes: int = 0) -> int:
+    """Return what a volume needs if it is used as before, without `deleted_bytes` of its unprotected data."""
+    space = volume.space
+    if not volume.is_in_use:
+        return volume.kept_bytes
+    current_bytes = space.current_bytes - deleted_bytes
+    plain_bytes = max(0, max(space.plain_bytes, volume.running_bytes) - deleted_bytes)
+    rewritten_bytes = min(current_bytes, space.protected_bytes)
+    further_bytes = max(REWRITTEN_COPIES * rewritten_bytes, space.protected_bytes + volume.refused_bytes)
+    return current_bytes + plain_bytes + space.diverged_bytes + further_bytes
+
+
+def find_shortage(node: NodeFacts, *, was_short: bool = False) -> SpaceShortage | None:
+    """Return the node's shortage with the least harmful action that helps, or None if it has room."""
+    threshold = RECOVERED_SHARE if was_short else WARNING_SHARE
+    needed_bytes = sum(map(forecast_bytes, node.volumes))
+    if needed_bytes > threshold * node.limit_bytes:
+        advice = _advise_more_space(node, needed_bytes) or _advise_deletion(node, needed_bytes)
+        return _build_shortage(node, node.volumes, node.limit_bytes, advice)
+    shares = {volume.space.creator: volume.space.share_bytes for volume in node.volumes}
+    for creator, share_bytes in shares.items():
+        volumes = [volume for volume in node.volumes if volume.space.creator == creator]
+        needed_bytes = sum(map(forecast_bytes, volumes))
+        if needed_bytes > threshold * share_bytes:
+            percent = math.ceil(
+                100 * (needed_bytes / TARGET_SHARE + node.object_bytes) / node.contribution_bytes
+            )
+            advice = SpaceAdvice("raise_share", setting=min(100, percent))
+            return _build_shortage(node, volumes, max(0, int(share_bytes)), advice)
+    return None
+
+
+def _build_shortage(
+    node: NodeFacts, volumes: Sequence[VolumeFacts], limit_bytes: int, advice: SpaceAdvice
+) -> SpaceShortage:
+    needed_bytes = sum(map(forecast_bytes, volumes))
+    notable = [volume for volume in volumes if forecast_bytes(volume) >= WORTHWHILE_SHARE * needed_bytes]
+    largest = sorted(notable or volumes, key=lambda volume: -volume.kept_bytes)[:VOLUMES_NAMED_MAX]
+    charges = tuple(map(_build_charge, largest))
+    return SpaceShortage(_is_full(node), limit_bytes, needed_bytes, node.object_bytes, charges, advice)
+
+
+def _build_charge(volume: VolumeFacts) -> VolumeCharge:
+    space = volume.space
+    sizes = (volume.kept_bytes, space.protected_bytes, space.diverged_bytes)
+    return VolumeCharge(volume.service, volume.name, *sizes, volume.is_in_use)
+
+
+def _is_full(node: NodeFacts) -> bool:
+    spaces = {volume.service: volume.space._replace(transient_bytes=0) for volume in node.volumes}
+    space = NodeSpace(node.offered_bytes, node.limit_bytes, spaces)
+    return any(
+        count_available_bytes(space, volume.service)
+        <= max(volume.refused_bytes, FULL_SHARE * min(node.limit_bytes, volume.space.share_bytes))
+        for volume in node.volumes
+        if volume.is_in_use
+    )
+
+
+def _advise_more_space(node: NodeFacts, needed_bytes: int) -> SpaceAdvice | None:
+    least_bytes = math.ceil(needed_bytes / RECOVERED_SHARE)
+    target_bytes = math.ceil(needed_bytes / TARGET_SHARE)
+    if node.disk_limit_bytes >= least_bytes:
+        return SpaceAdvice("contribute", setting=min(target_bytes, node.disk_limit_bytes) + node.object_bytes)
+    # Nobody can delete all other files, but those that have taken contributed space came later.
+    spare_bytes = min(node.foreign_bytes, max(node.foreign_bytes // 2, node.offered_bytes - node.limit_bytes))
+    if node.disk_limit_bytes + spare_bytes < least_bytes:
+        return None
+    target_bytes = min(target_bytes, node.disk_limit_bytes + spare_bytes)
+    setting = target_bytes + node.object_bytes if node.offered_bytes < least_bytes else 0
+    return SpaceAdvice("free_disk", target_bytes - node.disk_limit_bytes, setting)
+
+
+def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
+    worthwhile_bytes = max(1.0, WORTHWHILE_SHARE * node.limit_bytes)
+    # Even if the disk cannot end the shortage, nothing is deleted while it has more to give.
+    if node.disk_limit_bytes - node.offered_bytes >= worthwhile_bytes:
+        return SpaceAdvice("contribute", setting=node.disk_limit_bytes + node.object_bytes)
+    excess_bytes = needed_bytes - RECOVERED_SHARE * node.limit_bytes
+    volumes = sorted(node.volumes, key=lambda volume: -volume.kept_bytes)
+    for volume in volumes:
+        if amount_bytes := _find_amount_to_delete(volume, excess_bytes + worthwhile_bytes):
+            return SpaceAdvice("delete_data", amount_bytes, volume=_build_charge(volume))
+    is_full = _is_full(node)
+    options: list[tuple[SpaceAction, VolumeFacts, int]] = []
+    options += [("purge", volume, volume.kept_bytes) for volume in volumes if volume.can_purge]
+    options += [("delete_diverged", volume, volume.space.diverged_bytes) for volume in volumes]
+    options += [
+        ("delete_protected", volume, volume.space.protected_bytes)
+        for volume in volumes
+        if volume.space.is_removed
+    ]
+    if is_full:  # A volume in use gets new protected snapshots, so this only gains time.
+        options += [("delete_protected", volume, volume.space.protected_bytes) for volume in volumes]
+    for action, volume, freed_bytes in options:
+        if freed_bytes >= min(excess_bytes, worthwhile_bytes):
+            taken_bytes = needed_bytes
+            if action == "delete_protected" and volume.is_in_use:
+                taken_bytes = sum(other.kept_bytes + other.refused_bytes for other in volumes)
+            wanted_bytes = max(worthwhile_bytes, taken_bytes - TARGET_SHARE * node.limit_bytes)
+            return SpaceAdvice(action, int(min(freed_bytes, wanted_bytes)), volume=_build_charge(volume))
+    return SpaceAdvice("add_disk", math.ceil(needed_bytes / TARGET_SHARE))
+
+
+def _find_amount_to_delete(volume: VolumeFacts, lacking_bytes: float) -> int:
+    """Return how much new data must go to free `lacking_bytes`, or 0 if half of all data would not do."""
+    most_bytes = min(volume.unprotected_bytes, volume.space.current_bytes // 2)
+    amounts = (most_bytes * tenths // 10 for tenths in range(1, 11))
+    allowed_bytes = forecast_bytes(volume) - lacking_bytes
+    return next((amount for amount in amounts if forecast_bytes(volume, amount) <= allowed_bytes), 0)
+
+
+def choose_snapshots(history: retention.HistoryState, advice: SpaceAdvice) -> list[str]:
+    """Return the IDs of the oldest snapshots that free the advised amount, without any that is not needed."""
+    staying = [entry for entry in history.entries if not retention.may_give_way(entry)]
+
+    def count_kept_bytes(deleted: Sequence[str]) -> int:
+        remaining = [entry for entry in staying if entry.id not in deleted]
+        return retention.count_needed_bytes(history.old_content or {}, remaining)
+
+    is_diverged = advice.action == "delete_diverged"
+    chosen = list(dict.fromkeys(entry.id for entry in staying if entry.has_unmerged_writes == is_diverged))
+    allowed_bytes = max(count_kept_bytes(chosen), count_kept_bytes([]) - advice.amount_bytes)
+    for spared in chosen[::-1]:
+        others = [snapshot for snapshot in chosen if snapshot != spared]
+        if count_kept_bytes(others) <= allowed_bytes:
+            chosen = others
+    return chosen
+
+
+def describe_shortage(node_name: str, shortage: SpaceShortage) -> Finding:
+    """Return the finding `node_full` or `node_nearly_full`."""
+    state = "refuses writes for lack of space" if shortage.is_full else "is running out of space"
+    whose = "one member's" if shortage.advice.action == "raise_share" else "its"
+    parts = list(map(_describe_charge, shortage.largest))
+    if shortage.object_bytes > WORTHWHILE_SHARE * shortage.limit_bytes:
+        parts.append(f"deployed files and backups take another {format_size(shortage.object_bytes)}")
+    text = (
+        f"{node_name} {state}: {whose} volumes have {format_size(shortage.limit_bytes)}, and may need "
+        f"{format_size(shortage.needed_bytes)} and a reserve. There, {'; '.join(parts)}."
+    )
+    hint, fixes = _describe_advice(node_name, shortage.advice)
+    if shortage.is_full:
+        return Finding("problem", "node_full", text, hint, tuple(fixes), node=node_name)
+    return Finding("warning", "node_nearly_full", text, hint, tuple(fixes), node=node_name)
+
+
+def _describe_charge(volume: VolumeCharge) -> str:
+    parts = {"protected snapshots": volume.protected_bytes, "writes set aside": volume.diverged_bytes}
+    details = " and ".join(f"{format_size(size)} for {kind}" for kind, size in parts.items() if size)
+    name = volume.name if volume.is_in_use else f"the removed volume of {volume.name}"
+    return f"{name} takes {format_size(volume.kept_bytes)}" + (f" ({details})" if details else "")
+
+
+def _describe_advice(node: str, advice: SpaceAdvice) -> tuple[str, Iterable[Fix]]:
+    amount = format_size(advice.amount_bytes)
+    name = advice.volume.name if advice.volume else "SERVICE"
+    contribute = Fix("contribute_disk", node=node, value=format_size_argument(advice.setting))
+    deletions = [Fix("delete_snapshot", node=node, value=f"{name}@{short}") for short in advice.snapshots]
+    match advice.action:
+        case "contribute":
+            return "Its disk has room for more.", [contribute]
+        case "raise_share":
+            return "", [Fix("raise_share", node=node, value=str(advice.setting))]
+        case "free_disk":
+            hint = f"Free {amount} on the disk of {node}, which other files fill."
+            return hint, [contribute if advice.setting else Fix("show_disk_usage", node=node)]
+        case "delete_data":
+            hint = f"Its disk has no more room. Delete {amount} of the newest data in {name}."
+            return f"{hint} Older data stays in snapshots for now.", [Fix("show_disk_usage", node=node)]
+        case "purge":
+            hint = f"If {name} is purged, its space returns in {PROTECTION_DAYS} days."
+            return f"{hint} This warning then says how to get it sooner.", [Fix("purge_service", value=name)]
+        case "delete_diverged":
+            hint = f"A failover set aside writes of {name}, which may exist nowhere else."
+            return f"{hint} Let its owner export what is needed, and then free {amount}.", deletions
+        case "delete_protected":
+            return f"As a last resort, free {amount} of protected snapshots. {ATTACK_WARNING}", deletions
+        case "add_disk":
+            hint = (
+                f"Its disk is too small. Replace it with a disk or a node that can contribute {amount}, or "
+                f"delete data, whose space returns within {2 * PROTECTION_DAYS} days."
+            )
+            return hint, [Fix("invite")]
+        case _:
+            assert_never(advice.action)

@@ -1,0 +1,127 @@
+"""When a node warns about its space, and which action it advises. Sizes are in MiB by default."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import colla
+from colla.cli.contribution import HostResources, build_default_contribution
+from colla.core.services.requests import SetActive
+from colla.model.ids import ServiceId
+from colla.model.service import VolumeSpec
+from colla.model.volume import NEARLY_FULL, choose_default_size, compute_fitting_size
+from colla.node.monitoring.space import is_credible
+from colla.node.monitoring.space_advice import (
+    NodeFacts,
+    SpaceAdvice,
+    SpaceShortage,
+    VolumeCharge,
+    VolumeFacts,
+    describe_shortage,
+    find_shortage,
+)
+from colla.node.volumes.budget import VolumeSpace
+from colla.project.deploy_plan import DeployOptions
+from colla.project.redeploy import plan_redeploy
+from sim.group import SimGroup
+
+MIB = 1 << 20
+
+
+def make_volume(data: int, name: str = "app", new: int = 0, **parts: int) -> VolumeFacts:
+    sizes = {f"{part}_bytes": size * MIB for part, size in parts.items()}
+    space = VolumeSpace(is_primary=True, current_bytes=data * MIB, plain_bytes=data * MIB, **sizes)
+    return VolumeFacts(ServiceId(name.encode()), name, space, False, data * MIB, new * MIB)
+
+
+def make_node(*volumes: VolumeFacts, offer: int = 1000, disk: int = 1000, foreign: int = 0) -> NodeFacts:
+    return NodeFacts(volumes, offer * MIB, 0, disk * MIB, foreign * MIB)
+
+
+def test_files_takes_50_gb_of_photos_on_three_disks_with_500_gb_free() -> None:
+    host = HostResources(4, 8 << 30, disk_free_bytes=500 * 10**9, disk_bytes=10**12, has_sandbox=True)
+    offer_bytes = build_default_contribution(host).disk_bytes
+    recipe = Path(colla.__file__).with_name("recipes") / "files"
+    volume = plan_redeploy(recipe, DeployOptions(), None).specification.volume
+    size_bytes = choose_default_size([offer_bytes] * 3, volume.replicas, only_grows=volume.only_grows)
+    assert NEARLY_FULL * size_bytes > 50 * 10**9
+    photos = make_volume(50_000, protected=2000)
+    assert find_shortage(make_node(photos, offer=offer_bytes // MIB, disk=470_000)) is None
+
+
+def test_ordinary_use_within_a_default_size_causes_no_warning() -> None:
+    size = compute_fitting_size(1000 * MIB) // MIB
+    for volume in (
+        make_volume(size, protected=2 * size, transient=size),
+        make_volume(compute_fitting_size(1000 * MIB, only_grows=True) // MIB, protected=5),
+        make_volume(200, reclaimable=550),
+    ):
+        assert find_shortage(make_node(volume)) is None
+
+
+def test_volumes_that_outgrow_the_room_for_rewriting_together_are_reported_early() -> None:
+    volumes = [make_volume(80, name, protected=80) for name in ("mail", "shop")]
+    assert find_shortage(make_node(volumes[0])) is None
+    finding = describe_shortage("shed", find_shortage(make_node(*volumes, make_volume(1, "wiki"), disk=9000)))
+    assert finding.code == "node_nearly_full"
+    assert "shop takes 240 MiB (80 MiB for protected snapshots)" in finding.text
+    assert "wiki" not in finding.text
+    assert "`colla node contribute --disk 1337MiB`" in finding.advice
+
+
+CHURNED = make_volume(220, protected=440)
+REMOVED = make_volume(100, "old")._replace(can_purge=True)
+
+
+@pytest.mark.parametrize(
+    ("node", "action"),
+    [
+        (make_node(CHURNED, disk=9000), "contribute"),
+        (make_node(CHURNED, disk=1200), "contribute"),
+        (make_node(CHURNED, foreign=9000), "free_disk"),
+        (make_node(CHURNED, offer=2000, foreign=900), "free_disk"),
+        (make_node(make_volume(400, new=150)), "delete_data"),
+        (make_node(make_volume(400)), "add_disk"),
+        (make_node(CHURNED, REMOVED, make_volume(1, "wiki", diverged=90)), "purge"),
+        (make_node(CHURNED, make_volume(1, "wiki", diverged=90)), "delete_diverged"),
+        (make_node(make_volume(220, protected=220)), "add_disk"),
+        (make_node(CHURNED), "delete_protected"),
+        (make_node(make_volume(100, share=250)), "raise_share"),
+        (make_node(make_volume(1)._replace(refused_bytes=950 * MIB), disk=9000), "contribute"),
+    ],
+)
+def test_the_least_harmful_action_that_helps_is_advised(node: NodeFacts, action: str) -> None:
+    shortage = msgspec.msgpack.decode(msgspec.msgpack.encode(find_shortage(node)), type=SpaceShortage)
+    assert shortage.advice.action == action
+    assert ("An attack" in describe_shortage("shed", shortage).hint) == (action == "delete_protected")
+
+
+@pytest.mark.parametrize(("offer", "disk"), [(1000, 9000), (1000, 1600), (1000, 900), (3000, 0)])
+def test_the_advised_amounts_end_the_shortage(offer: int, disk: int) -> None:
+    node = make_node(CHURNED, offer=offer, disk=disk, foreign=4000)._replace(object_bytes=300 * MIB)
+    advice = find_shortage(node).advice
+    followed = node._replace(
+        contribution_bytes=advice.setting or node.contribution_bytes,
+        disk_limit_bytes=node.disk_limit_bytes + advice.amount_bytes,
+    )
+    assert find_shortage(followed, was_short=True) is None
+
+
+def test_deleting_the_advised_amount_ends_the_shortage() -> None:
+    deleted = find_shortage(make_node(make_volume(400, new=150))).advice.amount_bytes // MIB
+    assert deleted < 150
+    assert find_shortage(make_node(make_volume(400 - deleted)), was_short=True) is None
+
+
+def test_no_node_can_advise_purging_a_service_that_is_in_use() -> None:
+    group = SimGroup()
+    group.run(4.0)
+    wiki, old = (group.deploy(name, volume=VolumeSpec()) for name in ("wiki", "old"))
+    group.call(group[0], SetActive(old, False, trashed_ms=1))
+    core = group[0].core
+    for service, name, expected in ((wiki, "wiki", False), (old, "wiki", False), (old, "old", True)):
+        advice = SpaceAdvice("purge", volume=VolumeCharge(service, name, 1, 0, 0, False))
+        assert is_credible(core, core.context.me, advice) == expected
