@@ -170,6 +170,7 @@ class DiskCountCheck(HostObserver):
             host.is_up
             and self._stopping.get(host) != host.start_count
             and host.disk.free_bytes is None
+            and host.volumes.space != "full"
             and host.disk.speed == DEFAULT_DISK_SPEED
             and host.network_profile.delay_s + host.network_profile.jitter_s <= 2 * DELAY_S_MAX
             and host.network_profile.loss <= LOSS_MAX

@@ -55,6 +55,7 @@ from colla.model.volume import (
     BRANCHES_REPORTED_MAX,
     NO_POSITION,
     GateState,
+    SpaceState,
     VolumeBallot,
     VolumeBranch,
     VolumeContents,
@@ -229,6 +230,7 @@ class SimVolumeStore:
         self.programs: dict[ServiceId, SimProgram] = {}
         self.workload = VolumeWorkload()
         self.freezes_hang = False
+        self.space: SpaceState = "ample"
         self._replicas: dict[ServiceId, SimVolumeReplica] = {}
 
     def get_replica(self, service: ServiceId) -> SimVolumeReplica:
@@ -290,6 +292,12 @@ class SimVolumeStore:
         self._replicas = {}
         for volume_replica in replicas.values():
             volume_replica.crash()
+
+    def set_space(self, space: SpaceState) -> None:
+        """Change the room for volumes. While it is `full`, the host stores no new notes of clients."""
+        self.space = space
+        for volume_replica in self._replicas.values():
+            volume_replica._report_change()
 
     def stall(self, seconds: float) -> None:
         """Make the host's disk complete nothing for `seconds`, and report that as the watchdog does."""
@@ -496,7 +504,12 @@ class SimVolumeReplica:
         branches = tuple(branch for branch, _ in state.branches)
         disk_bytes = size_bytes + sum(branch.size_bytes for branch in branches)
         return VolumeContents(
-            state.position, size_bytes, disk_bytes, state.written_ms, branches[-BRANCHES_REPORTED_MAX:]
+            state.position,
+            size_bytes,
+            disk_bytes,
+            state.written_ms,
+            branches[-BRANCHES_REPORTED_MAX:],
+            space=self._volumes.space,
         )
 
     def _bytes_between(self, old: Notes, new: Notes) -> int:
@@ -522,6 +535,8 @@ class SimVolumeReplica:
         if program is None or program.frozen_s is not None:
             return False
         if not (host.is_up and host.is_serving(self._service) and self.is_gate_open):
+            return False
+        if note is not None and self._volumes.space == "full":
             return False
         if note is not None:
             program.notes += (note,)
@@ -740,7 +755,11 @@ class SimVolumeReplica:
             position = self.state.position
             self._send(ballot.node, 0, lambda primary: primary._on_acknowledged(feed, position, role))
 
-        if self._is_standby_of(role, ballot):
+        # What a program writes when it starts fits into the reserve.
+        fits = self._volumes.space != "full" or all(
+            note < 0 or note in self.state.notes for note in sent.notes
+        )
+        if fits and self._is_standby_of(role, ballot):
             self._write(change, on_logged)
 
     def _on_acknowledged(

@@ -151,6 +151,10 @@ class VolumeBranch(msgspec.Struct, frozen=True):
     until_ms: Count = 0
 
 
+SpaceState = Literal["ample", "standby_only", "full"]
+"""A node's room for a volume: enough to run it, only enough to store its writes, or at most the reserve."""
+
+
 class VolumeContents(msgspec.Struct, frozen=True):
     """A summary of what one node stores of a volume.
 
@@ -172,6 +176,7 @@ class VolumeContents(msgspec.Struct, frozen=True):
     branches: Annotated[tuple[VolumeBranch, ...], Meta(max_length=BRANCHES_REPORTED_MAX)] = ()
     reclaimable_bytes: Count = 0
     plain_bytes: Count = 0
+    space: SpaceState = "ample"
 
     @property
     def charged_bytes(self) -> int:

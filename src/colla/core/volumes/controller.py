@@ -20,7 +20,7 @@ disallowed node keeps its data until it has compared them with a primary's, and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from math import inf
 from typing import Protocol, assert_never
@@ -811,7 +811,7 @@ class VolumeController:
     def _evict_if_over_quota(
         self, service: Service, configuration: VolumeConfiguration, size_bytes: int, now: Instant
     ) -> bool:
-        """Stop the program and return True if its volume exceeds what the owner contributes.
+        """Stop the program and return True if its volume fills or exceeds what the owner contributes.
 
         The program is not stopped while this node is a voter without which the service could not continue.
         """
@@ -824,7 +824,10 @@ class VolumeController:
             or self._context.own.leaving
         ):
             return False
-        if why := self._subsystem.storage_refusal(service, size_bytes):
+        why = self._subsystem.storage_refusal(service, size_bytes)
+        if why is None and self.primary_state and self.primary_state.should_move_for_room(service, now):
+            why = VolumeBlocker("over_quota")
+        if why:
             self.backoff = (why, now.boot_s + self._config.disk_failure_backoff_s)
             self._programs.stop_program(self.service, why.describe(), now)
         return why is not None
@@ -1221,6 +1224,13 @@ class VolumeSubsystem:
             return LEAVING if self._context.own.leaving else None
         why, until_s = controller.backoff
         return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else None)
+
+    def can_commit(self, service: ServiceId, standbys: Collection[NodeId]) -> bool:
+        """Return whether this node is the primary, and needs no other standbys than these for a write."""
+        controller = self.controllers.get(service)
+        state = controller.primary_state if controller else None
+        stored = dict.fromkeys((self._context.me, *standbys), 0)
+        return state is not None and quorum.durable_segment(state.configuration, stored) == 0
 
     def is_suspended(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node keeps the service's program stopped to replace the volume's contents."""

@@ -21,6 +21,7 @@ from colla.model.volume import (
     Consistency,
     Count,
     ReasonText,
+    SpaceState,
     VolumeBallot,
     VolumeBlocker,
     VolumeContents,
@@ -286,6 +287,7 @@ class LeaseAck(PeerMessage, frozen=True, tag="vol="):
     """The nodes that the sender has seen in `available` configurations and that the current one omits."""
     has_data: bool = False
     """Whether the sender has a complete copy of the volume, however old."""
+    space: SpaceState = "ample"
 
 
 class Nack(PeerMessage, frozen=True, tag="vol-"):

@@ -37,7 +37,15 @@ from colla.core.volumes.status import explain_no_quorum, too_few_disks_message
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
-from colla.model.volume import COUNT_MAX, CatchUp, Consistency, GateState, VolumeBlocker, VolumePosition
+from colla.model.volume import (
+    COUNT_MAX,
+    CatchUp,
+    Consistency,
+    GateState,
+    SpaceState,
+    VolumeBlocker,
+    VolumePosition,
+)
 
 ANNOUNCED_REFUSALS = ("paused", "draining", "not_contributed")
 """The refusals that need not be remembered, because the node's announcements say when they begin and end."""
@@ -74,6 +82,7 @@ class StandbyProgress(msgspec.Struct):
     has_data: bool = False
     lacks_keys: bool = False
     """Whether it cannot decrypt the service's secrets."""
+    space: SpaceState = "ample"
     catch_up: CatchUpMeter = msgspec.field(default_factory=CatchUpMeter)
 
 
@@ -138,7 +147,8 @@ class PrimaryState:
         self._is_being_placed = not self.last_segment
         """Whether the volume is still empty, and its first write waits briefly for the standbys."""
         self.is_replaceable = False
-        """Whether the service could continue with two disks on other voters."""
+        """Whether the service could continue with two disks on other voters, and have room there."""
+        self._had_room_s = now.boot_s
         self._next_renewal_s = now.boot_s
         self.needs_replan = True
         """Whether something has changed that may affect the placement of volume replicas."""
@@ -191,6 +201,7 @@ class PrimaryState:
         peer.acked_s = sent_s
         peer.has_data = ack.has_data
         peer.lacks_keys = ack.lacks_keys
+        peer.space = ack.space
         self.switch.on_lease_ack(node, ack)
 
     def on_segment_stored(self, node: NodeId, number: int, now: Instant) -> None:
@@ -281,6 +292,8 @@ class PrimaryState:
             The boot clock time, in seconds, by which to call this method again.
         """
         config = self._config
+        if self._voter.contents.space != "full":
+            self._had_room_s = now.boot_s
         gap_s = now.boot_s - self._renewed_s
         if gap_s > config.lease_s:
             self._wake_window = (now.boot_s, now.boot_s + min(gap_s, config.newer_data_wait_s))
@@ -304,6 +317,18 @@ class PrimaryState:
             )
         self._update_standbys(now)
         return self._next_renewal_s
+
+    def should_move_for_room(self, service: Service, now: Instant) -> bool:
+        """Return whether this node has been full for a while, and the service would have room elsewhere."""
+        if now.boot_s - self._had_room_s < self._config.abandon_after_s or not self.is_replaceable:
+            return False
+        roomy = [node for node in self._standbys if self._has_room_to_run(node)]
+        candidates = [placement.describe_candidate(self._context, service, node) for node in roomy]
+        can_run = any(candidate is not None and candidate.can_run for candidate in candidates)
+        return can_run and self.has_ready_standby(service, now)
+
+    def _has_room_to_run(self, node: NodeId) -> bool:
+        return node in self.configuration.voter_set.voters and self._peers[node].space == "ample"
 
     def _is_online(self, node: NodeId) -> bool:
         return self._context.presence.is_present(node) and quorum.is_eligible_voter(
@@ -510,12 +535,8 @@ class PrimaryState:
             return
         online = self._candidates(service, storage_refusal, leaving, now)
         others = [node for node in configuration.voter_set.voters if node != self._context.me]
-        self.is_replaceable = (
-            sum(
-                candidate.willing and candidate.caught_up and candidate.node in others for candidate in online
-            )
-            > 1
-        )
+        ready = [each.node for each in online if each.willing and each.caught_up and each.node in others]
+        self.is_replaceable = len(ready) > 1 and any(map(self._has_room_to_run, ready))
         away = [
             node
             for node in configuration.data_nodes
@@ -721,7 +742,7 @@ class PrimaryState:
                     candidate, willing=willing, staying=staying, has_configuration=True, caught_up=True
                 )
             elif peer is not None:
-                willing = candidate.willing and not peer.trouble
+                willing = candidate.willing and not (peer.trouble or self._should_replace_for_room(peer))
                 staying = candidate.staying and not peer.leaving
                 known = peer.revision >= 0 or node in self.configuration.voting
                 candidate = replace(
@@ -733,6 +754,11 @@ class PrimaryState:
                 )
             found.append(candidate)
         return found
+
+    def _should_replace_for_room(self, peer: StandbyProgress) -> bool:
+        # With `min_replicas` 1 it would lose its vote even without a successor. A full primary gains nothing.
+        is_useful = self.configuration.required_disks > 1 or self._voter.contents.space != "full"
+        return peer.space == "full" and is_useful
 
     def _lacks_link(self, node: NodeId) -> bool:
         return not self._context.presence.has_link(self._context.me, node)
@@ -839,7 +865,12 @@ class PrimaryState:
 
     def _explain_missing_disks(self, service: Service, now: Instant) -> VolumeBlocker | None:
         """Return why too few nodes store new writes for `min_replicas` 2, or None if enough do."""
-        active = [node for node in self._standbys if not self._is_stalled(node, now)]
+        # A full standby does not close the gate, because reads and deletions must still reach the program.
+        active = [
+            node
+            for node in self._standbys
+            if self._peers[node].space == "full" or not self._is_stalled(node, now)
+        ]
         storing = {node: 0 for node in active if self._peers[node].stored_segment >= 0} | {
             self._context.me: 0
         }
@@ -849,6 +880,8 @@ class PrimaryState:
         for node in (node for node in self.configuration.data_nodes if node in self._peers):
             if node in self._standbys and node not in storing:
                 reasons[node] = "it is still catching up" if node in active else "its copy makes no progress"
+                if self._peers[node].space == "full":
+                    reasons[node] = VolumeBlocker("over_quota").describe()
             elif node not in storing:
                 trouble = self._peers[node].trouble
                 reasons[node] = trouble.describe() if trouble and self._is_online(node) else ""
@@ -857,12 +890,12 @@ class PrimaryState:
     def _is_awaited(self, node: NodeId, now: Instant) -> bool:
         """Return whether responses wait for another node even if no quorum needs it.
 
-        In `consistent` mode they wait for a standby however far it lags, until it is silent or stalled. Its
-        first copy is exempt, because that can take hours.
+        In `consistent` mode they wait for a standby however far it lags, until it is silent, stalled or full.
+        Its first copy is exempt, because that can take hours.
         """
         peer = self._peers[node]
         lease_s = self._config.lease_s
-        if not self.configuration.consistent:
+        if not self.configuration.consistent or peer.space == "full":
             return node in self._standbys and self.is_caught_up(node, now)
         if node not in self._standbys:
             # A voter needs a moment to start replicating from a new primary.

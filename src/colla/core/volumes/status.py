@@ -298,10 +298,10 @@ class VolumeStatusCollector:
     def rank_nodes(self, service: Service, now: Instant) -> list[NodeId] | None:
         """Return the nodes on which the service's program could start without copying its volume, best first.
 
-        Nodes that lack the links to a quorum are left out. Voters come first, and among them those that can
-        track writes, then the primary, then those with the newest data, and then fast disks. For a volume
-        that does not exist yet, the result is the node that was chosen to create it. If no recent status is
-        cached, this starts a query and returns None; a `VolumeStatusReceived` event follows.
+        Nodes that lack the links to a quorum are left out. Voters come first, and among them those with room
+        to take over, then those that can track writes, the primary, those with the newest data, and fast
+        disks. For a volume that does not exist yet, the result is the node that was chosen to create it. If
+        no recent status is cached, this starts a query and returns None; `VolumeStatusReceived` follows.
         """
         answers = self._answers(service.id, now)
         if answers is None:
@@ -319,6 +319,7 @@ class VolumeStatusCollector:
             ),
             key=lambda node: (
                 node in configuration.voter_set.voters,
+                answers[node].confirmed is not None or answers[node].status.contents.space == "ample",
                 placement.can_track(self._context, service, node),
                 answers[node].confirmed is not None,
                 answers[node].status.contents.position,

@@ -499,7 +499,9 @@ class VolumeVoter:
             # that may never happen, so it stays within what its owner contributes.
             stays = any(me in voter_set.voters for voter_set in configuration.voter_sets)
             if stays and problem and configuration.required_disks > 1:
-                stays = not storage_refusal(renewal.size_bytes, True)
+                refusal = storage_refusal(renewal.size_bytes, True)
+                # A full store refuses new data by itself, and reads and deletions still need this disk.
+                stays = refusal is None or (refusal.code == "over_quota" and self.contents.space == "full")
             wanted = me in configuration.data_nodes and (stays or not problem)
             if self.replicating and not wanted:
                 self.fence()
@@ -522,6 +524,7 @@ class VolumeVoter:
             lacks_keys,
             tuple(node for node in self.state.former_replicas if node not in listed),
             self.contents.position != NO_POSITION,
+            self.contents.space,
         )
         if ack != self._last_ack and self.durable.promised == ballot:
             invariants.check_lease_ack(ballot, self.state.promised, self.durable.promised)
