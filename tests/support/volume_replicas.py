@@ -135,6 +135,7 @@ class VolumeHost:
             UploadLimiter(lambda: 0),
             lambda service, node: node not in self.disallowed_nodes,
             lambda _: self.definition,
+            can_commit=lambda _, standbys: 1 + len(standbys) >= self.quorum_size,
         )
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)

@@ -53,6 +53,7 @@ from .protocol import (
     FileEntry,
     PageWrite,
     PathDeletion,
+    WriteAllowance,
     is_valid_path,
     measure_listed_bytes,
 )
@@ -152,6 +153,9 @@ class CaptureEngine(abc.ABC):
 
     def allow_writes(self) -> None:  # noqa: B027 - only back-pressure needs it
         """Prepare for this process's own writes to the volume."""
+
+    def set_allowance(self, allowance: WriteAllowance) -> None:  # noqa: B027 - only a mount can refuse writes
+        """Limit the program's further writes to what the volume's nodes have room for."""
 
     # --- status reporting ---
 

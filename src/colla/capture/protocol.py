@@ -333,6 +333,24 @@ class SizeLimit:
 
 
 @dataclass(frozen=True, slots=True)
+class WriteCount:
+    """Says that the batches so far have the first `written_bytes` that the tracking file system counted."""
+
+    written_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class WriteAllowance:
+    """How far the `WriteCount` may rise, like QUIC's MAX_DATA. The node sends it only after such a count.
+
+    `database_bytes_max` is the higher limit for SQLite, which must write in order to delete.
+    """
+
+    written_bytes_max: int
+    database_bytes_max: int
+
+
+@dataclass(frozen=True, slots=True)
 class ImportRequest:
     """One step of `colla volume import` (see `file_import`), for a sidecar that has sent a `SizeLimit`.
 
@@ -396,6 +414,8 @@ CaptureMessage = (
     | PrecopyData
     | PrecopyDone
     | SizeLimit
+    | WriteCount
+    | WriteAllowance
     | ImportRequest
     | ImportResult
     | ScrubRequest
@@ -411,7 +431,7 @@ _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
     SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", ScrubRequest: "yI", ScrubResponse: "qy",
-    SidecarHeartbeat: "", PathRename: "yy",
+    SidecarHeartbeat: "", PathRename: "yy", WriteCount: "q", WriteAllowance: "qq",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)

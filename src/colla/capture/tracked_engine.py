@@ -52,6 +52,8 @@ from .protocol import (
     FileEntry,
     PageWrite,
     PathRename,
+    WriteAllowance,
+    WriteCount,
     count_blocks,
     hash_zeros,
 )
@@ -63,6 +65,7 @@ from .tracker import (
     FULL,
     HOLD_S,
     LENGTH_BYTES_MAX,
+    NODE_FULL,
     PATH_TOO_LONG,
     TAKE,
     TAKE_AND_HOLD,
@@ -154,6 +157,8 @@ class TrackedEngine(CaptureEngine):
         self._refused_bytes_max = 0
         """The size limit at that time."""
         self._correction_due_s = 0.0
+        self._write_count = WriteCount(0)
+        self._sent_write_count: WriteCount | None = None
         self.pause_s = 0.0
         """How long the last freeze took."""
         ledger.begin_batch()
@@ -196,6 +201,10 @@ class TrackedEngine(CaptureEngine):
     def allow_writes(self) -> None:
         """End the back-pressure until the next batch, because this process is about to write itself."""
         self._tracker.list_open_inodes()
+
+    def set_allowance(self, allowance: WriteAllowance) -> None:
+        """Make the program's writes beyond `allowance` fail with ENOSPC."""
+        self._tracker.set_allowance(allowance)
 
     def list_open_inodes(self) -> Collection[int]:
         """Return the files that are open for writing, and then process all changes so far."""
@@ -267,6 +276,9 @@ class TrackedEngine(CaptureEngine):
         self._has_observed_unheld = False
         self._unobserved.clear()
         self._mapped = set(self._still_mapped)
+        if self._write_count != self._sent_write_count:
+            self._sent_write_count = self._write_count
+            self._send(self._write_count)
         # Only now does the ledger have every change that the server has reported.
         if time.monotonic() >= self._correction_due_s and self.background.is_idle and not self.dirty:
             self._correction_due_s = time.monotonic() + CORRECTION_INTERVAL_S
@@ -286,7 +298,8 @@ class TrackedEngine(CaptureEngine):
         self._mapped |= changes.mapped
         self._wal_indexes = changes.wal_indexes
         self._renames += changes.renames
-        for refusal in changes.refusals:
+        self._write_count = WriteCount(changes.written_bytes)
+        for refusal in changes.refusals - {NODE_FULL}:  # The nodes report their space themselves.
             self._refusal = refusal
             self._refused_s = time.monotonic()
             self._refused_bytes_max = self.bytes_max

@@ -20,12 +20,12 @@ import struct
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from .protocol import LOCAL_PREFIX
+from .protocol import LOCAL_PREFIX, WriteAllowance
 
 REQUEST: Final = struct.Struct("<B4q")
-"""A command, the volume's size limit, and for `ESTIMATE` and `CORRECT` the first fields of `VolumeUsage`."""
+"""A command, the volume's size limit, and the arguments of `ESTIMATE`, `CORRECT` or `ALLOW`."""
 LENGTH: Final = struct.Struct("<Q")
-LIST, TAKE, TAKE_AND_THROTTLE, TAKE_AND_STALL, TAKE_AND_HOLD, RELEASE, ESTIMATE, CORRECT = range(8)
+LIST, TAKE, TAKE_AND_THROTTLE, TAKE_AND_STALL, TAKE_AND_HOLD, RELEASE, ESTIMATE, CORRECT, ALLOW = range(9)
 CHANGED, FULL = range(2)
 """The notices: the first change after an epoch without any, and so many changes that writes begin to wait."""
 HOLD_S: Final = 2.0
@@ -40,6 +40,7 @@ LENGTH_BYTES_MAX: Final = 512 << 30
 # The limits for which the server refuses a system call, apart from the fields of `VolumeUsage`.
 PATH_TOO_LONG = "path"
 FILE_TOO_LARGE = "length"
+NODE_FULL = "node_full"
 
 
 class FileDelta(NamedTuple):
@@ -85,6 +86,7 @@ class TrackedChanges(NamedTuple):
         refusals: The limits for which a system call has failed.
         wal_indexes: The inodes that are SQLite's shared memory at the end of the epoch (see `wal_index`).
         renames: The old and new paths of the first renames, in order. They are also in `paths`.
+        written_bytes: The server's `WriteCount` at the end of the epoch.
     """
 
     paths: dict[bytes, int]
@@ -93,6 +95,7 @@ class TrackedChanges(NamedTuple):
     refusals: set[str]
     wal_indexes: set[int]
     renames: list[tuple[bytes, bytes]]
+    written_bytes: int
 
 
 class ServerState(NamedTuple):
@@ -190,6 +193,11 @@ class Tracker:
     def report_usage(self, command: int, bytes_max: int, replicated: tuple[int, int, int]) -> None:
         """Send `ESTIMATE` or `CORRECT`, with what the volume held at the last `take`."""
         self._socket.sendall(REQUEST.pack(command, bytes_max, *replicated))
+
+    def set_allowance(self, allowance: WriteAllowance) -> None:
+        """Make the server refuse the writes beyond `allowance`."""
+        limits = allowance.written_bytes_max, allowance.database_bytes_max
+        self._socket.sendall(REQUEST.pack(ALLOW, 0, *limits, 0))
 
     def _get_alias(self, inode: int) -> bytes:
         return b"%b/%b%d" % (self._mount, INODE_PREFIX, inode)

@@ -23,6 +23,7 @@ from .protocol import (
     DENSE_BYTES,
     ENTRIES_MAX,
     LISTED_BYTES_MAX,
+    WriteAllowance,
     count_blocks,
     measure_listed_bytes,
 )
@@ -73,7 +74,7 @@ class VolumeSpace(NamedTuple):
     Attributes:
         size_bytes: The size that the volume's owner has set. It does not include the reserve.
         free_bytes: What the replicated files leave of that size.
-        available_bytes: The part of the free space for which the disk and the limit on its use have room.
+        available_bytes: The part of the free space that the nodes, the disk and its limit have room for.
         entries: The limit on the number of replicated entries.
         free_entries: How many more entries can be created.
     """
@@ -86,7 +87,7 @@ class VolumeSpace(NamedTuple):
 
 
 class VolumeQuotaError(OSError):
-    """A request would exceed the limit on the field of `VolumeUsage` that `limit` names."""
+    """A request would exceed `limit`, which is the name of a field of `VolumeUsage`, or `NODE_FULL`."""
 
     def __init__(self, limit: str) -> None:
         super().__init__(errno.ENOSPC, "the volume is full")
@@ -105,6 +106,14 @@ class VolumeQuota:
         self._limits = VolumeUsage(*[NO_LIMIT] * len(NOTHING))
         self.bytes_max = 0
         self._is_corrected = self._is_disk_measured = False
+        self.written_bytes = 0
+        """The new content since the mount. An overwritten page needs room in a store too."""
+        self.allowance = WriteAllowance(NO_LIMIT, NO_LIMIT)
+
+    @property
+    def allowed_bytes(self) -> int:
+        """How much more the volume's nodes have room for. It is negative once their reserve is in use."""
+        return self.allowance.written_bytes_max - self.written_bytes
 
     def set_size_limit(self, bytes_max: int) -> None:
         """Apply the sidecar's limit on the size of the replicated files."""
@@ -148,7 +157,9 @@ class VolumeQuota:
         size_bytes = remove_reserve(self.bytes_max) or disk.f_blocks * disk.f_frsize
         room = self._limits.plus(self._used, -1)
         free_bytes = max(0, size_bytes - max(0, self._used.size_bytes))
-        available_bytes = max(0, min(free_bytes, room.disk_bytes, disk.f_bavail * disk.f_frsize))
+        available_bytes = max(
+            0, min(free_bytes, room.disk_bytes, self.allowed_bytes, disk.f_bavail * disk.f_frsize)
+        )
         free_entries = max(0, min(PROGRAM_ENTRIES_MAX, room.entries, room.disk_entries))
         return VolumeSpace(size_bytes, free_bytes, available_bytes, PROGRAM_ENTRIES_MAX, free_entries)
 

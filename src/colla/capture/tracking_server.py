@@ -25,8 +25,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from .protocol import PAGE_BYTES
+from .protocol import PAGE_BYTES, WriteAllowance
 from .tracker import (
+    ALLOW,
     CHANGED,
     CORRECT,
     ESTIMATE,
@@ -56,6 +57,7 @@ EPOCH_BYTES_MAX = 16 << 20
 """How many bytes may change in one epoch before requests wait."""
 EPOCH_PATHS_MAX = 1024
 """How many paths may change in one epoch before requests wait."""
+EPOCHS_PER_ALLOWANCE: Final = 8
 PARKED_S_MAX: Final = 1.0
 SEND_TIMEOUT_S: Final = 10.0
 """A sidecar that does not read its reply for this long is disconnected."""
@@ -136,7 +138,10 @@ class TrackingServer:
     @property
     def _is_full(self) -> bool:
         changes = self._files.changes
-        return changes.page_count * PAGE_BYTES >= EPOCH_BYTES_MAX or len(changes.paths) >= EPOCH_PATHS_MAX
+        # Overwritten and deleted data give their room back only once they are captured.
+        share_bytes = self._files.quota.allowed_bytes // EPOCHS_PER_ALLOWANCE
+        bytes_max = min(EPOCH_BYTES_MAX, max(WRITE_BYTES_MAX, share_bytes))
+        return changes.page_count * PAGE_BYTES >= bytes_max or len(changes.paths) >= EPOCH_PATHS_MAX
 
     @property
     def _must_wait(self) -> bool:
@@ -224,7 +229,7 @@ class TrackingServer:
 
     def _serve_sidecar(self, sidecar: socket.socket) -> None:
         try:
-            command, bytes_max, *replicated = REQUEST.unpack(sidecar.recv(REQUEST.size))
+            command, bytes_max, *arguments = REQUEST.unpack(sidecar.recv(REQUEST.size))
         except (OSError, struct.error):
             self._disconnect()
             return
@@ -240,7 +245,9 @@ class TrackingServer:
             self._send(tuple(state))
         elif command in (ESTIMATE, CORRECT):
             self._files.quota.set_size_limit(bytes_max)
-            self._files.quota.correct(replicated, is_estimate=command == ESTIMATE)
+            self._files.quota.correct(arguments, is_estimate=command == ESTIMATE)
+        elif command == ALLOW:
+            self._files.quota.allowance = WriteAllowance(arguments[0], arguments[1])
         elif command != RELEASE:
             self._files.quota.set_size_limit(bytes_max)
             self._last_command = command

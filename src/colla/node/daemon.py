@@ -312,6 +312,7 @@ class NodeDaemon:
             lambda service, node: is_eligible_voter(self.core.context, service, node),
             ServiceDefinitions(lambda: self.core).describe,
             find_share,
+            can_commit=lambda service, standbys: self.core.volumes.can_commit(service, standbys),
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 

@@ -55,7 +55,7 @@ RECOVERED_SHARE = 0.85
 """A disk that was filling up has recovered once its use falls below this share."""
 AMPLE_BYTES: Final = 100 << 30
 """A disk with this much free space is not filling up, however large it is."""
-FULLNESS_CODES: Final = ("volume_nearly_full", "over_limit")
+FULLNESS_CODES: Final = ("volume_nearly_full", "over_limit", "unsaved_writes")
 """The findings that cause an alert about a volume."""
 
 

@@ -57,7 +57,7 @@ from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
-from colla.node.volumes.capture_report import check_capture, fetch_capture_report
+from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.maintenance import purge_at_s
 from colla.node.volumes.snapshots.rpc import (
     RequestedReason,
@@ -176,7 +176,7 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
         finding
         for (service, _), report in zip(running, reports, strict=True)
         for finding in check_capture(core.display_name(service), report)
-        if finding.code != "over_limit"  # The assessment of fault tolerance reports that.
+        if finding.code not in UNSAVED_CODES  # The assessment of fault tolerance reports that.
     ]
 
 

@@ -44,7 +44,7 @@ from colla.node.monitoring.connectivity import describe_relayed_links, diagnose_
 from colla.node.monitoring.standbys import describe_standbys, list_standbys, list_volume_nodes
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
-from colla.node.volumes.capture_report import check_capture, fetch_capture_report
+from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.tasks import run_all
 
@@ -390,7 +390,7 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     name = local.core.display_name(service)
     by_code = {finding.code: finding for finding in volume.findings}
     capture = await fetch_capture_report(local.snapshot_service, service.id, volume.primary)
-    over_limit = [finding for finding in check_capture(name, capture) if finding.code == "over_limit"]
+    over_limit = [finding for finding in check_capture(name, capture) if finding.code in UNSAVED_CODES]
     has_standby = sum(volume_replica.role != "former" for volume_replica in volume.replicas) > 1
     codes = [] if over_limit else ["volume_nearly_full"]
     if has_standby or "guarantee_pending" in by_code:

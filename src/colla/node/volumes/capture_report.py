@@ -13,8 +13,11 @@ from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse
 from colla.node.volumes.snapshots.service import SnapshotService
 
 CAPTURE_WAIT_S: Final = 2.0
+UNSAVED_CODES: Final = ("over_limit", "unsaved_writes")
+"""The findings for writes that exceed the volume's size, or the room on its nodes."""
 CAPTURE_FIXES: Final = {
     "over_limit": (Fix("resize_volume"), Fix("discard_writes")),
+    "unsaved_writes": (Fix("discard_writes"),),
     "no_room": (Fix("resize_volume"),),
     "freeze_failed": (Fix("redeploy"),),
     "outside_volume": (Fix("redeploy"),),
@@ -41,6 +44,6 @@ def check_capture(name: str, report: SnapshotResponse) -> list[Finding]:
     if not (problem := report.problem.strip()):
         return []
     code = report.problem_code if report.problem_code in CAPTURE_FIXES else "capture_incomplete"
-    is_full = code in ("over_limit", "no_room")
+    is_full = code in (*UNSAVED_CODES, "no_room")
     hint = f"Delete files with `colla exec {name} -- rm FILE`." if is_full else ""
     return [warn_about_service(name, code, f"{name}: {problem}", *CAPTURE_FIXES.get(code, ()), hint=hint)]

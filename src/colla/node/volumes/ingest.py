@@ -8,6 +8,8 @@ Invariants:
   that this replica did not write.
 - A batch gets the next segment number when it is complete. A batch that changes nothing gets none.
 - During a trial (`trial.py`), nothing is stored until it is committed.
+- A batch for which this node has no room is discarded, and no barrier completes until a new session has
+  stored the program's files. That is no failure of the volume replica.
 - Everything that the sidecar sends is untrusted input.
 """
 
@@ -48,9 +50,10 @@ from colla.node.volumes.import_channel import ImportChannel
 from colla.node.volumes.live_scrub import LiveScrub, ScrubSession
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.size_limit import send_size_limits
-from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
+from colla.node.volumes.store import CorruptPageError, NoRoomError, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
+from colla.node.volumes.write_allowance import AllowanceSender
 from colla.node.watchdog import ROUND_S
 from colla.tasks import race
 
@@ -71,6 +74,7 @@ SIDECAR_FAILING = (
     "Its capture sidecar keeps failing, so new writes are not saved. If the kernel kills the sidecar, raise "
     "the memory in [limits]."
 )
+NO_ROOM = "the nodes that store the volume have no room for the service's latest writes"
 BULK_BYTES = 1 << 20
 """A batch with this much content makes the volume lag if it takes `BULK_LAG_S` to be committed."""
 LARGE_VOLUME_BYTES = 32 << 20
@@ -96,7 +100,7 @@ T = TypeVar("T")
 
 
 class VolumeOverLimitError(CollaError):
-    """The program's writes were not saved, because its files exceed the volume's size and reserve."""
+    """The program's writes were not saved, because they exceed the volume's size or its nodes' room."""
 
 
 class SidecarSocket:
@@ -213,6 +217,8 @@ class ChangeIngest:
         self._last_entry_bytes = 0
         self._batch_bytes = self._bulk_segment = 0
         """The content in the open batch, and the newest segment that had `BULK_BYTES` of it."""
+        self._batch_page_bytes = 0
+        self.allowance = AllowanceSender(volume_replica)
 
     @property
     def superseded(self) -> bool:
@@ -247,6 +253,7 @@ class ChangeIngest:
         a capture.
         """
         self.expects_heartbeats = True
+        self.allowance.close_reserve(self)
         if not self._requested_barrier:
             self._startup_barrier = self._request_barrier()
 
@@ -343,9 +350,14 @@ class ChangeIngest:
         return max(0.0, time.monotonic() - self._pending_since_s)
 
     @property
+    def lacks_room(self) -> bool:
+        """Whether the program has written more than this node or a quorum could store."""
+        return self.volume_replica.has_refused or self.volume_replica.is_quorum_full
+
+    @property
     def is_over_limit(self) -> bool:
-        """Whether the program's files exceed the volume's size and reserve, so that no write is saved."""
-        return bool(self.capture_status and self.capture_status.code == "over_limit")
+        """Whether the program's files exceed the volume's size or its nodes' room, so no write is saved."""
+        return self.lacks_room or bool(self.capture_status and self.capture_status.code == "over_limit")
 
     @property
     def lag_since_s(self) -> float:
@@ -379,6 +391,16 @@ class ChangeIngest:
         if now_s - self._large_body_s >= LARGE_BODY_LAG_S:
             self._large_body_since_s = now_s
         self._large_body_s = now_s
+
+    async def prepare_write(self, size_bytes: int, deletion: object | None = None) -> None:
+        """Renew a short allowance before a request reaches the program. A `deletion` opens the reserve."""
+        if self.allowance.is_short_of(size_bytes):
+            if deletion is not None:
+                self.allowance.open_reserve(deletion)
+            with contextlib.suppress(CollaError):  # The output gate reports the same to the client.
+                await self.volume_replica.measure_room()
+                await self.allowance.update()
+                await self.wait_captured()  # The sidecar handles its messages in order.
 
     async def wait_for_release(self, *, exempt_before_s: float = -math.inf) -> None:
         """Call `wait_replicated`, and halt the volume replica if it returns early. All output passes here."""
@@ -417,10 +439,18 @@ class ChangeIngest:
         def is_committed() -> bool:
             return volume_replica.gate.confirmed >= number and not self.find_gate_blocker()
 
+        def is_refused() -> bool:
+            size_bytes = volume_replica.head.totals.size_bytes
+            return volume_replica.quorum_room.is_refusing(volume_replica.authorized_peers, size_bytes)
+
         while not is_committed() or volume_replica.gate.lost:
             if may_skip():
                 return
-            await wait_at_gate(volume_replica, self._generation, lambda: is_committed() or may_skip())
+            if is_refused():
+                raise VolumeOverLimitError("volume_unavailable", NO_ROOM)
+            await wait_at_gate(
+                volume_replica, self._generation, lambda: is_committed() or may_skip() or is_refused()
+            )
         if number > self._acknowledged_segment:
             self._acknowledged_segment = number
             volume_replica.context.post(WriteAcknowledged(volume_replica.service))
@@ -574,6 +604,8 @@ class ChangeIngest:
                     ).to_messages(),
                 )
             else:
+                volume_replica.end_refusal()
+                self.allowance.open_reserve(self)
                 await self._materialize(
                     connection, volume_replica.head, from_warm_cache=cached_version == volume_replica.head
                 )
@@ -586,13 +618,18 @@ class ChangeIngest:
             await race(
                 self._listen(connection, ballot),
                 self._send_barriers(connection),
+                self.allowance.run(),
                 self._precopy_background(connection),
                 self.imports.run(connection.send_unless_closed),
                 send_size_limits(
                     volume_replica, lambda: self.sidecar_bytes_max, connection.send_unless_closed
                 ),
                 self._scrub.run(
-                    ScrubSession(connection.send_unless_closed, lambda: not self.trial, self.wait_captured)
+                    ScrubSession(
+                        connection.send_unless_closed,
+                        lambda: not (self.trial or volume_replica.has_refused),
+                        self.wait_captured,
+                    )
                 ),
                 new_corruption,
                 # The sidecar believes that the node has what it discarded, until a new connection compares.
@@ -605,6 +642,7 @@ class ChangeIngest:
             self.imports = ImportChannel(volume_replica)
             self._connected = False
             self._batch_bytes = 0
+            self._batch_page_bytes = 0
             self._precopy_request = None
             volume_replica.notify_waiters()
 
@@ -646,12 +684,10 @@ class ChangeIngest:
         await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
 
     async def _listen(self, connection: SidecarSocket, ballot: VolumeBallot) -> None:
-        volume_replica = self.volume_replica
         while not self._ended:
             message = await self._wait_for_sidecar(connection.receive())
-            if isinstance(message, protocol.SidecarHeartbeat):
-                self.expects_heartbeats = True
-                self._heartbeat.set()
+            if isinstance(message, protocol.WriteCount):
+                await self.allowance.on_count(message.written_bytes, connection.send_unless_closed)
             elif isinstance(message, CapturedChange | protocol.ConsistencyPoint):
                 if self._is_discarding:
                     continue
@@ -663,21 +699,61 @@ class ChangeIngest:
                 ):
                     batch.append(connection.pending[0])
                     connection.pending.popleft()
-                bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
-                if not self._has_uncommitted_bulk:
-                    self._bulk_since_s = min(time.monotonic(), self._pending_since_s)
-                self._batch_bytes += sum(map(self._measure_content_bytes, batch))
-                head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
-                self._batch_bytes += volume_replica.store.renamed_entries * protocol.PAGE_BYTES
-                if self._batch_bytes >= BULK_BYTES:
-                    self._capture_meter.advance()
-                if isinstance(batch[-1], protocol.ConsistencyPoint):
-                    if self._batch_bytes >= BULK_BYTES:
-                        self._bulk_segment = head.position.number
-                    self._batch_bytes = 0
-                volume_replica.advance(head)
+                try:
+                    await self._ingest_changes(batch, ballot)
+                except NoRoomError:
+                    await self.volume_replica.refuse_batch()
+                    await race(self._skip_refused_batch(connection, batch[-1]), self._wait_for_room())
+                    self._request_barrier()  # The next session compares the files. This shows if they fit.
+                    return
             else:
                 self._on_message(message)
+
+    async def _skip_refused_batch(self, connection: SidecarSocket, last: protocol.CaptureMessage) -> None:
+        """Discard the rest of a batch after its message `last`, and fail all barriers until files change."""
+        is_complete = isinstance(last, protocol.ConsistencyPoint)
+        while True:
+            message = await self._wait_for_sidecar(connection.receive())
+            if isinstance(message, CapturedChange | protocol.ConsistencyPoint):
+                if is_complete:
+                    return
+                is_complete = isinstance(message, protocol.ConsistencyPoint)
+            elif isinstance(message, protocol.FlushBarrierAck):
+                self._on_message(protocol.FlushBarrierAck(message.number, NO_ROOM))
+            elif isinstance(message, protocol.WriteCount):
+                await self.allowance.on_count(message.written_bytes, connection.send_unless_closed)
+            elif not isinstance(message, protocol.WorkloadExited):  # That would acknowledge every barrier.
+                self._on_message(message)
+
+    async def _wait_for_room(self) -> None:
+        volume_replica = self.volume_replica
+        while not await volume_replica.wait_until(lambda: volume_replica.has_gained_room, RETRY_MAX_S):
+            pass
+
+    async def _ingest_changes(
+        self, batch: list[CapturedChange | protocol.ConsistencyPoint], ballot: VolumeBallot
+    ) -> None:
+        volume_replica = self.volume_replica
+        bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
+        if not self._has_uncommitted_bulk:
+            self._bulk_since_s = min(time.monotonic(), self._pending_since_s)
+        self._batch_bytes += sum(map(self._measure_content_bytes, batch))
+        self._batch_page_bytes += sum(
+            len(each.data) for each in batch if isinstance(each, protocol.PageWrite)
+        )
+        self.allowance.is_batch_open = True
+        head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
+        self._batch_bytes += volume_replica.store.renamed_entries * protocol.PAGE_BYTES
+        if self._batch_bytes >= BULK_BYTES:
+            self._capture_meter.advance()
+        if isinstance(batch[-1], protocol.ConsistencyPoint):
+            if self._batch_bytes >= BULK_BYTES:
+                self._bulk_segment = head.position.number
+            self._batch_bytes = 0
+            volume_replica.quorum_room.added_bytes += self._batch_page_bytes
+            self._batch_page_bytes = 0
+            self.allowance.is_batch_open = False
+        volume_replica.advance(head)
 
     def _measure_content_bytes(self, change: CapturedChange | protocol.ConsistencyPoint) -> int:
         """Return how much the next change counts toward `BULK_BYTES`. A copy follows its file's entry."""
@@ -721,6 +797,9 @@ class ChangeIngest:
 
     def _on_message(self, message: protocol.CaptureMessage) -> None:
         match message:
+            case protocol.SidecarHeartbeat():
+                self.expects_heartbeats = True
+                self._heartbeat.set()
             case protocol.FlushBarrierAck(number, problem) if number <= self._sent_barrier:
                 self._failing_since_s = None
                 self._pending_since_s = time.monotonic() if self._requested_barrier > number else math.inf
@@ -728,6 +807,7 @@ class ChangeIngest:
                     self._failed_barrier = number
                     self._problem = problem
                 else:
+                    self.volume_replica.end_refusal()
                     self._completed_barrier = number
                     self._ledger.on_flushed(number, self.volume_replica.head.position.number)
                     self._barrier_segment = self.volume_replica.head.position.number

@@ -54,7 +54,7 @@ from colla.node.volumes import replication, wire
 from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
 from colla.node.volumes.budget import NodeBudget
 from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
+from colla.node.volumes.ingest import NO_ROOM, ChangeIngest, wait_at_gate
 from colla.node.volumes.live_scrub import LiveScrub
 from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.snapshots.entries import SnapshotEntry
@@ -754,7 +754,11 @@ class VolumeManager:
         arrived yet.
         """
         ingest = self.get_running_ingest(service)
-        return ingest.capture_status if ingest else None
+        status = ingest.capture_status if ingest else None
+        if ingest and status and ingest.lacks_room:
+            error = f"Only GET, HEAD and DELETE requests reach the service, because {NO_ROOM}."
+            return CaptureStatus(status.mode, status.reason, error, "unsaved_writes")
+        return status
 
     # -- user operations ------------------------------------------------------------------------------------
 

@@ -8,6 +8,9 @@ and never from a remembered position. Each standby is served from disk at its ow
 fewer, larger segments and does not delay the others. A segment is accepted only if it produces the sender's
 digest. The received part of an interrupted segment is not sent again. Bulk content is not part
 of a segment: the receiver fetches the chunks that it names (see `chunk_transfer.py`) before it applies them.
+
+A standby without room for a segment discards it and stays a standby. The primary sends again only once that
+node has more room or the volume has shrunk, and keeps no version for it meanwhile.
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ from colla.node.volumes import invariants, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
 from colla.node.volumes.progress_meter import ByteCounter, ProgressMeter
-from colla.node.volumes.store import PageSpan, VolumeVersion, diff_inventories
+from colla.node.volumes.standby_room import StandbyRoom
+from colla.node.volumes.store import NoRoomError, PageSpan, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
 from colla.node.volumes.wire import ReplicationChannel, SegmentChange
 from colla.tasks import race
@@ -44,6 +48,11 @@ RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
 """The commit position is sent with the next segment, or on its own after this delay."""
+ROOM_QUERY_INTERVAL_S = 2.0
+REFUSAL_PAUSE_FACTOR = 4
+"""A full standby that no commit needs is left alone for this many times as long as its segment took."""
+REFUSAL_EXPIRY_S = 3600.0
+"""A full standby is tried again after this long in any case, because the changes may have become smaller."""
 SEGMENT_HONEST_MAX = 2**40
 """A peer's segment number may exceed this by the Unix time in microseconds.
 
@@ -76,6 +85,15 @@ class ReplicationSender:
         self._meter = _make_meter(volume_replica, node)
         self._catch_up = ByteCounter(self._report_catch_up)
         self._pause_s = RETRY_FIRST_S
+        self._room = volume_replica.quorum_room
+        self._sent_added_bytes = 0
+        """The value of `QuorumRoom.added_bytes` for the last version that was sent."""
+        self._query: tuple[int, int] | None = None
+        """`QuorumRoom.measurement` and `_sent_added_bytes` for the `RoomQuery` that is not answered yet."""
+        self._attempted_bytes: int | None = None
+        """The largest size of the volume that the last session sent, or None if it sent nothing."""
+        self._attempted_s = 0.0
+        self._retry_s = 0.0
 
     def _report_catch_up(self, done_bytes: int, total_bytes: int) -> None:
         service = self._volume_replica.service
@@ -115,6 +133,15 @@ class ReplicationSender:
             if self._transfer.on_served.get(self._node) == self._on_chunks_served:
                 del self._transfer.on_served[self._node]
             self._unpin(len(self._sent))
+            self._room.reports.pop(self._node, None)
+            self._room.refused_bytes.pop(self._node, None)
+
+    def _pin_head(self) -> VolumeVersion:
+        head = self._volume_replica.head
+        self._sent_added_bytes = self._room.added_bytes
+        self._attempted_bytes = max(self._attempted_bytes or 0, head.totals.size_bytes)
+        self._attempted_s = time.monotonic()
+        return self._pin(head)
 
     def _pin(self, version: VolumeVersion) -> VolumeVersion:
         self._volume_replica.pins[version.number] += 1
@@ -125,8 +152,32 @@ class ReplicationSender:
         for _ in range(count):
             self._volume_replica.pins[self._sent.popleft().number] -= 1
 
+    def _note_refusal(self, size_bytes: int) -> None:
+        now_s = time.monotonic()
+        self._retry_s = now_s + REFUSAL_PAUSE_FACTOR * (now_s - self._attempted_s)
+        self._room.refused_bytes[self._node] = size_bytes
+        self._room.reports.pop(self._node, None)
+        self._unpin(len(self._sent))
+        self._volume_replica.notify_waiters()
+
+    def _is_worth_sending(self, receiver: wire.ReceiverDigest) -> bool:
+        refused_bytes = self._room.refused_bytes.get(self._node)
+        if refused_bytes is None:
+            return True
+        overdue_s = time.monotonic() - self._retry_s
+        if overdue_s < 0 and not self._volume_replica.is_quorum_full:
+            return False
+        has_shrunk = self._volume_replica.head.totals.size_bytes < refused_bytes
+        return has_shrunk or not receiver.is_full or overdue_s > REFUSAL_EXPIRY_S
+
     async def _replicate(self, channel: ReplicationChannel) -> None:
         receiver = await _receive_digest(channel)
+        if receiver.is_full and self._attempted_bytes is not None:
+            self._note_refusal(self._attempted_bytes)
+        self._attempted_bytes = None
+        self._query = None
+        if not self._is_worth_sending(receiver):
+            return
         caught_up = asyncio.Event()
         base = self._volume_replica.find_by_digest(receiver.digest, *self._sent)
         self._unpin(len(self._sent))
@@ -137,7 +188,7 @@ class ReplicationSender:
             channel,
             receiver,
             base and self._pin(base),
-            self._pin(self._volume_replica.head),
+            self._pin_head(),
             self._meter.advance,
             self._catch_up,
         )
@@ -152,15 +203,33 @@ class ReplicationSender:
         volume_replica = self._volume_replica
         sent = self._sent
         announced = -1
+        measurement = self._room.measurement
+        query_due_s = 0.0
+
+        def must_query() -> bool:
+            is_due = measurement != self._room.measurement or time.monotonic() >= query_due_s
+            return is_due and self._query is None
+
+        def has_work() -> bool:
+            return can_send() or must_query()
 
         def can_send() -> bool:
             return volume_replica.head != sent[-1] and len(sent) <= IN_FLIGHT_MAX
 
         while True:
-            if await volume_replica.wait_until(can_send, COMMIT_NOTICE_DELAY_S):
+            await volume_replica.wait_until(has_work, COMMIT_NOTICE_DELAY_S)
+            if must_query():
+                query = wire.RoomQuery(must_measure=measurement != self._room.measurement)
+                measurement = self._room.measurement
+                query_due_s = time.monotonic() + ROOM_QUERY_INTERVAL_S
+                self._query = (measurement, self._sent_added_bytes)
+                if query.must_measure:  # The standby holds the state before a write until it is committed.
+                    await channel.send(wire.CommitNotice(announced := _committed_segment(volume_replica)))
+                await channel.send(query)
+            elif can_send():
                 announced = _committed_segment(volume_replica)
                 with volume_replica.pinned(sent[-1]) as base:
-                    head = self._pin(volume_replica.head)
+                    head = self._pin_head()
                     await _send_segment(
                         volume_replica,
                         channel,
@@ -175,18 +244,35 @@ class ReplicationSender:
             else:
                 await volume_replica.wait_until(
                     partial(
-                        lambda known: can_send() or known != _committed_segment(volume_replica), announced
-                    )
+                        lambda known: has_work() or known != _committed_segment(volume_replica), announced
+                    ),
+                    ROOM_QUERY_INTERVAL_S,
                 )
+
+    def _on_room_reply(self, reply: wire.RoomReply) -> None:
+        if self._query is None:
+            raise MalformedMessageError("the standby answered a query that was not sent")
+        measurement, added_bytes = self._query
+        self._query = None
+        bytes_max = added_bytes + reply.write_bytes
+        self._room.reports[self._node] = StandbyRoom(measurement, bytes_max, bytes_max + reply.reserve_bytes)
+        self._volume_replica.notify_waiters()
 
     async def _receive_acks(self, channel: ReplicationChannel, caught_up: asyncio.Event) -> None:
         volume_replica = self._volume_replica
         while True:
-            position = VolumePosition(self._ballot, (await channel.receive(wire.SegmentAck, None)).number)
+            message = await channel.receive(wire.ReplicationMessage, None)
+            if isinstance(message, wire.RoomReply):
+                self._on_room_reply(message)
+                continue
+            if not isinstance(message, wire.SegmentAck):
+                raise MalformedMessageError(f"unexpected {type(message).__name__} message from a standby")
+            position = VolumePosition(self._ballot, message.number)
             indexes = [index for index, version in enumerate(self._sent) if version.position == position]
             if not indexes:
                 raise MalformedMessageError("the standby acknowledged a segment that was not sent")
             self._unpin(indexes[-1])
+            self._room.refused_bytes.pop(self._node, None)
             caught_up.set()
             self._meter.reset()
             self._catch_up.begin(0)
@@ -317,6 +403,7 @@ async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChan
     volume_replica = transfer.volume_replica
     ballot = volume_replica.ballot
     segment_complete = asyncio.Event()
+    send_lock = asyncio.Lock()
     meter = _make_meter(volume_replica, ballot.node)
 
     def on_progress() -> None:
@@ -328,6 +415,12 @@ async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChan
             message = await channel.receive(wire.ReplicationMessage, None)
             if isinstance(message, wire.CommitNotice):
                 volume_replica.mark_committed(VolumePosition(ballot, message.number))
+            elif isinstance(message, wire.RoomQuery):
+                if message.must_measure:
+                    await volume_replica.budget.measure_usage()
+                room = volume_replica.budget.get_room(volume_replica.service)
+                async with send_lock:
+                    await channel.send(wire.RoomReply(room.write_bytes, room.reserve_bytes))
             elif not isinstance(message, wire.SegmentPart):
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message between segments")
             elif await _apply_part(transfer, ballot.node, message, ballot, on_progress):
@@ -355,7 +448,8 @@ async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChan
                 invariants.check_segment_ack(
                     VolumePosition(ballot, ack.number), volume_replica.synced.position
                 )
-            await channel.send(ack)
+            async with send_lock:
+                await channel.send(ack)
 
     await _send_local_state(transfer, channel, meter.advance)
     await race(receive(), acknowledge())
@@ -392,7 +486,8 @@ async def _send_local_state(
         store.metadata.uncommitted is not None or store.corrupt_pages or volume_replica.needs_comparison
     )
     digest = b"" if needs_comparison else volume_replica.head.totals.digest
-    await channel.send(wire.ReceiverDigest(digest, inline_first=transfer.fetch_failed))
+    is_full = volume_replica.has_refused and not volume_replica.has_gained_room
+    await channel.send(wire.ReceiverDigest(digest, inline_first=transfer.fetch_failed, is_full=is_full))
     transfer.fetch_failed = False
     if (await channel.receive(wire.TransferStart)).compare:
         await send_inventory(volume_replica, channel, store.open_version, on_progress)
@@ -458,4 +553,9 @@ async def _apply_part(
     except MalformedMessageError:
         volume_replica.needs_comparison = True
         raise
+    except NoRoomError:
+        await volume_replica.refuse_batch()
+        raise
+    if end is not None:
+        volume_replica.end_refusal()
     return end is not None

@@ -44,7 +44,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.node.volumes.budget import count_available_bytes
 from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import BULK_BYTES, GATE_POLL_S, ChangeIngest, VolumeOverLimitError
+from colla.node.volumes.ingest import BULK_BYTES, GATE_POLL_S, NO_ROOM, ChangeIngest, VolumeOverLimitError
 from colla.node.volumes.relaxed_reads import RelaxedRead
 from colla.node.volumes.spools import Spool, choose_spool_to_evict
 from colla.tasks import spawn
@@ -176,23 +176,43 @@ class VolumeRequestPolicy:
         self._relaxed_read: RelaxedRead | None = None
         self._is_small_write = False
         """Whether the current request may write and is not an upload, which counts only at its end."""
+        self._unprepared: RequestSummary | None = None
+        """The current request, if it may write and has not begun to reach the program."""
         self._stream: UnsavedWriteStream | None = None
 
     async def connect(self) -> ByteStream:
         """Open a connection to the replica, whose output gate follows the current request."""
-        self._stream = UnsavedWriteStream(await self._connect(self._wait_replicated), self._on_input)
+        self._stream = UnsavedWriteStream(
+            await self._connect(self._wait_replicated), self._on_input, self._over_limit_error
+        )
         return self._stream
 
     async def _wait_replicated(self, chunk: bytes, silent_s: float) -> None:
         read = self._relaxed_read
         ingest = self._ingest
+        ingest.allowance.close_reserve(self)
         await ingest.wait_for_release(
             exempt_before_s=read.classify_chunk(chunk, silent_s, ingest.write_request_s)
             if read
             else -math.inf
         )
 
-    def _on_input(self) -> None:
+    def _over_limit_error(self, outcome: str) -> RequestRejectedError:
+        if not self._ingest.lacks_room:
+            return _over_limit_error(outcome)
+        return RequestRejectedError(
+            507,
+            "disk_full",
+            f"{outcome} because {NO_ROOM}. Until they fit, the service accepts no changes except DELETE "
+            "requests. Ask its owner to run `colla status`.",
+        )
+
+    async def _on_input(self) -> None:
+        if (request := self._unprepared) is not None:
+            self._unprepared = None
+            await self._ingest.prepare_write(
+                request.length or 0, self if request.method == "DELETE" else None
+            )
         if self._is_small_write:
             self._ingest.write_request_s = time.monotonic()
 
@@ -208,10 +228,11 @@ class VolumeRequestPolicy:
         is_read = request.method in ("GET", "HEAD") and request.length == 0 and not request.upgrade
         self._relaxed_read = RelaxedRead(request) if is_read and self._has_relaxed_reads() else None
         self._is_small_write = False
+        self._unprepared = None if request.method in SAFE_METHODS else request
         if self._stream is not None:
             self._stream.has_response = False
         if self._ingest.is_over_limit and not self._relaxed_read and request.method != "DELETE":
-            raise _over_limit_error("The request was refused")
+            raise self._over_limit_error("The request was refused")
         if request.length is None:
             return StreamedUpload(request, self._ingest, self._transfer, self.connect)
         if not _has_room(self._ingest, request.length, self._ingest.volume_replica.head.totals.size_bytes):
@@ -236,10 +257,16 @@ def _find_visitor_network(request: RequestSummary) -> str:
 class UnsavedWriteStream:
     """A `ByteStream` that gives a 507 in place of a response that is discarded for lack of room.
 
-    It calls `on_input` before each write.
+    It awaits `on_input` before each write. `explain` makes the 507 from the start of a sentence.
     """
 
-    def __init__(self, gated: ByteStream, on_input: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        gated: ByteStream,
+        on_input: Callable[[], Awaitable[None]],
+        explain: Callable[[str], RequestRejectedError],
+    ) -> None:
+        self._explain = explain
         self._gated = gated
         self._on_input = on_input
         self.has_response = False
@@ -255,7 +282,7 @@ class UnsavedWriteStream:
             except ConnectionResetError as error:
                 if self.has_response or not isinstance(error.__cause__, VolumeOverLimitError):
                     raise
-                self._substitute = _over_limit_error(
+                self._substitute = self._explain(
                     "The service handled the request, but its changes are not saved yet and may be lost,"
                 ).response
         data = self._substitute[:max_bytes]
@@ -263,7 +290,7 @@ class UnsavedWriteStream:
         return data
 
     async def write(self, data: bytes) -> None:
-        self._on_input()
+        await self._on_input()
         await self._gated.write(data)
 
     async def finish(self) -> None:
@@ -299,7 +326,7 @@ async def _make_node_room(ingest: ChangeIngest, body_bytes: int) -> bool:
         return True
     budget = volume_replica.budget
     service = volume_replica.service
-    has_room = body_bytes <= volume_replica.get_quorum_room() and await budget.make_room(service, body_bytes)
+    has_room = await volume_replica.has_room(body_bytes) and await budget.make_room(service, body_bytes)
     budget.note_upload(service, body_bytes, has_room=has_room)
     return has_room
 
@@ -584,8 +611,8 @@ class SpooledUpload(StreamedUpload):
     async def _check_node_room(self) -> None:
         """Raise a 507 unless the nodes would have room for the body if it were the only one."""
         volume_replica = self._ingest.volume_replica
-        if self._count_spool_space_bytes() < self._length:
-            await volume_replica.budget.measure_usage()
+        if min(self._count_spool_space_bytes(), volume_replica.get_quorum_room()) < self._length:
+            await volume_replica.measure_room()
         if min(self._count_spool_space_bytes(), volume_replica.get_quorum_room()) < self._length:
             raise _disk_full_error()
 

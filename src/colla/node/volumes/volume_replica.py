@@ -19,13 +19,13 @@ import logging
 import math
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
+from colla.capture.protocol import PAGE_BYTES, FileChange, MalformedMessageError, VolumeInventory
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import (
     CoreEvent,
@@ -43,6 +43,7 @@ from colla.model.volume import (
     NEARLY_FULL,
     NO_VOLUME_BALLOT,
     GateState,
+    SpaceState,
     VolumeBlocker,
     VolumeBranch,
     VolumeContents,
@@ -52,10 +53,11 @@ from colla.model.volume import (
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import invariants, wire
-from colla.node.volumes.budget import NodeBudget, count_storable_bytes
+from colla.node.volumes.budget import NodeBudget, count_available_bytes, count_storable_bytes
 from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.spools import Spool
+from colla.node.volumes.standby_room import QuorumRoom
 from colla.node.volumes.store import (
     EMPTY_VERSION,
     CorruptPageError,
@@ -96,6 +98,11 @@ GIVE_WAY_S = 1.0
 REPAIR_TIMEOUT_S = 5.0
 WARN_AGAIN_BELOW = 0.7
 WRITE_ATTEMPTS_MAX = 32
+FULL_BELOW_BYTES = 1 << 20
+AMPLE_BYTES = 16 << 20
+"""What a standby must have left beside the plain files, so that moving the service to it gains something."""
+GAINED_BYTES_MIN = 256 << 10
+MEASURE_TIMEOUT_S = 2.0
 HALTED = VolumeBlocker("halted")
 
 T = TypeVar("T")
@@ -132,6 +139,8 @@ class VolumeContext:
     """Returns the definition for a service's snapshots, or None if it is unknown or has no volume."""
     find_share: Callable[[MemberId], tuple[MemberId, float]] = lambda creator: (creator, math.inf)
     """Returns the member to whom a creator's volumes are charged, and that member's share in bytes."""
+    can_commit: Callable[[ServiceId, Collection[NodeId]], bool] = lambda service, standbys: True
+    """Returns whether this node, as the primary, needs no other standbys than these for a write."""
 
 
 class StorageRole(enum.Enum):
@@ -186,8 +195,9 @@ class VolumeReplica:
         self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
         """Is called with each committed version, while `head` is still the one before."""
         self.budget = budget
-        self.get_quorum_room: Callable[[], float] = lambda: math.inf
-        """Returns the `Room.write_bytes` of the standbys that a commit needs."""
+        self.quorum_room = QuorumRoom(partial(context.can_commit, service))
+        self._refused_at_bytes: int | None = None
+        """What the store could still take when it refused its latest batch, or None if that was stored."""
         self.spools: list[Spool] = []
         self.restoring_bytes = 0
         """The disk space that is charged for staged restores."""
@@ -284,6 +294,7 @@ class VolumeReplica:
             reported,
             reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
             plain_bytes=space.plain_bytes,
+            space=self._classify_space(),
         )
 
     async def run(self, work: Callable[[], T]) -> T:
@@ -423,6 +434,7 @@ class VolumeReplica:
         self.role = StorageRole.FENCED
         self.ballot = NO_VOLUME_BALLOT
         self.authorized_peers = ()
+        self._refused_at_bytes = None
         self.fenceable_tasks.cancel()
         self.notify_waiters()
 
@@ -460,8 +472,10 @@ class VolumeReplica:
         """Handle the error that ended a replication or change capture connection.
 
         After a disk error, this stops all writes and replication, reports the failure and discards
-        uncommitted changes. Other errors are ignored.
+        uncommitted changes. Other errors are ignored, and so is a lack of room.
         """
+        if isinstance(error, NoRoomError):
+            return
         if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
             if self.role is not StorageRole.FENCED:
                 self.context.post(VolumeReplicaFailed(self.service, str(error)))
@@ -624,6 +638,66 @@ class VolumeReplica:
             if branches != self.branches:
                 self.context.post(VolumeContentsChanged(self.service, self.contents))
 
+    # -- room -----------------------------------------------------------------------------------------------
+
+    def get_quorum_room(self) -> float:
+        """Return the `Room.write_bytes` of the standbys that a commit needs."""
+        return self.quorum_room.get_write_bytes()
+
+    @property
+    def is_quorum_full(self) -> bool:
+        """Whether this primary's latest writes cannot be committed, because standbys have refused them."""
+        is_pending = self.gate.confirmed < self.head.position.number
+        return is_pending and self.quorum_room.is_refusing(self.authorized_peers)
+
+    async def measure_room(self) -> None:
+        """Find out what the latest writes have freed, here and on the standbys that answer in time."""
+        number = self.head.position.number
+        with contextlib.suppress(TimeoutError):  # The earlier figures then stay in force.
+            async with asyncio.timeout(MEASURE_TIMEOUT_S):
+                await self.wait_until(lambda: self.gate.confirmed >= number or self.is_quorum_full)
+                self.quorum_room.measurement += 1
+                self.notify_waiters()
+                await self.wait_until(partial(self.quorum_room.is_measured, self.quorum_room.measurement))
+        await self.budget.measure_usage()
+
+    async def refuse_batch(self) -> None:
+        """Discard the stored part of a batch that does not fit. The caller holds `write_lock`."""
+        await self.run(self.store.discard)
+        space = await self.budget.measure_usage()
+        if not self.has_refused:
+            log.warning("volume of %s: no room for the latest writes", short_id(self.service))
+        self._refused_at_bytes = count_storable_bytes(space, self.service)
+        self.notify_waiters()
+
+    def end_refusal(self) -> None:
+        """Note that the store has all writes again."""
+        if self.has_refused:
+            log.info("volume of %s: writes are stored again", short_id(self.service))
+        self._refused_at_bytes = None
+
+    @property
+    def has_refused(self) -> bool:
+        """Whether the latest batch did not fit."""
+        return self._refused_at_bytes is not None
+
+    @property
+    def has_gained_room(self) -> bool:
+        """Whether there is notably more room than when that batch was refused."""
+        storable_bytes = count_storable_bytes(self.budget.usage, self.service)
+        return storable_bytes >= (self._refused_at_bytes or 0) + GAINED_BYTES_MIN
+
+    def _classify_space(self) -> SpaceState:
+        if self.budget.get_room(self.service).write_bytes < FULL_BELOW_BYTES:
+            return "full"
+        if self.role is StorageRole.PRIMARY:
+            return "ample"  # A batch that is too large for it may be too large for any other node.
+        if self.has_refused:
+            return "full"
+        plain_bytes = self.head.totals.size_bytes + self.head.totals.entries * PAGE_BYTES
+        left_bytes = count_available_bytes(self.budget.usage, self.service) - plain_bytes
+        return "ample" if left_bytes >= AMPLE_BYTES else "standby_only"
+
     # -- maintenance ----------------------------------------------------------------------------------------
 
     async def _sync_loop(self) -> None:
@@ -706,6 +780,10 @@ class VolumeReplica:
                 needed_bytes = error.needed_bytes
                 if error.is_disk_short:
                     await self.budget.restore_headroom()
+            except CollaError as error:
+                if error.code != "disk_full":
+                    raise
+                raise NoRoomError(is_disk_short=True) from error  # Another program has filled the disk.
             if attempt:
                 # A copy of a file stops as soon as it lacks space, so its whole need is unknown.
                 storable_bytes = count_storable_bytes(self.budget.usage, self.service)
@@ -716,8 +794,8 @@ class VolumeReplica:
 
     async def has_room(self, content_bytes: int) -> bool:
         """Return whether this primary and a quorum have room for new content. Nothing gives way yet."""
-        if content_bytes > self.budget.get_room(self.service).write_bytes:
-            await self.budget.measure_usage()
+        if content_bytes > min(self.budget.get_room(self.service).write_bytes, self.get_quorum_room()):
+            await self.measure_room()
         return content_bytes <= min(self.budget.get_room(self.service).write_bytes, self.get_quorum_room())
 
     def _warn_if_nearly_full(self) -> None:

@@ -6,7 +6,8 @@
 2. The receiver sends `ReceiverDigest`, and the sender answers with `TransferStart`. If a comparison is
    needed, the receiver then sends its inventory as `InventoryPart`s.
 3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
-4. The receiver sends `SegmentAck` once a segment is synced.
+4. The receiver sends `SegmentAck` once a segment is synced, and answers each `RoomQuery`. If it has no room
+   for a segment, it closes the stream and says so in its next `ReceiverDigest`.
 
 A segment leads from the receiver's state to any later state. A part's pages are compressed with the pages
 that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing. If that helps
@@ -132,10 +133,12 @@ class ReceiverDigest(ReplicationMessage, frozen=True, tag=4):
 
     Attributes:
         inline_first: Whether the first segment must carry all of its content, because a fetch has failed.
+        is_full: Whether the last segment did not fit, and the receiver has gained no room since.
     """
 
     digest: bytes
     inline_first: bool = False
+    is_full: bool = False
 
 
 class TransferStart(ReplicationMessage, frozen=True, tag=5):
@@ -258,6 +261,19 @@ class CascadeNotice(ReplicationMessage, frozen=True, tag=15):
     standbys: Annotated[tuple[Annotated[NodeId, Meta(max_length=32)], ...], Meta(max_length=64)]
 
 
+class RoomQuery(ReplicationMessage, frozen=True, tag=16):
+    """Asks a standby, between two segments, for its room. `must_measure` rules out a cached figure."""
+
+    must_measure: bool
+
+
+class RoomReply(ReplicationMessage, frozen=True, tag=17):
+    """How much more content a standby has room for, and how much beyond that for the sake of deletions."""
+
+    write_bytes: Count
+    reserve_bytes: Count
+
+
 StreamRequest = StartReplication | FetchStateRequest | PageRequest | VolumeChunkRequest | StartPrecopy
 """The messages that may start a stream."""
 
@@ -278,6 +294,8 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | PrecopyNotice
     | PrecopyAck
     | CascadeNotice
+    | RoomQuery
+    | RoomReply
 )
 _PLAN_DECODER = msgspec.msgpack.Decoder(
     Annotated[list[bytes | PageSpan], Meta(max_length=PART_BYTES_MAX // protocol.PAGE_BYTES)]

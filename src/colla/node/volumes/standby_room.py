@@ -1,0 +1,70 @@
+"""What a volume's primary knows of the room on its standbys.
+
+The figures come from untrusted peers. They only limit the program's writes, and never decide a commit. A
+standby that understates its room is passed over, and one that overstates it refuses a segment later.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
+
+from colla.model.ids import NodeId
+
+
+class StandbyRoom(NamedTuple):
+    """One standby's answer to a `RoomQuery`.
+
+    Attributes:
+        measurement: The latest value of `QuorumRoom.measurement` that it reflects.
+        write_bytes_max: How far `QuorumRoom.added_bytes` may rise through ordinary writes.
+        total_bytes_max: The same with the standby's reserve.
+    """
+
+    measurement: int
+    write_bytes_max: int
+    total_bytes_max: int
+
+
+class QuorumRoom:
+    """The room of the best standbys that a commit needs. `can_commit` says whether some standbys suffice."""
+
+    def __init__(self, can_commit: Callable[[Collection[NodeId]], bool]) -> None:
+        self._can_commit = can_commit
+        self.added_bytes = 0
+        """How much new content the program's batches have had in all."""
+        self.measurement = 0
+        """Raising this asks all standbys to measure their room now."""
+        self.reports: dict[NodeId, StandbyRoom] = {}
+        self.refused_bytes: dict[NodeId, int] = {}
+        """For each standby that had no room for its last segment, the volume's size in that segment."""
+
+    def get_write_bytes(self) -> float:
+        """Return how much more content can be committed, which is infinite if that is not known."""
+        return self._find_room({node: room.write_bytes_max for node, room in self.reports.items()})
+
+    def get_total_bytes(self) -> float:
+        """Return the same with the reserves for deletions."""
+        return self._find_room({node: room.total_bytes_max for node, room in self.reports.items()})
+
+    def _find_room(self, limits: Mapping[NodeId, int]) -> float:
+        limits = {**limits, **dict.fromkeys(self.refused_bytes, 0)}
+        for limit in (math.inf, *sorted(limits.values(), reverse=True)):
+            if self._can_commit([node for node in limits if limits[node] >= limit]):
+                return max(0, limit - self.added_bytes)
+        return math.inf
+
+    def is_measured(self, measurement: int) -> bool:
+        """Return whether the standbys that have answered `measurement` have as much room as any others."""
+        fresh = {
+            node: room.write_bytes_max
+            for node, room in self.reports.items()
+            if room.measurement >= measurement
+        }
+        return len(fresh) == len(self.reports) or self._find_room(fresh) == self.get_write_bytes() > 0
+
+    def is_refusing(self, standbys: Collection[NodeId], size_bytes: float = math.inf) -> bool:
+        """Return whether a commit needs one of `standbys` that has refused a state of up to `size_bytes`."""
+        full = [node for node, refused_bytes in self.refused_bytes.items() if refused_bytes <= size_bytes]
+        return bool(full) and not self._can_commit([node for node in standbys if node not in full])

@@ -1,0 +1,106 @@
+"""Tells the tracking file system how much the program may write, so that what it writes can be committed.
+
+This is credit-based flow control. The file system counts new content, including overwritten pages. The node
+sets the limit to the count that it has stored, plus the least of its own room and that of a quorum. Only
+SQLite, a DELETE request and a starting program get the reserve as well.
+
+A write cannot wait for credit, because the kernel holds the file's lock, which the capture needs. So when
+room is short, the node instead measures it before a request begins and before a response leaves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+
+from colla.capture.protocol import WriteAllowance, encode
+from colla.node.volumes.volume_replica import FULL_BELOW_BYTES, VolumeReplica
+
+POLL_S = 1.0
+MEASURE_DIVISOR = 8
+"""The room is measured again once this part of it has been written. Changes of half as much are sent."""
+DELETION_BYTES = 1 << 20
+"""The part of the reserve that SQLite gets only during a DELETE request, because inserts look the same."""
+UNLINK_BYTES = 128 << 10
+"""The part of the reserve that no write gets, so that the deletion of a file can always be stored."""
+RESERVE_OPEN_S = 30.0
+COUNT_MAX = 1 << 61
+
+
+class AllowanceSender:
+    """Keeps the allowance of one replica current. It does nothing for a sidecar that cannot refuse writes."""
+
+    def __init__(self, volume_replica: VolumeReplica) -> None:
+        self._volume_replica = volume_replica
+        self._send: Callable[[bytes], Awaitable[None]] | None = None
+        self._sent: WriteAllowance | None = None
+        self._stored_bytes = 0
+        self._measured_at_bytes = 0
+        self._reserve_users: dict[object, float] = {}
+        """Until when each may use the reserve, in seconds of `time.monotonic()`."""
+        self.is_batch_open = False
+        """Whether the store has content that is not counted as stored, so that the room looks too small."""
+
+    def is_short_of(self, size_bytes: int) -> bool:
+        """Return whether the file system might refuse to write this much."""
+        sent = self._sent
+        return (
+            sent is not None and sent.written_bytes_max - self._stored_bytes < size_bytes + FULL_BELOW_BYTES
+        )
+
+    def open_reserve(self, user: object) -> None:
+        """Include the reserve in the next allowances, until `close_reserve` or for `RESERVE_OPEN_S`."""
+        self._reserve_users[user] = time.monotonic() + RESERVE_OPEN_S
+
+    def close_reserve(self, user: object) -> None:
+        """End what `open_reserve` began, if anything."""
+        self._reserve_users.pop(user, None)
+
+    async def on_count(self, written_bytes: int, send: Callable[[bytes], Awaitable[None]]) -> None:
+        """Answer a sidecar's `WriteCount`, after the batches before it were stored."""
+        self._send = send
+        self._stored_bytes = min(max(0, written_bytes), COUNT_MAX)
+        if self.is_short_of(MEASURE_DIVISOR * (self._stored_bytes - self._measured_at_bytes)):
+            self._measured_at_bytes = self._stored_bytes
+            await self._volume_replica.measure_room()
+        await self.update()
+
+    async def run(self) -> None:
+        """Follow changes of the room that the program has not caused, for as long as a session lasts."""
+        try:
+            while True:
+                await asyncio.sleep(POLL_S)
+                if not self.is_batch_open:
+                    await self.update()
+        finally:
+            self._send = None
+            self._sent = None
+            self.is_batch_open = False
+
+    async def update(self) -> None:
+        """Send the allowance, unless it has hardly changed."""
+        if self._send is None:
+            return
+        allowance = self._compute_allowance()
+        if self._sent is not None:
+            change_bytes = abs(allowance.written_bytes_max - self._sent.written_bytes_max)
+            if allowance == self._sent or not self.is_short_of(2 * MEASURE_DIVISOR * change_bytes):
+                return
+        self._sent = allowance
+        await self._send(encode(allowance))
+
+    def _compute_allowance(self) -> WriteAllowance:
+        volume_replica = self._volume_replica
+        quorum_room = volume_replica.quorum_room
+        room = volume_replica.budget.get_room(volume_replica.service)
+        write_bytes = int(min(room.write_bytes, quorum_room.get_write_bytes()))
+        total_bytes = room.write_bytes + room.reserve_bytes
+        if not volume_replica.is_quorum_full:  # Otherwise only a deletion can make the writes fit again.
+            total_bytes = int(min(total_bytes, quorum_room.get_total_bytes()))
+        now_s = time.monotonic()
+        self._reserve_users = {user: end_s for user, end_s in self._reserve_users.items() if end_s > now_s}
+        if self._reserve_users:
+            write_bytes = max(write_bytes, total_bytes - UNLINK_BYTES)
+        database_bytes = max(write_bytes, total_bytes - DELETION_BYTES)
+        return WriteAllowance(self._stored_bytes + write_bytes, self._stored_bytes + database_bytes)

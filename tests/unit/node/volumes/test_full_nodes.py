@@ -1,0 +1,203 @@
+"""What a program and its clients see while the nodes of its volume have no room, with the real sidecar."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import sqlite3
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from capture_methods import TRACKING
+from file_server import FileServer
+from volume_replicas import SERVICE, VolumeHost, file, real_capture, three_hosts
+from waiting import eventually
+
+from colla.capture import protocol
+from colla.core.contract.events import VolumeReplicaFailed
+from colla.model.errors import CollaError
+from colla.node.volumes import replication
+from colla.node.volumes.budget import Room
+
+pytestmark = pytest.mark.extended
+
+MIB = 1 << 20
+RESERVE_BYTES = 4 * MIB
+MOUNTED = pytest.mark.parametrize("service", [TRACKING], indirect=True)
+WHO_IS_FULL = pytest.mark.parametrize("who", [slice(1), slice(1, 3)], ids=["primary", "standbys"])
+
+
+class Service(NamedTuple):
+    server: FileServer
+    hosts: list[VolumeHost]
+
+
+@pytest.fixture
+async def service(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Service]:
+    monkeypatch.setattr(replication, "RETRY_MAX_S", 0.05)
+    monkeypatch.setattr("colla.node.volumes.budget.NodeSpace.deletion_reserve_bytes", RESERVE_BYTES)
+    async with three_hosts(tmp_path) as hosts:
+        primary, *standbys = hosts
+        await primary.become_primary(*standbys)
+        async with real_capture(primary, method=getattr(request, "param", "freeze")) as (data, _):
+            server = FileServer(primary, standbys[0], data)
+            server.ingest.on_replica_ready()
+            assert (await server.request("POST", server.write("old", 2 * MIB))).startswith("200")
+            await primary.wait_replicated_to(*standbys)
+            yield Service(server, hosts)
+        assert not any(host.events_of(VolumeReplicaFailed) for host in hosts)
+
+
+async def contribute(server: FileServer, hosts: list[VolumeHost], size_bytes: int) -> None:
+    """Change what `hosts` contribute, and return when the program's file system knows."""
+    await server.host.volume_replica.measure_room()
+    for host in hosts:
+        host.contributed_bytes = size_bytes
+    await server.ingest.prepare_write(1 << 50)
+
+
+def overwrite(path: Path, size_bytes: int) -> int:
+    """Overwrite the start of a file, and return the error number or 0."""
+    try:
+        with path.open("r+b") as opened:
+            opened.write(os.urandom(size_bytes))
+    except OSError as error:
+        return error.errno
+    return 0
+
+
+@WHO_IS_FULL
+@MOUNTED
+async def test_writes_fail_but_reads_and_deletions_pass(service: Service, who: slice) -> None:
+    server, hosts = service
+    server.is_relaxed = False
+    await server.request("POST", server.write("index", 100))
+    await contribute(server, hosts[who], 8 * MIB)
+    assert overwrite(server.data / "old", MIB) == errno.ENOSPC
+    assert (await server.request("PUT", length=MIB)).startswith("507")
+    assert (await server.request("GET")).startswith("200")
+
+    def delete() -> None:
+        (server.data / "index").write_text("no files")
+        (server.data / "old").unlink()
+
+    assert (await server.request("DELETE", delete)).startswith("200")
+    await server.host.wait_replicated_to(server.standby)
+    assert await server.list_replicated() == {b"index"}
+    await server.request("GET")
+    assert overwrite(server.data / "index", 100) == errno.ENOSPC
+    hosts[who][0].contributed_bytes = 1 << 30
+    await eventually(lambda: not overwrite(server.data / "index", MIB))
+    assert (await server.request("GET")).startswith("200")
+
+
+@WHO_IS_FULL
+@MOUNTED
+async def test_everything_before_the_refusal_is_committed(service: Service, who: slice) -> None:
+    server, hosts = service
+    await contribute(server, hosts[who], 24 * MIB)
+    assert await asyncio.to_thread(overwrite, server.data / "old", 40 * MIB) == errno.ENOSPC
+    assert (await server.request("POST")).startswith("200")
+    await server.host.wait_replicated_to(server.standby)
+    _, stored = (await server.standby.tree())[b"data/old"]
+    assert len(stored) > 2 * MIB and stored == (server.data / "old").read_bytes()
+
+
+@WHO_IS_FULL
+@MOUNTED
+async def test_rewriting_needs_room_for_only_one_more_state(service: Service, who: slice) -> None:
+    server, hosts = service
+    await contribute(server, hosts[who], 22 * MIB)
+    for _ in range(7):
+        assert await asyncio.to_thread(overwrite, server.data / "old", 2 * MIB) == 0
+        assert (await server.request("POST")).startswith("200")
+        await server.host.wait_replicated_to(*hosts)
+
+
+@pytest.mark.parametrize("journal", ["delete", "wal"])
+@MOUNTED
+async def test_sqlite_can_delete_rows(service: Service, journal: str) -> None:
+    server, hosts = service
+
+    def execute(script: str) -> None:
+        with contextlib.closing(sqlite3.connect(server.data / "db")) as database:
+            database.executescript(script)
+
+    execute(f"PRAGMA journal_mode = {journal}; CREATE TABLE notes (text); INSERT INTO notes VALUES (1), (2)")
+    await server.request("POST")
+    await contribute(server, hosts, 8 * MIB)
+    with pytest.raises(sqlite3.OperationalError, match="full"):
+        await asyncio.to_thread(execute, f"INSERT INTO notes VALUES (randomblob({8 * MIB}))")
+    await server.request("POST")
+    assert (await server.request("POST", lambda: execute("DELETE FROM notes"))).startswith("200")
+
+
+@MOUNTED
+async def test_a_standby_that_claims_to_be_full_stops_no_write(service: Service) -> None:
+    server, hosts = service
+    hosts[2].volume_replica.budget.get_room = lambda service: Room(0, 0, 0)
+    await contribute(server, [], 0)
+    assert (await server.request("PUT", server.write("new", MIB), MIB)).startswith("200")
+
+
+async def test_a_full_standby_gets_no_data_until_it_has_room(service: Service) -> None:
+    server, (primary, _, full) = service
+    full.contributed_bytes = 8 * MIB
+    assert (await server.request("POST", server.write("film", 6 * MIB))).startswith("200")
+    await eventually(lambda: primary.volume_replica.quorum_room.refused_bytes)
+    sizes: list[int] = []
+
+    async def observe(target: VolumeHost, data: bytes) -> None:
+        if target is full:
+            sizes.append(len(data))
+
+    primary.on_write = observe
+    assert (await server.request("POST", server.write("more", MIB))).startswith("200")
+    await eventually(lambda: len(sizes) > 40)
+    assert max(sizes) < 200 and full.volume_replica.contents.space == "full"
+    full.contributed_bytes = 1 << 30
+    await primary.wait_replicated_to(full)
+    assert full.volume_replica.contents.space == "ample"
+
+
+@WHO_IS_FULL
+@pytest.mark.parametrize("remedy", ["delete", "contribute"])
+async def test_an_overshoot_is_not_acknowledged(service: Service, who: slice, remedy: str) -> None:
+    server, hosts = service
+    await contribute(server, hosts[who], 8 * MIB)
+    response = await server.request("POST", server.write("film", 6 * MIB))
+    assert response.startswith("507") and "no room" in response
+    assert server.host.data.capture_status(SERVICE).code == "unsaved_writes"
+    assert (await server.request("GET")).startswith("200")
+    assert (await server.request("POST")).startswith("507")
+    assert (await server.request("DELETE")).startswith("507")
+    if remedy == "delete":
+        assert (await server.request("DELETE", (server.data / "film").unlink)).startswith("200")
+    else:
+        hosts[who][0].contributed_bytes = 1 << 30
+        await eventually(lambda: not server.ingest.is_over_limit)
+    assert (await server.request("POST")).startswith("200")
+    await server.host.wait_replicated_to(server.standby)
+    assert await server.list_replicated() == ({b"old"} if remedy == "delete" else {b"old", b"film"})
+
+
+async def test_an_exit_does_not_acknowledge_a_refused_batch(tmp_path: Path) -> None:
+    async with three_hosts(tmp_path) as (primary, standby, _):
+        await primary.become_primary(standby)
+        program = await primary.launch()
+        primary.contributed_bytes = MIB
+        held = asyncio.ensure_future(primary.data.wait_replicated(SERVICE, program.replica))
+        await program.line.receive()
+        await program.send(*file(b"film", os.urandom(2 * MIB)))
+        await program.send(protocol.ConsistencyPoint(), protocol.WorkloadExited())
+        program.die()
+        await primary.data.on_replica_ended(program.replica)
+        with pytest.raises(CollaError, match="exited before"):
+            await held
+        assert await primary.tree() == {}
