@@ -179,7 +179,8 @@ async def take_volume_screenshots(club: DashboardGroup) -> None:
     await club.tab.get_by_text("standby, up to date").nth(1).wait_for()
     await save_screenshot(club, "volume")
     await club.visit("service/wiki/backups")
-    await club.wait_for_text("Manual snapshot")
+    await club.open_snapshot("Manual snapshot", "Browse files")
+    await club.button("Download this folder").wait_for()
     await save_screenshot(club, "restore")
 
 

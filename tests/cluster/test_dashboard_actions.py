@@ -410,16 +410,15 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
         str(tmp_path / "repository"), await tab.evaluate("navigator.clipboard.readText()")
     )
     await club.button("I have saved it").click()
-    await club.button("Restore as a copy").wait_for()  # The first backup starts by itself.
+    await club.find_moments("Backup ·").wait_for()  # The first backup starts by itself.
     await sign_guestbook(club, "Tuesday", "diary")
     await tab.get_by_text("Running on", exact=False).locator("xpath=self::dd").wait_for(state="detached")
     await club.button("Back up now").click()
     await club.wait_for_text("Backed up ")
-    await tab.get_by_role("button", name="Show all").click()
-    await club.button("Restore as a copy").nth(1).wait_for()
+    await club.find_moments("Backup ·").nth(1).or_(tab.get_by_role("button", name="Today: Show")).wait_for()
     query = BackupListRequest("diary", repository)
     assert len(await attic.ask(lambda client: client.list_backups(query))) == 2
-    await club.button("Restore as a copy").first.click()
+    await club.find_moments("Backup ·").first.click()
     await club.check_accessibility("backups")
     await club.fill({"Name of the restored service": "old-diary"})
     await club.button("Restore backup").click()
@@ -473,25 +472,26 @@ async def test_a_newcomer_restores_yesterday_and_backs_up_to_a_friend(
         await sign_guestbook(club, entry, "journal")
         names.append((await attic.ask(lambda client: client.create_snapshot("journal"))).snapshot)
 
-    def backdate(volume: Any) -> Any:
-        for snapshot in (listed for listed in volume["snapshots"] if listed["name"] in names[:2]):
+    def backdate(listing: Any) -> Any:
+        for snapshot in (listed for listed in listing["snapshots"] if listed["id"] in names[:2]):
             snapshot["at_s"] -= 86400
-        return volume
+        return listing
 
-    async with alter_responses(club, {"services/journal/volume": backdate}):
+    async with alter_responses(club, {"snapshots?service=journal": backdate}):
         await club.visit("service/journal")
         assert await tab.locator(".tabs a").count() == 5
         await tab.get_by_role("link", name="Backup and restore").click()
-        for _ in ("open", "confirm"):
-            await tab.locator("li", has_text="Yesterday").get_by_role("button", name="Restore").click()
-        await club.wait_for_text("The data was restored to yesterday")
+        await tab.get_by_role("list", name="Yesterday").get_by_role("button").first.click()
+        await club.button("Restore").click()
+        assert "Only its data changes" in await club.accept_plan()
+        await club.wait_for_text("Restored journal to yesterday")
     await wait_for_program(club, lambda it: it["entries"] == ["morning", "evening"], "journal")
 
     await club.button("Take a snapshot").click()
     await club.wait_for_text("The snapshot was taken.")
     await club.button("Turn on backups").click()
     await club.button("I have saved it").click()
-    await tab.locator("li", has_text="ben’s node cellar").get_by_text("Restore as a copy").wait_for()
+    await club.find_moments("ben’s node cellar").wait_for()
     await tab.get_by_role("link", name="Last backup").wait_for()
     await club.check_accessibility("restore")
     await club.confirm("Turn off")
@@ -526,41 +526,35 @@ async def test_a_full_volume_is_enlarged(club: DashboardGroup, tmp_path: Path) -
     await club.nodes["attic"].ask(lambda client: client.remove_service("pictures", purge=True))
 
 
-async def test_snapshots_branches_and_the_trash_are_cleaned_up(club: DashboardGroup, tmp_path: Path) -> None:
+async def test_a_snapshot_and_a_removed_app_are_deleted(club: DashboardGroup, tmp_path: Path) -> None:
     tab = club.tab
     attic = club.nodes["attic"]
     await deploy_guestbook(club, tmp_path / "first", "first", "ledger", volume=VolumeSpec(replicas=1))
-    for number in range(6):
-        await sign_guestbook(club, str(number), "ledger")
-        await attic.ask(lambda client: client.create_snapshot("ledger"))
+    for name in ("first", "second", "third"):
+        await sign_guestbook(club, name, "ledger")
+        await attic.ask(lambda client, name=name: client.create_snapshot("ledger", name=name))
+
+    async def list_names(client: Client) -> set[str]:
+        return {snapshot.name for snapshot in (await client.list_snapshots("ledger")).snapshots} - {""}
+
     await club.visit("service/ledger/backups")
-    snapshots = tab.get_by_role("list", name="Go back in time").get_by_role("listitem")
-    await tab.get_by_role("button", name="Show all").wait_for()
-    assert await snapshots.count() < 6
-    await tab.get_by_role("button", name="Show all").click()
-    for _ in ("open", "confirm"):
-        await snapshots.filter(has_text="manual").nth(5).get_by_role("button", name="Restore").click()
-    await wait_for_program(club, lambda it: it["entries"] == ["0"], "ledger")
-
-    def get_volume(client: Client) -> Any:
-        return client.get_volume("ledger")
-
+    await club.open_snapshot("second", "More")
     await club.button("Delete").click()
-    await club.check_accessibility("branches")
+    await club.check_accessibility("timeline-delete")
     await club.button("Cancel").click()
-    assert (await attic.ask(get_volume)).branches
+    assert "second" in await attic.ask(list_names)
     await club.confirm("Delete")
-    await wait_for_api(club, get_volume, lambda volume: not volume.branches)
-    await tab.get_by_role("list", name="Replaced data").wait_for(state="detached")
+    await club.wait_for_text("The snapshot was deleted on cellar.")
+    await club.find_moments("second").wait_for(state="detached")
+    assert await attic.ask(list_names) == {"first", "third"}
 
     await tab.get_by_role("link", name="Status").click()
     await club.confirm("Remove")
-    await tab.get_by_role("link", name="Back to the overview").click()
+    await tab.get_by_role("link", name="Show snapshots").click()
     await club.button("Delete permanently").wait_for()
-    await club.check_accessibility("trash")
-    assert [entry.name for entry in await attic.ask(Client.list_trash)] == ["ledger"]
+    assert [entry.name for entry in (await attic.ask(Client.list_snapshots)).removed] == ["ledger"]
     await club.confirm("Delete permanently")
-    await wait_for_api(club, Client.list_trash, lambda found: not found)
+    await wait_for_api(club, Client.list_snapshots, lambda listing: not listing.removed)
     assert "ledger" not in [service.name for service in await attic.ask(Client.list_services)]
 
 
@@ -585,8 +579,8 @@ async def test_warnings_about_a_volume_have_buttons_that_fix_them(
         await club.confirm("Take a snapshot")
         await wait_for_api(
             club,
-            lambda client: client.get_volume("wiki"),
-            lambda volume: "manual" in [snapshot.trigger for snapshot in volume.snapshots],
+            lambda client: client.list_snapshots("wiki"),
+            lambda listing: "manual" in [snapshot.reason for snapshot in listing.snapshots],
         )
         await club.check_accessibility("volume-warnings")
         await club.confirm("Discard unsaved writes")
@@ -1029,8 +1023,8 @@ async def test_the_overview_shows_the_buttons_of_every_kind_of_warning(club: Das
     # The guestbook has no volume, and therefore no backups.
     for link in sorted(set(links) - {f"#/service/{GUESTBOOK}/{part}" for part in ("backups", "variables")}):
         await club.tab.evaluate("hash => { location.hash = hash }", link)
-        # The footer has one link for the restore points of all services.
-        current = "#/restore-points" if link.startswith("#/restore-points/") else link
+        # The footer has one link for the snapshots of all services.
+        current = "#/snapshots" if link.startswith("#/snapshots/") else link
         await club.tab.locator(f"a[aria-current][href='{current}']").first.wait_for()
     await club.visit("")
     stalled = UpgradeStatus("1.0", "ask", "downloading", "The download has failed.", is_stalled=True)

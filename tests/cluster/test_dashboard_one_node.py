@@ -311,7 +311,7 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
             await club.button("Turn on backups").click()
             backup_key = await tab.locator(".copyable code").inner_text()
             await club.button("I have saved it").click()
-            await club.button("Restore as a copy").wait_for()
+            await club.find_moments("Backup ·").wait_for()
             query = BackupListRequest(
                 GUESTBOOK, BackupRepository(address, backup_key, credentials=CREDENTIALS)
             )

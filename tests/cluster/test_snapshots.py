@@ -369,7 +369,7 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
     await cluster.join("kitchen-pi", "cleo")
     await cluster.deploy("--volume /data")
     await cluster.write("one")
-    await cluster.until(lambda now: now.snapshots and now.snapshots[0].trigger == "hourly")
+    await cluster.colla("snapshot create wiki@early")
     await cluster.deploy("--env NEW=1")
     await cluster.write("two")
     async with async_playwright() as playwright:
@@ -391,18 +391,26 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         await club.visit("service/wiki", "laptop")
         await tab.get_by_text("standby, up to date").nth(1).wait_for()
         await tab.get_by_role("link", name="Backup and restore").click()
-        await press("Restore", "The data was restored", sure=True)
+        await club.open_snapshot("early", "Restore")
+        await tab.get_by_label("Get it from").select_option(index=1)
+        assert "also changes the program" in await club.accept_plan()
+        await club.wait_for_text("Restored wiki to")
         assert await cluster.read() == ["one"]
-        await tab.get_by_role("list", name="Replaced data").wait_for()
+        await club.button("Undo").wait_for()
         await tab.get_by_text("Running on").wait_for()
         await tab.screenshot(path=cluster.base / "volume.png", full_page=True)
         if AXE.exists():
             await tab.evaluate(AXE.read_text("utf-8") + ";0")
             assert not await tab.evaluate(SERIOUS)
-        await press("Undo", "The restore was undone.")
+        await club.button("Undo").click()
+        await tab.get_by_label("Get it from").select_option(index=1)
+        async with tab.expect_response("**/restore"):
+            await club.accept_plan()
         assert await cluster.read() == ["one", "two"]
         await club.set_screen("dark", 375)
-        await press("Open a copy", "The copy runs")
+        await club.open_snapshot("early", "Open a copy")
+        await club.accept_plan()
+        await club.wait_for_text("The copy runs")
         assert await tab.evaluate("document.documentElement.scrollWidth") <= 375
         await tab.screenshot(path=cluster.base / "phone.png", full_page=True)
         assert await cluster.read("wiki-old") == ["one"]
@@ -419,9 +427,9 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         cluster.nodes[holder].cut_power()
         assert await cluster.read() == ["one", "two"]
         assert (await cluster.until(lambda now: now.primary)).primary in forecast
-        await tab.get_by_role("button", name="Restore").click()
+        await tab.get_by_role("link", name="Snapshots", exact=True).click()
         # The clone may not start, because its only volume replica may be on the node that just failed.
-        await tab.get_by_role("button", name="Restore").wait_for(state="detached")
+        await press("Bring back", "wiki-old is back.")
         assert (await cluster.laptop.ask(lambda client: client.get_service("wiki-old"))).active
 
         await cluster.write("three")

@@ -71,6 +71,24 @@ class DashboardBrowser:
         await self.tab.keyboard.press("Shift+Tab")
         await self.tab.keyboard.press("Enter")
 
+    def find_moments(self, text: str) -> Locator:
+        """Return the buttons of the rows in a timeline that contain `text`, newest first."""
+        return self.tab.locator(".moment", has_text=text)
+
+    async def open_snapshot(self, text: str, task: str) -> None:
+        """Open the oldest row of a timeline that contains `text`, and press its button `task`."""
+        row = self.find_moments(text).last
+        if await row.get_attribute("aria-expanded") != "true":
+            await row.click()
+        await self.button(task).click()
+
+    async def accept_plan(self) -> str:
+        """Confirm the plan of a restore, and return its text."""
+        plan = self.tab.locator(".confirm")
+        text = await plan.inner_text()
+        await plan.get_by_role("button").first.click()
+        return text
+
     async def wait_for_text(self, text: str) -> None:
         """Wait until some visible element contains `text`."""
         await self.tab.get_by_text(text).locator("visible=true").first.wait_for()

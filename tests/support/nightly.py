@@ -88,7 +88,7 @@ PARTS = {
     "dashboard": (
         "tests/cluster/test_dashboard_actions.py",
         "tests/cluster/test_dashboard_one_node.py",
-        "tests/cluster/test_dashboard_restore_points.py",
+        "tests/cluster/test_dashboard_snapshots.py",
     ),
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
     "recovery": ("tests/cluster/test_recovery.py", "tests/cluster/test_recovery_file.py"),

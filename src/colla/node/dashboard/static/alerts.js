@@ -2,7 +2,7 @@
 
 import { encode, request } from './api.js'
 import {
-  ActionButton, Card, Field, Form, Item, Loaded, RestorePointsLink, serviceHref, usePoll,
+  ActionButton, Card, Field, Form, Item, Loaded, SnapshotsLink, serviceHref, usePoll,
 } from './components.js'
 import { formatTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
@@ -79,7 +79,7 @@ function Subscription({ subscription, status, refresh }) {
         ${alerts.map(one => html`<${Item} key=${one.title} title=${one.title} detail=${labels.sent(one)}>
           ${one.is_firing && one.service
             && html`<a href=${serviceHref(one.service)}>${labels.open(one.service)}</a>`}
-          ${one.is_firing && one.cause === 'purged' && html`<${RestorePointsLink} />`}
+          ${one.is_firing && one.cause === 'purged' && html`<${SnapshotsLink} />`}
         <//>`)}
       </ul>`}`}
     <h3>${labels.senderList}</h3>

@@ -22,7 +22,7 @@ const FAILED_POLLS_MAX = 2 // The node is reported as unreachable after this man
  * dashboard shows only the views that are `readable`.
  */
 const VIEWS = {
-  overview: { component: Overview, queries: () => ({ trash: 'trash' }), readable: true },
+  overview: { component: Overview, queries: () => ({}), readable: true },
   service: { component: ServiceView, queries: () => ({}), readable: true },
   members: {
     component: MembersView,
@@ -33,7 +33,7 @@ const VIEWS = {
   files: { component: props => html`<${Panel} file="./files.js" props=${props} />`, queries: () => ({}) },
   messages: { component: props => html`<${Panel} file="./messages.js" props=${props} />`,
     queries: () => ({}) },
-  'restore-points': { component: props => html`<${Panel} file="./restore-points.js" props=${props} />`,
+  snapshots: { component: props => html`<${Panel} file="./snapshots.js" props=${props} />`,
     queries: () => ({}) },
   recovery: { component: props => html`<${Panel} file="./recovery.js" props=${props} />`,
     queries: () => ({ recovery: 'recovery' }) },

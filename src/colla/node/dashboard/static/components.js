@@ -41,9 +41,9 @@ export const listOrEmpty = response => Array.isArray(response) ? response : []
 
 export const serviceHref = (name, tab = '') => `#/service/${encode(name)}${tab && `/${tab}`}`
 
-/** A link to the restore points of the service `name`, which may be gone, or else to all of them. */
-export const RestorePointsLink = ({ name = '' }) => !session.readOnly
-  && html`<a class="button" href=${`#/restore-points/${encode(name)}`}>${texts.findRestorePoints}</a>`
+/** A link to the snapshots of the service `name`, which may be gone, or else to all of them. */
+export const SnapshotsLink = ({ name = '' }) => !session.readOnly
+  && html`<a class="button" href=${`#/snapshots/${encode(name)}`}>${texts.showSnapshots}</a>`
 
 /** Return the names of the nodes that run a replica of the service. */
 export const runningNodes = service => [...new Set(service.locations.map(replica => replica.node_name))]

@@ -7,7 +7,6 @@ import { SiteDiagram } from './site-diagram.js'
 import { capitalize, formatTime, texts, toSentence } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
-import { Trash } from './volume.js'
 import { FindingNotice, Findings } from './warnings.js'
 
 const labels = texts.overview
@@ -78,7 +77,7 @@ function useHealth(status) {
   return state
 }
 
-export function Overview({ status, activity, trash, refresh }) {
+export function Overview({ status, activity, refresh }) {
   const [clicked, select] = useState('')
   const { health, error } = useHealth(status)
   const apps = status.services.filter(service => service.can_use)
@@ -112,8 +111,7 @@ export function Overview({ status, activity, trash, refresh }) {
     <${SiteDiagram} tolerance=${health?.fault_tolerance} dependencies=${health?.dependencies}
       ...${{ nodes, apps, clicked, select }} />
     <${Findings} findings=${findings.slice(isUrgent ? 1 : 0)} ...${{ status, refresh }} />
-    <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>
-    <${Trash} ...${{ trash, refresh }} />`
+    <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>`
 }
 
 /** One app. The whole tile opens it, or its page if there is nothing to open. */

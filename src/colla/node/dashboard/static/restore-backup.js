@@ -21,7 +21,7 @@ const labels = {
     reinstalled: 'From before it was installed again',
     failed_over: 'From before a forced failover, which can lose data',
     down: 'Is down',
-    trashed: 'In the trash',
+    trashed: 'Removed',
     exists: 'Still exists',
     restored: 'Already restored',
   },
@@ -32,7 +32,7 @@ const labels = {
   option: ({ id, at_s, is_damaged }) =>
     `${capitalize(formatTime(at_s, true))} · ${id.slice(0, 8)}${is_damaged ? ' · damaged' : ''}`,
   name: 'Name of the restored app',
-  replaces: name => `This replaces the current ${name}, which moves to the trash with its data. `
+  replaces: name => `This replaces the current ${name}, which stays under Snapshots for 30 days. `
     + 'To keep both, choose another name.',
   newerCopy: name =>
     `If another node still stores ${name}, it may have newer data. Its page lists the nodes.`,

@@ -162,7 +162,7 @@ function Details({ service, status, refresh }) {
           : html`<button key="start" type="button" class="primary" disabled=${busy}
               onClick=${() => send('POST', '/activate')}>${labels.start}</button>`}
         <${ConfirmButton} label=${labels.remove} busy=${busy} onConfirm=${() => send('DELETE', '')}
-          question=${(volume ? labels.confirmTrash : labels.confirmRemove)(service.name)} />
+          question=${(volume ? labels.confirmWithVolume : labels.confirmRemove)(service.name)} />
       </div>
       <${AudienceForm} ...${{ service, status, refresh }} />`}
   <//>`

@@ -2,7 +2,7 @@
 
 import { serviceUrl, session } from './api.js'
 import { ServiceIcon } from './app-icon.js'
-import { listOrEmpty, RestorePointsLink, runningNodes, serviceHref, usePoll } from './components.js'
+import { listOrEmpty, SnapshotsLink, runningNodes, serviceHref, usePoll } from './components.js'
 import { hasVolume, SERVICE_TABS } from './panels.js'
 import { Tabs } from './tabs.js'
 import { capitalize, formatTime, texts, toSentence } from './texts.js'
@@ -42,7 +42,7 @@ export function ServiceView({ name, tab, status, events, refresh }) {
   const [health] = usePoll(service?.locations.length > 0 && 'health')
   if (!service) {
     return html`<h1>${labels.notFound(name)}</h1><p class="buttons">
-      <a class="button" href="#/">${labels.toOverview}</a><${RestorePointsLink} name=${name} /></p>`
+      <a class="button" href="#/">${labels.toOverview}</a><${SnapshotsLink} name=${name} /></p>`
   }
   const [safety, report] = [health?.services, health?.fault_tolerance]
     .map(all => all?.find(one => one.service === name))

@@ -71,11 +71,11 @@ const ofAll = (names, all, singular, plural) =>
 export const texts = {
   views: {
     overview: 'Home', deploy: 'Add an app', members: 'Members', settings: 'Settings', files: 'Shared files',
-    messages: 'Messages', 'restore-points': 'Restore points', 'restore-backup': 'Restore from a backup',
+    messages: 'Messages', snapshots: 'Snapshots', 'restore-backup': 'Restore from a backup',
     recovery: 'Recovery',
   },
   broughtBack: (bytes, { at_s }) => `It has ${formatSize(bytes)} of data from ${formatTime(at_s)}.`,
-  findRestorePoints: 'Show restore points',
+  showSnapshots: 'Show snapshots',
   readOnly: 'read-only',
   gatewayLost: {
     message: 'The group’s gateway is not responding.',
@@ -232,7 +232,7 @@ export const texts = {
     confirmStop: 'Stop all replicas? You can start the service again later.',
     remove: 'Remove',
     confirmRemove: service => `Remove ${service} permanently? This cannot be undone.`,
-    confirmTrash: service => `Remove ${service}? The service and its volume stay in the trash for 30 days.`,
+    confirmWithVolume: service => `Remove ${service}? For 30 days, you can bring it back under Snapshots.`,
   },
   volume: {
     title: 'Volume',
@@ -256,16 +256,8 @@ export const texts = {
     showNodes: 'Show nodes',
     failover: node => `Force failover to ${node}`,
     confirmFailover: (node, time, offline) => `${node} has the writes up to ${time}. Later writes on `
-      + `${list(offline)} may be missing. They are kept as a branch if their node returns. `
+      + `${list(offline)} may be missing. They are kept as a snapshot if their node returns. `
       + 'New writes are on one disk until a second node has caught up. Continue?',
-  },
-  trash: {
-    title: 'Trash',
-    summary: (owner, time) => `Owned by ${owner}, kept until ${time}`,
-    restore: 'Restore',
-    purge: 'Delete permanently',
-    confirmPurge: service => `Delete ${service} with its volume and all snapshots? `
-      + 'The nodes that stored it keep its data for at least 7 more days.',
   },
   members: {
     title: (members, nodes) => `${count(members, 'member')}, ${count(nodes, 'node')}`,

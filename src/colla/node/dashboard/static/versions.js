@@ -1,9 +1,10 @@
-// The rollback of a service to its previous version, and its recent changes. A stateless service has this as
-// its Versions tab, and a stateful one as a card in `restore.js`.
+// The rollback of a service to its previous version, and its recent changes. A stateless service has this on
+// its Versions tab, above its timeline, and a stateful one as a card in `restore.js`.
 
 import { request, servicePath } from './api.js'
 import { ActionButton, Card, Field, Loaded, Properties, usePoll } from './components.js'
 import { formatTime, toSentence } from './texts.js'
+import { AppTimeline } from './timeline.js'
 import { html, useState } from './vendor/preact-htm.js'
 import { describeFinding } from './warnings.js'
 
@@ -13,9 +14,9 @@ const labels = {
   changes: version => `A rollback runs version ${version} again, under a new number. It changes:`,
   same: version => `Version ${version} has the same files and settings as the current one.`,
   withVolume: 'Also restore the volume to its state before the update',
-  withVolumeHint: 'The current data is kept as a branch.',
+  withVolumeHint: 'The current data is kept as a snapshot.',
   afterFailure: version => `The last update failed. With this option, version ${version} runs instead, `
-    + 'with the volume from before that update. The current data is kept as a branch.',
+    + 'with the volume from before that update. The current data is kept as a snapshot.',
   rollBack: 'Roll back',
   confirm: (version, withVolume) => `Run version ${version} again${withVolume ? ', with its data' : ''}?`,
   done: ({ version, findings }) =>
@@ -25,7 +26,11 @@ const labels = {
 const HISTORY_KINDS =
   ['created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_transferred']
 
-export default function PreviousVersion({ service, volume, events, refresh }) {
+export default function Versions(props) {
+  return html`<${PreviousVersion} ...${props} /><${AppTimeline} ...${props} />`
+}
+
+export function PreviousVersion({ service, volume, events, refresh }) {
   const path = servicePath(service.name)
   const [preview, refreshPreview] = usePoll(`${path}/rollback`)
   const [wantsVolume, setWantsVolume] = useState(false)

@@ -1,4 +1,4 @@
-// The volume of a stateful service: its volume replicas. Also the trash.
+// The volume of a stateful service: its volume replicas.
 
 import { request, servicePath, session } from './api.js'
 import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, useAction } from './components.js'
@@ -90,24 +90,5 @@ function VolumeReplicas({ service, volume, findings, status, refresh }) {
     </p>
     <${ReplicaStepper} count=${desired} max=${VOLUME_REPLICAS_MAX} label=${labels.desired(desired)}
       editable=${service.can_modify} busy=${busy} onChange=${replicas => post('scale', { replicas })} />
-  <//>`
-}
-
-/** The removed services whose volumes have not been purged yet. */
-export function Trash({ trash, refresh }) {
-  const labels = texts.trash
-  const [send, busy, error] = useAction(request, refresh)
-  if (!trash?.length) return null
-  return html`<${Card} title=${labels.title}>
-    <${ErrorNotice} error=${error} />
-    <ul class="list divided">${trash.map(({ name, owner, purge_at_s }) => html`<li key=${name}>
-      <div><b>${name}</b><small>${labels.summary(owner, formatTime(purge_at_s))}</small></div>
-      <div class="buttons" hidden=${session.readOnly}>
-        <button type="button" aria-disabled=${busy}
-          onClick=${() => send('POST', `${servicePath(name)}/activate`)}>${labels.restore}</button>
-        <${ConfirmButton} label=${labels.purge} question=${labels.confirmPurge(name)} busy=${busy}
-          onConfirm=${() => send('DELETE', `${servicePath(name)}?purge=true`)} />
-      </div>
-    </li>`)}</ul>
   <//>`
 }

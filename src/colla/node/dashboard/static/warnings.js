@@ -164,7 +164,7 @@ const BUTTONS = {
   dismiss_recovery_use: ({ fix: { value: id }, ask, delegate }) => /^[0-9a-f]+$/.test(id) && (session.member
     ? delegate(`colla group recovery dismiss ${id}`)
     : ask(labels.dismiss, labels.confirmDismissUse, () => request('DELETE', `recovery/warnings/${id}`))),
-  show_restore_points: ({ fix }) => link(`#/restore-points/${encode(fix.service)}`, texts.findRestorePoints),
+  show_snapshots: ({ fix }) => link(`#/snapshots/${encode(fix.service)}`, texts.showSnapshots),
   show_nodes: showNodes,
   confirm_node: ({ fix: { value: id }, ask }) => ask(labels.confirmNode, labels.confirmNodeQuestion(id),
     () => request('POST', `nodes/${encode(id)}/confirmation`)),
@@ -232,7 +232,7 @@ const showSecrets = ({ name, ifAllowed }) =>
  */
 const SERVICE_BUTTONS = {
   explain_service: ({ name }) => link(serviceHref(name), labels.why),
-  inspect_branch: ({ name }) => link(serviceHref(name), labels.details),
+  show_diverged: ({ name }) => link(`#/snapshots/${encode(name)}`, texts.showSnapshots),
   show_logs: ({ name }) => link(serviceHref(name, 'logs'), labels.serviceLogs),
   show_versions: ({ name }) => link(serviceHref(name, 'versions'), labels.versions),
   set_secrets: showSecrets,
