@@ -33,12 +33,11 @@ from volume_replicas import (
 )
 from waiting import eventually
 
-from colla.capture.protocol import FileChange, PathDeletion
+from colla.capture.protocol import DIRECTORY, FileChange, FileEntry, PathDeletion
 from colla.core.contract.effects import DropVolumeReplica, FenceVolume, SaveBranch
 from colla.core.contract.events import (
     VolumeOperationFailed,
     VolumeOperationSucceeded,
-    VolumeReplicaFailed,
 )
 from colla.core.contract.roles import Role
 from colla.core.objects.copies import LocalObjects
@@ -46,15 +45,16 @@ from colla.core.objects.names import EncryptedContentKey, ObjectNameBody
 from colla.core.volumes.branches import describe_loss
 from colla.core.volumes.messages import BallotRange
 from colla.model.ids import MemberId, ObjectId, ServiceId
-from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition, VolumeStatus
-from colla.node.api.snapshots import _with_replicated_paths
-from colla.node.volumes.request_bodies import has_node_room
-from colla.node.volumes.snapshots import history, holders, placement, retention
+from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition
+from colla.node.api.restore import _with_replicated_paths
+from colla.node.volumes.snapshots import held, history, retention
+from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.snapshots.key_values import record_key_values
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S, WEEK_S
-from colla.node.volumes.store import VolumeStore
-from colla.node.volumes.volume_replica import STORE_FILE, StorageRole
+from colla.node.volumes.snapshots.rpc import SnapshotQuery
+from colla.node.volumes.store import NoRoomError, VolumeStore
+from colla.node.volumes.volume_replica import STORE_FILE, VolumeReplica
 
 FILE_BYTES = 150_000
 STEPS = 40
@@ -78,13 +78,15 @@ class Siege:
         self.running_s = 0.0
         self.wall_offset_s = 0.0
         self.history: list[Moment] = []
+        self.refusals = 0
+        """How many writes the victim has refused for lack of space."""
 
     @property
-    def points(self) -> tuple[SnapshotEntry, ...]:
-        return self.victim.data.get_history(SERVICE).points
+    def entries(self) -> tuple[SnapshotEntry, ...]:
+        return self.victim.data.get_history(SERVICE).entries
 
-    async def read(self, point: SnapshotEntry) -> Tree:
-        with self.victim.data.read_version(SERVICE, point.version) as view:
+    async def read(self, entry: SnapshotEntry) -> Tree:
+        with self.victim.data.read_version(SERVICE, entry.version) as view:
             return apply_changes({}, [change async for change in view.changes()])
 
     async def send(self, *batch: FileChange, attacker: VolumeHost | None = None) -> None:
@@ -96,13 +98,9 @@ class Siege:
         await forger.write(partial(forger.store.write, batch))
         position = VolumePosition(forger.ballot, forger.head.position.number + 1)
         forger.advance(await forger.run(partial(forger.store.commit, position)))
+        refusals = self.refusals
         await attacker.feed(victim)
-        await eventually(
-            lambda: (
-                attacker.acked.get(victim.node) == position
-                or victim.volume_replica.role is StorageRole.FENCED
-            )
-        )
+        await eventually(lambda: attacker.acked.get(victim.node) == position or self.refusals > refusals)
         for host in (attacker, victim):
             await host.do(FenceVolume, b"")
 
@@ -117,7 +115,13 @@ class Siege:
         await self.send(PathDeletion(b"junk"), *file(b"notes", self.rng.randbytes(8)))
 
     async def fill_disk(self) -> None:
+        # Nothing gives way to a write that cannot fit, so the attacker also takes the space in small pieces.
         await self.send(*file(b"junk", self.rng.randbytes(self.victim.contributed_bytes)))
+        rng = Random(f"junk {len(self.history)}")
+        await self.send(PathDeletion(b"junk"), FileEntry(b"junk", DIRECTORY))
+        refusals = self.refusals
+        while self.refusals == refusals:
+            await self.send(*file(b"junk/%d" % rng.getrandbits(32), rng.randbytes(FILE_BYTES)))
 
     async def dismiss(self) -> None:
         await self.victim.do(DropVolumeReplica, False)
@@ -127,12 +131,15 @@ class Siege:
 
     async def lower_size_limit(self) -> None:
         self.victim.bytes_max = 1
-        if self.victim.volume_replica.exists:
-            status = VolumeStatus(SERVICE, "consistent", self.attackers[0].node, NO_POSITION, ())
-            await placement.reconcile(self.victim.data.get_snapshots(SERVICE), (), status, (), self.running_s)
+        specification = replace(SPECIFICATION, volume=replace(SPECIFICATION.volume, max_size_bytes=1 << 16))
+        self.victim.definition = replace(self.victim.definition, specification=specification)
+        await self.victim.data.budget.restore_headroom()
+
+    async def delete_all(self) -> None:
+        await self.victim.data.delete_snapshots(SERVICE, [entry.id for entry in self.entries])
 
     async def take_over_repeatedly(self) -> None:
-        for _ in range(retention.UNPROTECTED_POINTS_MAX + retention.PROTECTED_POINTS_MAX):
+        for _ in range(retention.EVENT_SNAPSHOTS_MAX + retention.PROTECTED_SNAPSHOTS_MAX):
             self.victim.definition = replace(DEFINITION, owner=MemberId(self.rng.randbytes(32)))
             self.victim.data.get_history(SERVICE).update()
 
@@ -168,7 +175,9 @@ class Siege:
             self.history.append(Moment(self.running_s, await victim.tree()))
 
     async def check(self) -> None:
-        trees = [await self.read(point) for point in self.points]
+        distinct = {entry.version.number: entry for entry in self.entries}
+        contents = {number: await self.read(entry) for number, entry in distinct.items()}
+        trees = [contents[entry.version.number] for entry in self.entries if entry.is_protected]
         for index, attack in enumerate(self.history):
             # The margin covers the real time that the test takes.
             if self.running_s - attack.running_s < WEEK_S - HOUR_S:
@@ -177,7 +186,8 @@ class Siege:
                     moment.tree for moment in before if attack.running_s - moment.running_s <= 8 * DAY_S
                 ]
                 assert any(tree in recent for tree in trees), f"nothing is left from before moment {index}"
-        assert sum(not point.is_protected for point in self.points) <= retention.UNPROTECTED_POINTS_MAX
+        events = [entry for entry in self.entries if entry.reason != "hourly"]
+        assert sum(not entry.is_protected for entry in events) <= retention.EVENT_SNAPSHOTS_MAX
 
     async def run(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -186,6 +196,8 @@ class Siege:
         steps = [*attacks, *faults, *[self.overwrite, self.wait] * 3]
         for step in (self.overwrite, *self.rng.choices(steps, k=STEPS)):
             await step()
+            if step == self.usurp:
+                await self.delete_all()
             await self.settle()
             await self.check()
         await self.purge()
@@ -195,6 +207,16 @@ class Siege:
 
 @pytest.fixture
 async def siege(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Siege]:
+    write = VolumeReplica.write
+
+    async def count_refusals(*arguments: Any) -> Any:
+        try:
+            return await write(*arguments)
+        except NoRoomError:
+            made.refusals += 1
+            raise
+
+    monkeypatch.setattr(VolumeReplica, "write", count_refusals)
     async with three_hosts(tmp_path) as hosts:
         made = Siege(hosts)
         monkeypatch.setattr(history, "time", SimpleNamespace(time=lambda: time.time() + made.wall_offset_s))
@@ -212,20 +234,19 @@ def take_no_snapshots(patch: pytest.MonkeyPatch) -> None:
 
 
 def expire_by_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
-    def drop_expired(points: tuple[SnapshotEntry, ...], clock_s: float) -> tuple[SnapshotEntry, ...]:
-        remaining = honest(points, clock_s)
-        return tuple(point for point in remaining if history.time.time() - point.at_s < 2 * WEEK_S)
+    def has_expired(state: retention.HistoryState, index: int) -> bool:
+        return honest(state, index) or state.wall_s - state.entries[index].at_s >= 2 * WEEK_S
 
-    honest = retention.drop_expired
-    patch.setattr(retention, "drop_expired", drop_expired)
+    honest = retention._has_expired
+    patch.setattr(retention, "_has_expired", has_expired)
 
 
 def give_way_to_writes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(history.VolumeHistory, "find_prunable", lambda self: next(iter(self.points), None))
+    patch.setattr(retention, "may_give_way", lambda entry: True)
 
 
 def expire_when_replaced(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(retention, "compute_expiry_s", lambda points, index, _: points[index].clock_s + WEEK_S)
+    patch.setattr(retention, "compute_expiry_s", lambda entries, index, _: entries[index].clock_s + WEEK_S)
 
 
 @pytest.mark.extended
@@ -251,51 +272,48 @@ async def test_two_protected_snapshots_remain_after_the_first_weeks(siege: Siege
     await siege.settle()
     await siege.wait(HOUR_S)
     await siege.wait(3 * DAY_S)
-    assert [int(point.clock_s // HOUR_S) for point in siege.points] == [0, 25]
+    assert [int(entry.clock_s // HOUR_S) for entry in siege.entries] == [0, 25]
     await siege.wait(3 * WEEK_S + DAY_S)
-    assert [round((siege.running_s - point.clock_s) / DAY_S) for point in siege.points] == [10, 3]
+    assert [round((siege.running_s - entry.clock_s) / DAY_S) for entry in siege.entries] == [10, 3]
 
 
 async def test_the_first_hours_of_a_large_rewritten_volume_get_snapshots_that_give_way(
     siege: Siege,
 ) -> None:
-    await create_precious_state(siege)
-    await siege.overwrite()
-    await siege.wait(HOUR_S)
-    await siege.overwrite()
-    await siege.wait(HOUR_S)
-    assert [(point.clock_s // HOUR_S, point.is_protected) for point in siege.points] == [
+    for wait_s in (1, HOUR_S, HOUR_S):
+        await siege.send(*file(b"notes", siege.rng.randbytes(300_000)))
+        await siege.wait(wait_s)
+    assert [(entry.clock_s // HOUR_S, entry.is_protected) for entry in siege.entries] == [
         (0, True),
         (1, False),
         (2, False),
     ]
 
 
-@pytest.mark.parametrize("sizes_bytes", [(9000, 9000, 9000), (9000, 100_000, 400_000)])
+@pytest.mark.parametrize("sizes_bytes", [(9000, 9000, 9000), (9000, 90_000, 300_000)])
 async def test_a_full_disk_on_the_first_day_leaves_a_small_or_growing_volume(
     siege: Siege, sizes_bytes: tuple[int, ...]
 ) -> None:
     for size_bytes, wait_s in zip(sizes_bytes, (1, HOUR_S, 3 * HOUR_S), strict=True):
-        await siege.send(*file(b"notes", siege.rng.randbytes(size_bytes)))
+        await siege.send(*file(b"notes-%d" % size_bytes, siege.rng.randbytes(size_bytes)))
         await siege.wait(wait_s)
     precious = await siege.victim.tree()
-    # Pruning spares a volume whose old states are tiny, so the attacker has junk protected first.
-    await siege.send(*file(b"notes", siege.rng.randbytes(400_000)))
+    await siege.send(*map(PathDeletion, precious), *file(b"notes", siege.rng.randbytes(400_000)))
     await siege.dismiss()
     await siege.empty()
     await siege.fill_disk()
     await siege.settle()
-    assert precious in [await siege.read(point) for point in siege.points]
+    assert precious in [await siege.read(entry) for entry in siege.entries]
 
 
 @pytest.mark.extended
 async def test_a_volume_that_is_rewritten_daily_keeps_only_two_old_states(siege: Siege) -> None:
     size_bytes = 600_000
-    # Besides those two, there are the current state and the one that is being written.
-    siege.victim.contributed_bytes = int(4.6 * size_bytes)
+    # There are also the current state and the one that is being written. A fifth cannot fit.
+    siege.victim.contributed_bytes = 5 * size_bytes
     for step_s in (1, HOUR_S, *[DAY_S] * 18):
         await siege.send(*file(b"notes", siege.rng.randbytes(size_bytes)))
-        assert not siege.victim.events_of(VolumeReplicaFailed)
+        assert not siege.refusals
         await siege.settle()
         await siege.wait(step_s)
     await siege.check()
@@ -307,9 +325,9 @@ async def test_a_write_fails_before_a_protected_snapshot_goes(siege: Siege) -> N
     await siege.settle()
     await siege.empty()
     await siege.send(*file(b"notes", Random(2).randbytes(600_000)))
-    (failure,) = siege.victim.events_of(VolumeReplicaFailed)
-    assert "Protected snapshots take part of it" in failure.why
-    await siege.victim.data.delete_snapshots(SERVICE, [point.id for point in siege.points])
+    assert siege.refusals
+    ids = [entry.id for entry in siege.entries]
+    await siege.victim.data.delete_snapshots(SERVICE, ids, including_protected=True)
     await siege.settle()
     await siege.send(*file(b"more", b"fits"))
     assert b"more" in await siege.victim.tree()
@@ -321,11 +339,10 @@ async def test_an_unprotected_snapshot_gives_way_to_an_upload(siege: Siege) -> N
     await siege.send(*file(b"notes", Random(1).randbytes(1_500_000)))
     await siege.empty()
     await siege.settle()
-    upload = SimpleNamespace(volume_replica=siege.victim.volume_replica)
-    assert not await has_node_room(upload, 3_000_000)
-    assert [point.reason for point in siege.points] == ["scheduled", "emptied"]
-    assert await has_node_room(upload, 1_500_000)
-    assert [point.reason for point in siege.points] == ["scheduled"]
+    assert not await siege.victim.data.budget.make_room(SERVICE, 3_000_000)
+    assert [entry.reason for entry in siege.entries] == ["scheduled", "emptied"]
+    assert await siege.victim.data.budget.make_room(SERVICE, 1_500_000)
+    assert [entry.reason for entry in siege.entries] == ["scheduled"]
 
 
 async def test_floods_and_a_lower_limit_spare_the_state_from_before_them(siege: Siege) -> None:
@@ -338,7 +355,7 @@ async def test_floods_and_a_lower_limit_spare_the_state_from_before_them(siege: 
     for _ in range(3):
         await siege.lower_size_limit()
     await siege.settle()
-    assert precious in [await siege.read(point) for point in siege.points]
+    assert precious in [await siege.read(entry) for entry in siege.entries]
 
 
 async def create_precious_state(siege: Siege) -> Tree:
@@ -357,7 +374,7 @@ async def test_a_forged_count_of_answers_leaves_the_store_readable(siege: Siege)
     loss = describe_loss(lineage, (BallotRange(VolumeBallot(0, 9), 1),))
     outcome = await siege.victim.do(SaveBranch, loss.why, loss.answers, 0)
     await siege.restart()
-    assert [await siege.read(point) for point in siege.points] == [precious]
+    assert [await siege.read(entry) for entry in siege.entries] == [precious, precious]
     assert isinstance(outcome, VolumeOperationSucceeded)
 
 
@@ -365,7 +382,7 @@ async def test_a_store_refuses_what_it_could_not_read_again(siege: Siege) -> Non
     precious = await create_precious_state(siege)
     outcome = await siege.victim.do(SaveBranch, "forged", COUNT_MAX + 1, 0)
     await siege.restart()
-    assert [await siege.read(point) for point in siege.points] == [precious]
+    assert [await siege.read(entry) for entry in siege.entries] == [precious]
     assert isinstance(outcome, VolumeOperationFailed)
 
 
@@ -384,7 +401,7 @@ async def test_the_highest_segment_number_does_not_stop_the_next_primary(siege: 
     await victim.become_primary()
     await (await victim.launch()).commit(*file(b"notes", b"honest"))
     await siege.restart()
-    assert precious in [await siege.read(point) for point in siege.points]
+    assert precious in [await siege.read(entry) for entry in siege.entries]
 
 
 async def test_a_node_that_stores_a_volume_again_gives_a_former_owner_no_later_state(siege: Siege) -> None:
@@ -393,7 +410,7 @@ async def test_a_node_that_stores_a_volume_again_gives_a_former_owner_no_later_s
     siege.victim.definition = replace(DEFINITION, owner=MemberId(b"i" * 32))
     await siege.overwrite()
     await siege.settle()
-    readable = [await siege.read(point) for point in siege.points if point.definition.owner == ANNA]
+    readable = [await siege.read(entry) for entry in siege.entries if entry.definition.owner == ANNA]
     assert readable == [precious, precious]
 
 
@@ -401,32 +418,48 @@ async def test_a_node_that_stores_a_volume_again_gives_a_former_owner_no_later_s
 async def test_a_volume_that_keeps_coming_back_has_a_bounded_number_of_snapshots(siege: Siege) -> None:
     await siege.empty()
     await siege.settle()
-    for _ in range(retention.PROTECTED_POINTS_MAX):
+    for _ in range(retention.PROTECTED_SNAPSHOTS_MAX):
         await siege.purge()
         await siege.wait(HOUR_S)
         await siege.empty()
         await siege.settle()
-    assert sum(point.is_protected for point in siege.points) <= retention.PROTECTED_POINTS_MAX + 2
+    assert sum(entry.is_protected for entry in siege.entries) <= retention.PROTECTED_SNAPSHOTS_MAX + 2
     await siege.purge()
     await siege.wait(WEEK_S - 2 * HOUR_S)
     await siege.check()
     await siege.wait(DAY_S)
-    assert not siege.points
+    assert not siege.entries
 
 
-def make_service(siege: Siege, core: Any) -> holders.RestorePointService:
+async def test_a_standby_that_returns_protects_no_further_copy(siege: Siege) -> None:
+    await siege.send(*file(b"notes", siege.rng.randbytes(300_000)))
+    await siege.wait(1)
+    await siege.wait(2 * DAY_S)
+    precious = await siege.victim.tree()
+    await siege.dismiss()
+    await siege.wait(3 * DAY_S)
+    await siege.send(*file(b"notes", siege.rng.randbytes(300_000)))
+    await siege.wait(HOUR_S)
+    assert all([await siege.read(entry) == precious for entry in siege.entries if entry.is_protected])
+    await siege.wait(6 * DAY_S)
+    await siege.check()
+
+
+def make_service(siege: Siege, core: Any) -> held.HeldSnapshots:
     directory = siege.victim.volume_replica.directory.parent
     rpc = RpcNetwork().add(core)
-    return holders.RestorePointService(directory, lambda: core, siege.victim.data, None, None, rpc, print)
+    return held.HeldSnapshots(directory, lambda: core, siege.victim.data, None, None, rpc, print)
 
 
 @pytest.fixture
-async def snapshots(siege: Siege) -> holders.RestorePointService:
+async def snapshots(siege: Siege) -> held.HeldSnapshots:
     """The victim's service for snapshots, on one of Anna's nodes."""
     core: Any = SimpleNamespace(
         identity=SimpleNamespace(node=siege.victim.node, group=b"g"),
         membership=SimpleNamespace(owner_of=lambda node: ANNA),
         context=SimpleNamespace(online_peers=list),
+        problems=SimpleNamespace(list_open=list),
+        node_name=bytes.hex,
     )
     made = make_service(siege, core)
     await made.open_stores()
@@ -454,13 +487,12 @@ async def test_only_the_node_itself_may_restore_for_an_owner_who_was_removed(
     )
     catalog = SimpleNamespace(service=lambda _: None if is_purged else SimpleNamespace(owner=ANNA))
     core: Any = SimpleNamespace(identity=SimpleNamespace(node=me), membership=membership, catalog=catalog)
-    made = make_service(siege, core)
-    assert made.may_restore(me, SERVICE, ANNA) == expected
-    assert not made.may_restore(other, SERVICE, ANNA)
+    assert held.may_restore(core, me, SERVICE, ANNA) == expected
+    assert not held.may_restore(core, other, SERVICE, ANNA)
 
 
 async def test_a_fetched_program_counts_against_the_contribution(
-    siege: Siege, snapshots: holders.RestorePointService
+    siege: Siege, snapshots: held.HeldSnapshots
 ) -> None:
     holdings = LocalObjects(())
     fetched = asyncio.Event()
@@ -477,7 +509,7 @@ async def test_a_fetched_program_counts_against_the_contribution(
 
 
 async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
-    siege: Siege, snapshots: holders.RestorePointService, monkeypatch: pytest.MonkeyPatch
+    siege: Siege, snapshots: held.HeldSnapshots, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create_precious_state(siege)
     await siege.purge()
@@ -485,7 +517,7 @@ async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
     siege.victim.start()
     core = snapshots._core()
     restarted = make_service(siege, core)
-    monkeypatch.setattr(holders, "OPEN_RETRY_S", 0.01)
+    monkeypatch.setattr(held, "OPEN_RETRY_S", 0.01)
     with monkeypatch.context() as patch:
         patch.setattr(VolumeStore, "__init__", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
         siege.victim.background_tasks.spawn(restarted.open_stores())
@@ -498,7 +530,7 @@ async def test_a_store_that_cannot_be_opened_at_first_keeps_its_program(
 
 @pytest.mark.parametrize(("is_purged", "expected_bytes"), [(False, 700), (True, 720)])
 async def test_programs_count_with_their_real_size_unless_the_core_counts_them(
-    siege: Siege, snapshots: holders.RestorePointService, is_purged: bool, expected_bytes: int
+    siege: Siege, snapshots: held.HeldSnapshots, is_purged: bool, expected_bytes: int
 ) -> None:
     await create_precious_state(siege)
     # A false size would otherwise use up the creator's share, so that no node accepts the restored volume.
@@ -530,7 +562,7 @@ async def set_key_values(siege: Siege, *letters: bytes) -> None:
 
 
 async def test_values_are_fetched_within_the_share_and_kept_for_a_week(
-    siege: Siege, snapshots: holders.RestorePointService
+    siege: Siege, snapshots: held.HeldSnapshots
 ) -> None:
     await create_precious_state(siege)
     await set_key_values(siege, b"x")
@@ -547,7 +579,7 @@ async def test_values_are_fetched_within_the_share_and_kept_for_a_week(
     siege.victim.background_tasks.spawn(snapshots.fetch_values())
     await eventually(holdings.object_ids)
     (history,) = await snapshots.list_local()
-    assert holders.measure_usage(core, history, holdings.contributed_objects()).program_bytes == 250
+    assert held.measure_usage(core, history, holdings.contributed_objects()).program_bytes == 250
     await siege.wait(retention.PROTECTION_S - HOUR_S)
     assert list(filter(snapshots.needs_object, real_sizes)) == [b"a" * 32]
     await siege.wait(2 * HOUR_S)
@@ -558,10 +590,10 @@ async def test_only_the_return_of_a_value_causes_a_snapshot(siege: Siege) -> Non
     await create_precious_state(siege)
     await set_key_values(siege, b"a")
     await siege.wait(24 * HOUR_S)
-    count = len(siege.points)
+    count = len(siege.entries)
     for letter in (b"b", b"c", b"a"):
         await set_key_values(siege, letter)
-    (undo,) = siege.points[count:]
+    (undo,) = siege.entries[count:]
     assert list(undo.definition.key_values.entries) == make_key_values(b"c")
 
 
@@ -572,17 +604,17 @@ async def test_keys_that_are_deleted_one_by_one_stay_in_a_snapshot(siege: Siege,
     for count in range(20, remaining - 1, -1):
         await set_key_values(siege, *letters[:count])
     await siege.purge()
-    counts = [(point.reason, len(point.definition.key_values.entries)) for point in siege.points]
+    counts = [(entry.reason, len(entry.definition.key_values.entries)) for entry in siege.entries]
     assert counts[-2:] == [("emptied", 20), ("removal", remaining)]
 
 
 async def test_keys_that_are_deleted_again_and_again_cause_one_snapshot(siege: Siege) -> None:
     await create_precious_state(siege)
-    count = len(siege.points)
+    count = len(siege.entries)
     for letter in (b"a", b"b", b"c"):
         await set_key_values(siege, letter)
         await set_key_values(siege)
-    assert len(siege.points) == count + 1
+    assert len(siege.entries) == count + 1
 
 
 def test_the_keys_beyond_the_limit_are_counted() -> None:
@@ -591,7 +623,7 @@ def test_the_keys_beyond_the_limit_are_counted() -> None:
 
 
 async def test_many_deploys_do_not_keep_many_large_programs(
-    siege: Siege, snapshots: holders.RestorePointService
+    siege: Siege, snapshots: held.HeldSnapshots
 ) -> None:
     await create_precious_state(siege)
     programs = [ObjectId(bytes([number]) * 32) for number in range(20)]
@@ -605,34 +637,34 @@ async def test_many_deploys_do_not_keep_many_large_programs(
 
 
 async def test_services_with_the_same_name_do_not_hide_an_older_one(
-    siege: Siege, snapshots: holders.RestorePointService, monkeypatch: pytest.MonkeyPatch
+    siege: Siege, snapshots: held.HeldSnapshots, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create_precious_state(siege)
     await siege.wait(60)
     await siege.overwrite()
     await siege.usurp()
-    wanted = {point.id for point in siege.points}
+    wanted = {entry.id for entry in siege.entries}
     # Anyone can create a service with that name and transfer it to Anna.
     decoy = siege.victim.data.get_volume_replica(ServiceId(b"d" * 16))
     store = VolumeStore(decoy.directory / STORE_FILE)
-    points = tuple(replace(siege.points[0], id=f"point-{number:08x}") for number in range(len(wanted)))
-    store.set_snapshots(HistoryRecord(points, DEFINITION), 0.0)
+    entries = tuple(replace(siege.entries[0], id=f"{number:064x}") for number in range(len(wanted)))
+    store.set_history(HistoryRecord(entries, DEFINITION), 0.0)
     store.close()
     await decoy.open(create=False)
-    monkeypatch.setattr(holders, "LISTED_MAX", len(wanted))
-    (listed,) = (await snapshots.search(holders.RestorePointQuery("wiki"))).values()
-    assert wanted <= {summary.id for summary in listed}
+    monkeypatch.setattr(held, "LISTED_MAX", len(wanted))
+    timeline = await SnapshotClient(snapshots._core, snapshots._rpc).search(SnapshotQuery("wiki"))
+    assert wanted <= {row.ref.id for row in timeline.rows}
 
 
 async def test_the_node_of_a_guest_is_not_asked_for_snapshots(
-    siege: Siege, snapshots: holders.RestorePointService
+    siege: Siege, snapshots: held.HeldSnapshots
 ) -> None:
     roles = {b"shed": Role.MEMBER, b"den": Role.GUEST}
     core = snapshots._core()
     core.context.online_peers = roles.keys
     core.membership.role_of = roles.get
-    snapshots._rpc = AsyncMock()
-    assert list(await snapshots.search(holders.RestorePointQuery())) == [siege.victim.node, b"shed"]
+    timeline = await SnapshotClient(snapshots._core, AsyncMock()).search(SnapshotQuery())
+    assert list(timeline.reports) == [siege.victim.node, b"shed"]
 
 
 def test_a_restore_in_place_ends_an_import_that_would_keep_the_service_down() -> None:

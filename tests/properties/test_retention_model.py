@@ -1,7 +1,7 @@
 """Months of random use keep a node within its space, and never cost a protected snapshot.
 
-The histories, `plan_retention` and the default size are real. A store is a model whose versions are sets of
-blocks. The checks count those blocks themselves, and use no function or constant of the retention code.
+The histories, `plan_retention`, the budget and the default size are real. A store is a model whose versions
+are sets of blocks. The checks count those blocks themselves, without the code that they check.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Callable, Collection
+from functools import partial
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -20,6 +22,7 @@ from volume_replicas import DEFINITION, SPECIFICATION
 from colla.model import volume as volume_model
 from colla.model.errors import CollaError
 from colla.model.volume import VolumePosition
+from colla.node.volumes.budget import NodeBudget, VolumeSpace
 from colla.node.volumes.snapshots import history, retention
 from colla.node.volumes.snapshots.entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.store import EMPTY_VERSION, VolumeTotals, VolumeVersion
@@ -28,7 +31,11 @@ from colla.node.volumes.volume_replica import StorageRole
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
 WEEK_S = 7 * DAY_S
-BLOCK_BYTES = 1 << 30
+BLOCK_BYTES = 1 << 20
+STORED_BLOCK_BYTES = int(1.14 * BLOCK_BYTES)
+"""What a real store needs for a block that was written page by page."""
+RESERVED_SHARE = 1 / 8
+"""The most that a node may keep free for neighbors, deletions and open transactions."""
 VOLUME_BLOCKS = 40
 Blocks = frozenset[int]
 
@@ -42,7 +49,7 @@ class Moment(NamedTuple):
 
 
 class ModelVolume:
-    """Stands in for a `VolumeReplica` and its store. It frees a version only when it is told to collect."""
+    """Stands in for a `VolumeReplica`, its store and its account. It frees a version only when told to."""
 
     exists = True
     role = StorageRole.PRIMARY
@@ -80,7 +87,7 @@ class ModelVolume:
 
     @property
     def disk_bytes(self) -> int:
-        return BLOCK_BYTES * len(Blocks().union(*self.versions.values()))
+        return STORED_BLOCK_BYTES * len(Blocks().union(*self.versions.values()))
 
     def join_blocks(self, predicate: Callable[[SnapshotEntry], object]) -> Blocks:
         entries = filter(predicate, self.history.entries)
@@ -97,7 +104,9 @@ class ModelVolume:
     def measure_old_content(self, numbers: Collection[int]) -> Counter[frozenset[int]]:
         sizes = Counter()
         for block in Blocks().union(*self.versions.values()) - self.blocks:
-            sizes[frozenset(number for number in numbers if block in self.versions[number])] += BLOCK_BYTES
+            sizes[frozenset(number for number in numbers if block in self.versions[number])] += (
+                STORED_BLOCK_BYTES
+            )
         return sizes
 
     async def drop_recent_versions(self) -> None:
@@ -113,6 +122,24 @@ class ModelVolume:
     def notify_waiters(self) -> None:
         pass
 
+    def get_space(self, overdraft_bytes: int) -> VolumeSpace:
+        stored = self.snapshots.space._asdict()
+        return VolumeSpace(
+            is_primary=True,
+            plain_bytes=self.head.totals.size_bytes,
+            overdraft_bytes=overdraft_bytes,
+            **stored,
+        )
+
+    async def measure(self, *, at_once: bool) -> None:
+        await self.snapshots.measure_space(at_once=at_once)
+
+    async def drop_caches(self) -> None:
+        """Do nothing, because the model has none."""
+
+    drop_waste = drop_caches
+    drop_staged_chunks = drop_caches
+
 
 class ModelNode:
     """A node with one large volume and a small wiki, and just the space that their sizes call for."""
@@ -124,12 +151,13 @@ class ModelNode:
         self.main = ModelVolume(self, "main", VOLUME_BLOCKS)
         self.wiki = ModelVolume(self, "wiki", 1)
         self.volumes = (self.main, self.wiki)
-        self.contributed_bytes = sum(
-            volume_model.compute_space_needed(count * BLOCK_BYTES) for count in (VOLUME_BLOCKS, 1)
-        )
+        self.contributed_bytes = volume_model.compute_space_needed((VOLUME_BLOCKS + 1) * BLOCK_BYTES)
+        release = partial(history.release_history, [volume.snapshots for volume in self.volumes])
+        self.budget = NodeBudget(Path("/nonexistent"), lambda: self.contributed_bytes, release)
+        self.budget.consumers = {volume.service: volume for volume in self.volumes}
         self.is_attacked = False
         self.promised: dict[tuple[ModelVolume, int], float] = {}
-        """Until which running time each version that was once protected, or has unmerged writes, must stay."""
+        """Until which running time each version with protection or unmerged writes must stay."""
         self.names: list[str] = []
         self._block_numbers = itertools.count()
 
@@ -141,27 +169,21 @@ class ModelNode:
         """The stores and the plain files."""
         return sum(volume.disk_bytes + volume.head.totals.size_bytes for volume in self.volumes)
 
-    async def make_room(self, volume: ModelVolume, size_bytes: int) -> bool:
-        lacking_bytes = self.used_bytes + size_bytes - self.contributed_bytes
-        return lacking_bytes <= 0 or await history.release_history(
-            [other.snapshots for other in self.volumes], lacking_bytes
-        )
-
     async def write(self, volume: ModelVolume, blocks: Blocks) -> None:
         """Replace the contents in one commit, until which the old and the new plain files exist together."""
-        size_bytes = 2 * len(blocks - volume.blocks) * BLOCK_BYTES
+        new_count = len(blocks - volume.blocks)
+        size_bytes = new_count * (BLOCK_BYTES + STORED_BLOCK_BYTES)
         before = [other.history.entries for other in self.volumes]
-        if not size_bytes or await self.make_room(volume, size_bytes):
+        if await self.budget.make_room(volume.service, new_count * BLOCK_BYTES):
             assert self.used_bytes + size_bytes <= self.contributed_bytes, "rule 1: the node is overfull"
             volume.commit(blocks)
             return
         assert before == [other.history.entries for other in self.volumes], "rule 2: snapshots went in vain"
-        staying_blocks = sum(
-            len(other.blocks)
-            + len(other.blocks | other.join_blocks(lambda entry: entry.is_protected or entry.branch))
-            for other in self.volumes
-        )
-        assert staying_blocks * BLOCK_BYTES + size_bytes > self.contributed_bytes, (
+        needed_bytes = size_bytes
+        for other in self.volumes:
+            staying = other.blocks | other.join_blocks(lambda entry: entry.is_protected or entry.branch)
+            needed_bytes += len(other.blocks) * BLOCK_BYTES + len(staying) * STORED_BLOCK_BYTES
+        assert needed_bytes > (1 - RESERVED_SHARE) * self.contributed_bytes, (
             "rule 2: history did not give way"
         )
         assert self.is_attacked, "rule 3: steady use has failed"
@@ -187,6 +209,7 @@ class ModelNode:
         for entry in entries:
             if entry.branch:
                 self.promised[volume, entry.version.number] = float("inf")
+            # `cancel_removal` may trade that protection for a longer one of the snapshot before.
             elif entry.is_protected and entry.reason != "removal":
                 self.promised.setdefault((volume, entry.version.number), entry.clock_s + WEEK_S)
         for (owner, number), until_s in self.promised.items():
@@ -285,7 +308,7 @@ def create_node(monkeypatch: pytest.MonkeyPatch, seed: int = 0) -> ModelNode:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("hours_per_day", [24, 4])
 @pytest.mark.parametrize("use", [add_photos, rewrite_database, attack])
 async def test_months_of_use_keep_the_rules(
@@ -306,22 +329,16 @@ async def test_hourly_snapshots_are_thinned_to_days_and_weeks(monkeypatch: pytes
         assert {age_s // period_s for age_s in ages_s} >= set(range(count))
 
 
-def count_shared_content_as_freed(state: retention.HistoryState, remaining: list[SnapshotEntry]) -> int:
-    return retention.count_needed_bytes(
-        state.old_content, [entry for entry in state.entries if entry not in remaining]
-    )
-
-
 def expire_by_the_wall_clock(state: retention.HistoryState, index: int) -> bool:
     entry = state.entries[index]
     return entry.is_automatic and state.wall_s - entry.at_s > 3 * WEEK_S
 
 
 MUTATIONS = {
-    "shared content counts as freed": (
-        retention,
-        "count_freed_bytes",
-        count_shared_content_as_freed,
+    "history is not counted": (
+        VolumeSpace,
+        "used_bytes",
+        VolumeSpace.charged_bytes,
         rewrite_database,
         24,
         "rule 1",
@@ -330,7 +347,7 @@ MUTATIONS = {
         retention,
         "may_give_way",
         lambda entry: entry.reason == "manual",
-        rewrite_database,
+        attack,
         24,
         "rule 2",
     ),

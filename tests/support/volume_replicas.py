@@ -109,7 +109,6 @@ class VolumeHost:
         self.requests: list[object] = []
         self.acked: dict[NodeId, VolumePosition] = {}
         self.quorum_size = 2
-        self.disallowed_nodes: list[NodeId] = []
         self.sent_bytes = 0
         self.bytes_max = 1 << 34
         self.contributed_bytes = 1 << 34
@@ -133,7 +132,6 @@ class VolumeHost:
             lambda _: self.bytes_max,
             lambda: self.contributed_bytes,
             UploadLimiter(lambda: 0),
-            lambda service, node: node not in self.disallowed_nodes,
             lambda _: self.definition,
             can_commit=lambda _, standbys: 1 + len(standbys) >= self.quorum_size,
         )

@@ -40,7 +40,6 @@ from colla.core.contract.events import (
 )
 from colla.core.contract.views import NodeIdentity
 from colla.core.node import ContributionApplied, Core, SetContribution
-from colla.core.volumes.quorum import is_eligible_voter
 from colla.core.volumes.requests import HandOverVolumes
 from colla.files.atomic_file import write_atomically
 from colla.gateway.port_forward import PortForwardManager
@@ -309,7 +308,6 @@ class NodeDaemon:
             bytes_max,
             lambda: self.core.contribution.disk_bytes - self.core.holdings.count_bytes_besides_volumes(),
             upload,
-            lambda service, node: is_eligible_voter(self.core.context, service, node),
             ServiceDefinitions(lambda: self.core).describe,
             find_share,
             can_commit=lambda service, standbys: self.core.volumes.can_commit(service, standbys),

@@ -133,8 +133,6 @@ class VolumeContext:
     contributed_bytes: Callable[[], int]
     """Returns the disk space that all volume replicas on this node may use together."""
     upload: wire.UploadLimiter
-    may_store: Callable[[ServiceId, NodeId], bool]
-    """Returns whether a node is allowed to store a service's volume."""
     describe_service: Callable[[ServiceId], ServiceDefinition | None] = lambda service: None
     """Returns the definition for a service's snapshots, or None if it is unknown or has no volume."""
     find_share: Callable[[MemberId], tuple[MemberId, float]] = lambda creator: (creator, math.inf)

@@ -21,7 +21,7 @@ from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.history import STANDBY_DELAY_S, VolumeHistory, release_history
 from colla.node.volumes.snapshots.retention import HOUR_S, WEEK_S
 from colla.node.volumes.store import VolumeStore
-from colla.node.volumes.volume_replica import run_until_first_completes
+from colla.tasks import race
 
 PHOTO_BYTES = 500_000
 PHOTOS = [Random(number).randbytes(PHOTO_BYTES) for number in range(5)]
@@ -230,7 +230,7 @@ async def test_collection_races_with_snapshots_branches_and_staging(group: Snaps
                 trees[await group.take()] = group.program.tree
             await group.commit(PathDeletion(b"photo"))
 
-    await run_until_first_completes(collect_forever(), work())
+    await race(collect_forever(), work())
     assert {snapshot_id: await group.standby.tree(snapshot_id) for snapshot_id in trees} == trees
 
 

@@ -15,7 +15,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
 
-from colla.api.paths import RESTORE_POINTS_NAME, VOLUMES_NAME, list_archives
+from colla.api.paths import SNAPSHOTS_NAME, VOLUMES_NAME, list_archives
 from colla.core.contract.events import ObjectStored
 from colla.core.contract.views import NodeIdentity
 from colla.model.errors import CollaError
@@ -147,7 +147,7 @@ def _list_archived(data_dir: Path, group: GroupId, context: VolumeContext) -> li
         if settings.group == group.hex():
             found += [
                 ArchivedHistory(service, directory / service.hex(), identity, context)
-                for directory in (archive / VOLUMES_NAME, archive / RESTORE_POINTS_NAME)
+                for directory in (archive / VOLUMES_NAME, archive / SNAPSHOTS_NAME)
                 for service in list_stored_services(directory)
             ]
     return found

@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from colla.api.paths import RESTORE_POINTS_NAME
+from colla.api.paths import SNAPSHOTS_NAME
 from colla.capture.protocol import FileChange
 from colla.core.contract.events import CoreEvent, ObjectStored, SnapshotsMeasured, SnapshotUsage
 from colla.core.contract.views import NodeIdentity
@@ -134,7 +134,7 @@ class HeldSnapshots:
         self._objects = objects
         describe = ServiceDefinitions(core, with_volume=False).describe
         self.stateless = StatelessHistorySet(
-            directory / RESTORE_POINTS_NAME, core, describe, volumes.context.boot_s
+            directory / SNAPSHOTS_NAME, core, describe, volumes.context.boot_s
         )
         self._archived: list[ArchivedHistory] | None = None
         self._archive_lock = asyncio.Lock()

@@ -483,7 +483,8 @@ class VolumeHistory(SnapshotHistory):
         """Take a snapshot of the newest state if the committed version `successor` calls for one."""
         # This also applies without data, or returning data would get the definition from before the removal.
         self._follow_definition()
-        if successor.totals.size_bytes * retention.EMPTIED_FACTOR < self.head.totals.size_bytes:
+        is_emptied = successor.totals.size_bytes * retention.EMPTIED_FACTOR < self.head.totals.size_bytes
+        if is_emptied and successor.position != NO_POSITION:  # A removal has a snapshot of its own.
             self._append("emptied")
 
     async def update_and_measure(self) -> None:
