@@ -481,8 +481,11 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         specification = replace(specification, object=program.object)
         # A volume that was never written must stay so, because it then starts with the program's own files.
         tree = read_restored_volume(files, entries) if entries else None
+        # Whatever exceeded the volume's limit must be holes in sparse files, which take no space.
+        volume = manifest.specification.volume
+        stored_bytes = min(size_bytes, volume.max_size_bytes) if volume else 0
         async with _setting_aside(call, taken) as moved:
-            service = await create_restored_service(call, specification, manifest, tree)
+            service = await create_restored_service(call, specification, manifest, tree, stored_bytes)
     written: ServiceWritten = await call.submit(SetActive(service, True))
     if specification.volume and not size_bytes:
         warnings.append(_warn_about_empty_backup(backup, list(backups)))
@@ -561,6 +564,7 @@ async def create_restored_service(
     specification: SignedSpecification,
     manifest: BackupManifest,
     tree: TreeStream | None,
+    size_bytes: int,
     replicas: int = 1,
 ) -> ServiceId:
     """Create the inactive service with its secrets and its volume. After a failure, remove it again."""
@@ -575,7 +579,7 @@ async def create_restored_service(
             return service.id
         primary = (await call.node.backups.reader.wait_for_primary(service)).primary
         version = (call.core.catalog.service(service.id) or service).specification.version
-        request = SnapshotRequest(service.id, "replace", version=version)
+        request = SnapshotRequest(service.id, "replace", version=version, size_bytes=size_bytes)
         if tree is not None:
             await call.node.snapshot_service.call(primary, request, tree)
     except CollaError:

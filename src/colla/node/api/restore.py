@@ -36,6 +36,7 @@ from colla.node.api.volumes import (
     RESTORE_ERRORS,
     VolumeSource,
     check_readable,
+    check_restore_room,
     choose_clone_name,
     create_clone,
     isolate_clone,
@@ -74,6 +75,11 @@ class PreparedRestore:
     definition: ServiceDefinition
     secrets: dict[str, str]
     program_problem: str = ""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the snapshot's data."""
+        return self.row.get_size_bytes(self.holder)
 
 
 @routes.post("snapshots/{id}/restore-plan", *_ERRORS, dashboard="write")
@@ -275,7 +281,12 @@ async def _restore_in_place(
             hint = f"To run that state as a second service, run `colla restore {reference} --clone`."
             raise CollaError(error.code, error.message, hint) from None
         source = VolumeSource(prepared.holder.node, prepared.row.ref)
-        outcome = await restore_from(call, service, source, secrets, update if planned else None)
+        source = await check_restore_room(
+            call, service, source, prepared.size_bytes, is_chosen=bool(call.body.node)
+        )
+        outcome = await restore_from(
+            call, service, source, prepared.size_bytes, secrets, update if planned else None
+        )
     key_count, findings = await _restore_key_values(call, prepared, service.id, name)
     if planned:
         findings += warn_about_site_files(name, planned.specification)
@@ -309,7 +320,8 @@ async def _clone(
         }
     secrets = current | prepared.secrets
     tree = call.node.snapshots.read(prepared.holder.node, prepared.row.ref)
-    clone = (await create_clone(call, replace(specification, name=name), secrets, tree)).service
+    specification = replace(specification, name=name)
+    clone = (await create_clone(call, specification, secrets, tree, prepared.size_bytes)).service
     key_count, findings = await _restore_key_values(call, prepared, clone, name)
     await call.submit(SetActive(clone, True))
     return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), tuple(findings), key_count)
@@ -325,8 +337,7 @@ async def _recreate(
     manifest = BackupManifest(
         ref.service.hex(), definition.specification, definition.origins, secrets, missing
     )
-    copy = next(copy for copy in prepared.row.copies if copy.holder is prepared.holder)
-    specification, findings = adapt_specification(call, manifest, name, copy.entries[0].size_bytes)
+    specification, findings = adapt_specification(call, manifest, name, prepared.size_bytes)
     if call.body.clone:
         specification = isolate_clone(specification)
     if taken := [domain for domain in specification.domains if call.core.catalog.by_domain(domain)]:
@@ -335,7 +346,9 @@ async def _recreate(
         text = f"Other services now hold these domains, so it is restored without them: {', '.join(taken)}."
         findings.append(warn_about_service(name, "domain_taken", text))
     tree = call.node.snapshots.read(prepared.holder.node, ref)
-    service = await create_restored_service(call, specification, manifest, tree, definition.replicas)
+    service = await create_restored_service(
+        call, specification, manifest, tree, prepared.size_bytes, definition.replicas
+    )
     key_count, key_findings = await _restore_key_values(call, prepared, service, name)
     await call.submit(SetActive(service, True))
     return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), (*findings, *key_findings), key_count)

@@ -290,7 +290,24 @@ async def wait_for_primary(call: ApiContext, service: Service) -> NodeId:
     return status.primary
 
 
-async def _replace_contents(call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream) -> str:
+async def check_restore_room(
+    call: ApiCall[Any], service: Service, source: VolumeSource, size_bytes: int, *, is_chosen: bool = False
+) -> VolumeSource:
+    """Raise `disk_full` if there is no room to restore a snapshot, and otherwise return where to read it.
+
+    That is the primary if it has the same state, because it then needs no copy. With `is_chosen`, a
+    person has named the node, and that choice stands.
+    """
+    primary = await wait_for_primary(call, service)
+    snapshot = source.ref.id if source.node == primary or not is_chosen else None
+    request = SnapshotRequest(service.id, "check", snapshot, size_bytes=size_bytes)
+    reply = await call.node.snapshot_service.call(primary, request)
+    return VolumeSource(primary, source.ref) if reply.name == snapshot else source
+
+
+async def _replace_contents(
+    call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream, size_bytes: int
+) -> str:
     """Replace the volume's contents and return the ID of the snapshot that preserves the old ones.
 
     The service then restarts with the specification version that this node knows.
@@ -298,7 +315,7 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
     snapshot_service = call.node.snapshot_service
     primary = await wait_for_primary(call, service)
     version = (call.core.catalog.service(service.id) or service).specification.version
-    rpc = SnapshotRequest(service.id, "replace", version=version)
+    rpc = SnapshotRequest(service.id, "replace", version=version, size_bytes=size_bytes)
     if not isinstance(source, VolumeSource):
         reply = await snapshot_service.call(primary, rpc, source)
     elif source.node == primary:
@@ -326,7 +343,9 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
                 f"to {volume.max_size_bytes} bytes."
             )
             raise CollaError("too_large", text, f"Run `colla volume set {service.name} --size SIZE` first.")
-        outcome = await restore_from(call, service, archive.read_tree(), archive.secrets)
+        check = SnapshotRequest(service.id, "check", size_bytes=archive.size_bytes)
+        await call.node.snapshot_service.call(await wait_for_primary(call, service), check)
+        outcome = await restore_from(call, service, archive.read_tree(), archive.size_bytes, archive.secrets)
     return replace(outcome, archive_bytes=archive.size_bytes, archive_written_at_s=archive.written_at_s)
 
 
@@ -365,6 +384,7 @@ async def restore_from(
     call: ApiCall[Any],
     service: Service,
     source: VolumeSource | TreeStream,
+    size_bytes: int,
     new_secrets: Mapping[str, str],
     update: Callable[[], Awaitable[None]] | None = None,
 ) -> VolumeRestoreResponse:
@@ -396,7 +416,7 @@ async def restore_from(
             await _set_secrets(call, service, changed)
         else:
             source = commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
-        replaced = await _replace_contents(call, service, source)
+        replaced = await _replace_contents(call, service, source, size_bytes)
     except CollaError as error:
         if call.operation.committed and error.code in _UNCONFIRMED_ERRORS:
             raise _make_unconfirmed_error(call.core.display_name(service), error) from error
@@ -416,7 +436,8 @@ async def restore_from(
 
 async def _find_rollback_snapshot(
     call: ApiContext, service: Service, status: VolumeStatus
-) -> VolumeSource | None:
+) -> tuple[VolumeSource, int] | None:
+    """Return the snapshot from just before the last update and its size in bytes, if there is one."""
     if service.release.is_guarded and service.release.state != "passed":
         return None  # The release has not changed the volume, so a restore would only remove later writes.
     before = call.core.catalog.previous_specification(service.id, with_volume=True)
@@ -428,7 +449,10 @@ async def _find_rollback_snapshot(
     trusted = [node for node in (*storing, *own) if node in answering or node == call.core.identity.node]
     timeline = await call.node.snapshots.search(SnapshotQuery(service=service.id), trusted)
     row = timeline.find_before_update(service.id, before.version, status.primary)
-    return VolumeSource(row.choose_holder(None, storing).node, row.ref) if row else None
+    if row is None:
+        return None
+    holder = row.choose_holder(None, storing)
+    return VolumeSource(holder.node, row.ref), row.get_size_bytes(holder)
 
 
 def _refuse_futile_rollback(
@@ -500,14 +524,17 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         )
         raise CollaError("no_version", text, hint)
     snapshot = None
+    size_bytes = 0
     if with_volume:
         await wait_for_primary(call, service)
-        snapshot = await _find_rollback_snapshot(call, service, await fetch_volume_status(call, service))
-        if snapshot is None:
+        found = await _find_rollback_snapshot(call, service, await fetch_volume_status(call, service))
+        if found is None:
             hint = (
                 f"Roll back without `--with-volume`, then choose a snapshot from `colla snapshot ls {name}`."
             )
             raise CollaError("no_snapshot", f"{name} has no snapshot from just before its last update.", hint)
+        source, size_bytes = found
+        snapshot = await check_restore_room(call, service, source, size_bytes)
     _, findings = (
         await snapshot_before_change(call, service, "update") if service.specification.volume else ("", ())
     )
@@ -522,7 +549,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     if snapshot is None:
         return RollbackResponse(name, before.version, findings=findings, changes=changes)
     try:
-        replaced = await _replace_contents(call, service, snapshot)
+        replaced = await _replace_contents(call, service, snapshot, size_bytes)
     except CollaError as error:
         hint = f"To retry, run `colla restore {name}@{shorten_id(snapshot.ref.id)}`."
         raise CollaError(
@@ -570,13 +597,14 @@ def choose_clone_name(core: Core, original: str) -> str:
 async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeResponse:
     """Run a copy of the current state as a separate, private service without outbound access."""
     service = resolve_owned_service(call)
-    node = find_most_recent_node(service, await fetch_volume_status(call, service))
+    status = await fetch_volume_status(call, service)
+    node = find_most_recent_node(service, status)
     secrets, missing = read_secrets(call.core, service)
     check_readable(missing)
     name = call.body.name or choose_clone_name(call.core, service.name)
     specification = replace(call.core.keyring.require_variables(service.id, service.specification), name=name)
     written = await create_clone(
-        call, specification, secrets, call.node.snapshot_service.read(node, service.id)
+        call, specification, secrets, call.node.snapshot_service.read(node, service.id), status.size_bytes
     )
     await call.submit(SetActive(written.service, True))
     return ServiceChangeResponse(written.service.hex(), name, written.copies, created=True)
@@ -591,7 +619,11 @@ def isolate_clone(specification: SignedSpecification) -> SignedSpecification:
 
 
 async def create_clone(
-    call: ApiCall[Any], specification: SignedSpecification, secrets: Mapping[str, str], tree: TreeStream
+    call: ApiCall[Any],
+    specification: SignedSpecification,
+    secrets: Mapping[str, str],
+    tree: TreeStream,
+    size_bytes: int,
 ) -> ServiceWritten:
     """Create an isolated, inactive service with one copy of `tree`. After a failure, remove it again."""
     specification = isolate_clone(specification)
@@ -603,7 +635,7 @@ async def create_clone(
     try:
         await _set_secrets(call, clone, secrets)
         if volume:
-            await _replace_contents(call, clone, tree)
+            await _replace_contents(call, clone, tree, size_bytes)
     except CollaError:
         await call.submit(RemoveService(clone.id))
         raise

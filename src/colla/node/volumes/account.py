@@ -80,10 +80,19 @@ class VolumeAccount:
         return self.warm_cache.size_bytes if self.warm_cache else 0
 
     def _estimate_plain_bytes(self) -> int:
+        return estimate_plain_bytes(self._totals)
+
+    @property
+    def _totals(self) -> VolumeTotals:
         if not self._volume_replica.exists:
-            return 0
+            return VolumeTotals()
         metadata = self._volume_replica.store.metadata
-        return estimate_plain_bytes(metadata.uncommitted or metadata.head.totals)
+        return metadata.uncommitted or metadata.head.totals
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether the store has been measured since the node started."""
+        return self._measured_state is not None
 
     @property
     def unwritten_bytes(self) -> int:
@@ -92,7 +101,7 @@ class VolumeAccount:
             return 0
         present_bytes = max(self._live_bytes, self._warm_bytes)
         # The estimate is an upper bound, which must not make complete files look incomplete.
-        if present_bytes >= self._volume_replica.head.totals.size_bytes:
+        if present_bytes >= self._totals.size_bytes:
             return 0
         return max(0, self._estimate_plain_bytes() - present_bytes)
 
@@ -115,6 +124,11 @@ class VolumeAccount:
             cache_bytes = self._warm_bytes
             plain_bytes += self._live_bytes + self._corrupt_bytes
         spooled_bytes = sum(spool.size_bytes for spool in volume_replica.spools)
+        restoring_bytes = sum(
+            staged.used_bytes + staged.overhead_bytes for staged in volume_replica.staged_restores
+        )
+        if restoring_bytes and is_primary:  # The restored plain files will take the staged copy's place.
+            restoring_bytes = max(0, restoring_bytes - self.unwritten_bytes)
         return VolumeSpace(
             size_bytes=self._size_bytes,
             creator=self._creator,
@@ -128,7 +142,7 @@ class VolumeAccount:
             cache_bytes=cache_bytes,
             staged_bytes=staged_bytes,
             plain_bytes=plain_bytes,
-            transient_bytes=spooled_bytes + volume_replica.restoring_bytes,
+            transient_bytes=spooled_bytes + restoring_bytes,
             overhead_bytes=store.overhead_bytes,
             overdraft_bytes=overdraft_bytes,
         )

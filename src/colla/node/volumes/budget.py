@@ -199,6 +199,15 @@ def count_storable_bytes(space: NodeSpace, service: ServiceId) -> int:
     return max(0, count_available_bytes(space, service)) + count_reserve_bytes(space, service)
 
 
+def count_excess_bytes(space: NodeSpace) -> int:
+    """Return how much should give way so that the headroom is free. It is not positive if nothing should."""
+    dispensable_bytes = space.used_bytes - space.charged_bytes
+    if space.free_bytes >= 0:
+        dispensable_bytes -= sum(volume.staged_bytes for volume in space.volumes.values())
+    # No write needs this space yet, so the most valuable snapshots stay even on a full node.
+    return min(space.headroom_bytes - space.free_bytes, dispensable_bytes - space.deletion_reserve_bytes)
+
+
 def compute_room(space: NodeSpace, service: ServiceId) -> Room:
     """Return a volume's room. A volume that the node does not have counts as an empty standby."""
     volume = space.volumes.get(service, NO_SPACE)
@@ -333,9 +342,14 @@ class NodeBudget:
         content_bytes, until_s = self._refusals.get(service, (0, 0.0))
         return content_bytes if time.monotonic() < until_s else 0
 
-    def count_growth_bytes(self, service: ServiceId) -> int:
-        """Return how much a volume's store may grow before anything has given way."""
+    async def prepare_write(self, service: ServiceId) -> int:
+        """Return how much a volume's store may grow now. If that is too little, call `free_space`."""
         space = self._settle(service)
+        is_primary = space.volumes.get(service, NO_SPACE).is_primary
+        # This wait holds up the capture and thus the program, which could otherwise outrun `run`.
+        if is_primary and count_excess_bytes(space) > space.headroom_bytes // 4:
+            await self.restore_headroom()
+            space = self.usage
         return max(0, min(count_storable_bytes(space, service), space.free_bytes))
 
     def can_run(self, service: ServiceId) -> bool:
@@ -385,7 +399,7 @@ class NodeBudget:
             return True
         async with self._release_lock:
             await self.measure_usage()
-            await self._release(lambda: count_lacking_bytes() or 0, is_urgent=True)
+            await self._release(lambda: count_lacking_bytes() or 0)
             return count_lacking_bytes() == 0
 
     # -- giving way -----------------------------------------------------------------------------------------
@@ -399,21 +413,11 @@ class NodeBudget:
 
     async def restore_headroom(self) -> None:
         """Let caches and history give way until `NodeSpace.headroom_bytes` are free, as far as they can."""
-
-        def count_lacking_bytes() -> int:
-            space = self.usage
-            dispensable_bytes = space.used_bytes - space.charged_bytes
-            # No write needs this space yet, so the most valuable snapshots stay even on a full node.
-            return min(
-                space.headroom_bytes - space.free_bytes, dispensable_bytes - space.deletion_reserve_bytes
-            )
-
-        await self.measure_usage(at_once=False)
-        if count_lacking_bytes() > 0:
+        if count_excess_bytes(await self.measure_usage(at_once=False)) > 0:
             async with self._release_lock:
-                await self._release(count_lacking_bytes, is_urgent=False)
+                await self._release(lambda: count_excess_bytes(self.usage))
 
-    async def _release(self, count_lacking_bytes: Callable[[], int], *, is_urgent: bool) -> None:
+    async def _release(self, count_lacking_bytes: Callable[[], int]) -> None:
         """Delete the least valuable things until nothing is lacking."""
 
         async def drop_from_each(drop: Callable[[SpaceConsumer], Awaitable[None]]) -> None:
@@ -429,7 +433,8 @@ class NodeBudget:
                 return
             space = await self.measure_usage()
             reclaimable_bytes = sum(volume.reclaimable_bytes for volume in space.volumes.values())
-            if count_lacking_bytes() > reclaimable_bytes and (is_urgent or space.free_bytes < 0):
+            # Running uploads would have to send their chunks again, while other writes wait.
+            if count_lacking_bytes() > reclaimable_bytes:
                 await drop_from_each(lambda consumer: consumer.drop_staged_chunks())
             if count_lacking_bytes() <= 0 or not await self._release_history(count_lacking_bytes()):
                 return

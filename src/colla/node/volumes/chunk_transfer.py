@@ -208,8 +208,8 @@ class ChunkTransfer:
         volume_replica.staged_s = time.monotonic()
         if not await volume_replica.budget.free_space_for_staging(volume_replica.service, needed_bytes):
             raise NoRoomError(needed_bytes)
-        await volume_replica.run(
-            partial(volume_replica.store.stage, chunks, volume_replica.capacity_bytes, bytes_max)
+        await volume_replica.write(
+            lambda capacity_bytes: volume_replica.store.stage(chunks, capacity_bytes, bytes_max)
         )
 
     async def announce_to(self, node: NodeId) -> None:

@@ -22,7 +22,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, assert_never
 
-from colla.capture import protocol
 from colla.capture.protocol import CaptureStatus, FileChange, FileEntry, MalformedMessageError
 from colla.core.contract.effects import (
     BecomePrimary,
@@ -41,25 +40,24 @@ from colla.core.contract.events import (
     VolumeContentsChanged,
     VolumeOperationFailed,
     VolumeOperationSucceeded,
-    WriteAcknowledged,
 )
 from colla.core.volumes.requests import SuspendProgram
 from colla.environments.runtime import ABANDONED_PREFIX, remove_tree
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
-from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosition, add_reserve
+from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosition
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
-from colla.node.volumes import replication, wire
+from colla.node.volumes import replication, restore, wire
 from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
 from colla.node.volumes.budget import NodeBudget
 from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import NO_ROOM, ChangeIngest, wait_at_gate
+from colla.node.volumes.ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.live_scrub import LiveScrub
 from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.snapshots.entries import SnapshotEntry
 from colla.node.volumes.snapshots.history import VolumeHistory, release_history
-from colla.node.volumes.store import NoRoomError, VolumeStore, VolumeVersion, diff_inventories
+from colla.node.volumes.store import NoRoomError, VolumeStore, VolumeVersion
 from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
 from colla.node.volumes.volume_replica import (
     CORRUPT_STORE_FILE,
@@ -384,6 +382,9 @@ class VolumeManager:
                 )
                 await volume_replica.refresh_and_sync()
                 self._ensure_warm_cache(volume_replica)
+                if volume_replica.exists and not self._accounts[effect.service].is_measured:
+                    # Until then, history counts as current, which could make this node look full.
+                    await self.budget.measure_usage(at_once=False)
                 await self._take_snapshot_before(effect)
                 await self._apply_effect(
                     volume_replica, effect, lambda: fence_count != self._fence_counts[volume_replica.service]
@@ -798,7 +799,9 @@ class VolumeManager:
             ) as chosen:
                 yield ReadView(volume_replica, chosen)
 
-    async def replace(self, service: ServiceId, full_tree: AsyncIterable[FileChange]) -> str:
+    async def replace(
+        self, service: ServiceId, full_tree: AsyncIterable[FileChange], size_bytes: int = 0
+    ) -> str:
         """Restore a volume: replace all of its contents with `full_tree`, and wait for a quorum.
 
         This node must be the volume's primary. The new contents are first read and validated, and only then
@@ -806,24 +809,52 @@ class VolumeManager:
 
         Args:
             full_tree: The complete new contents. Any exception that it raises is propagated.
+            size_bytes: Their expected size. If there is no room for that, they are not even read.
 
         Returns:
             The ID of that snapshot, or "" if the volume had never been written.
 
         Raises:
-            CollaError: The data is invalid or too large, the disk fails, or this node is no longer primary.
+            CollaError: The data is invalid or too large, there is no room (`disk_full`), the disk fails, or
+                this node is no longer primary.
         """
         volume_replica = await self._open_existing(service)
+        await restore.check_room_for_tree(volume_replica, size_bytes)
+        # The program starts only after the staged copy is gone, because its files may need that space.
+        async with contextlib.AsyncExitStack() as suspension, self._open_staging(volume_replica) as staged:
+            version = await restore.stage_tree(volume_replica, staged, full_tree)
+            await suspension.enter_async_context(self.suspend_program(service))
+            return await run_fenceable(volume_replica, self._write_version(service, staged, version))
+
+    async def restore_version(self, service: ServiceId, version: VolumeVersion) -> str:
+        """Like `replace`, for a version that this node retains now. No copy of it is made."""
+        volume_replica = self.get_volume_replica(service)
+        store = volume_replica.store
+        with volume_replica.pinned(version):
+            restore.check_size_limit(volume_replica, version.totals.size_bytes)
+            await restore.check_room_for_version(volume_replica, version)
+            async with self.suspend_program(service):
+                return await run_fenceable(volume_replica, self._write_version(service, store, version))
+
+    @contextlib.asynccontextmanager
+    async def _open_staging(self, volume_replica: VolumeReplica) -> AsyncIterator[VolumeStore]:
         directory = self._directory / _temporary_name()
         staged = await volume_replica.run(partial(VolumeStore, directory / "staged.db"))
+        volume_replica.staged_restores.append(staged)
         try:
-            version = await _stage(volume_replica, staged, full_tree)
-            async with self.suspend_program(service):
-                work = _replace(self.get_history(service), staged, version, self.on_snapshot_taken)
-                return await run_fenceable(volume_replica, work)
+            yield staged
         finally:
-            await volume_replica.run(staged.close)
-            await _delete(directory)
+            try:
+                await volume_replica.run(staged.close)
+                await _delete(directory)
+            finally:
+                volume_replica.staged_restores.remove(staged)
+
+    async def _write_version(self, service: ServiceId, source: VolumeStore, version: VolumeVersion) -> str:
+        history = self.get_history(service)
+        if history.volume_replica.role is not StorageRole.PRIMARY:
+            raise _fenced_error()
+        return await restore.write_version(history, source, version, self.on_snapshot_taken)
 
 
 def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
@@ -906,67 +937,6 @@ async def run_fenceable(
     if isinstance(result, Exception):
         raise result
     return result
-
-
-async def _stage(
-    volume_replica: VolumeReplica, staged: VolumeStore, full_tree: AsyncIterable[FileChange]
-) -> VolumeVersion:
-    batch: list[FileChange] = []
-    bytes_max = volume_replica.context.bytes_max(volume_replica.service)
-    batch_bytes = 0
-
-    async def flush() -> None:
-        await volume_replica.run(partial(staged.write, batch, volume_replica.capacity_bytes))
-        if 0 < add_reserve(bytes_max) < staged.open_version.totals.size_bytes:
-            hint = "Raise the limit with `colla volume set SERVICE --size SIZE`."
-            raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
-
-    try:
-        async for change in full_tree:
-            frame = protocol.encode(change)
-            protocol.decode(frame[protocol.LENGTH.size :])
-            batch.append(change)
-            if (batch_bytes := batch_bytes + len(frame)) >= wire.PART_BYTES:
-                await flush()
-                batch = []
-                batch_bytes = 0
-        await flush()
-    except MalformedMessageError as error:
-        raise CollaError(
-            "bad_volume_data",
-            f"The data cannot be stored in the volume: {error}.",
-            "Nothing was changed. Restore from another snapshot or archive.",
-        ) from error
-    return await volume_replica.run(partial(staged.commit, NO_POSITION))
-
-
-async def _replace(
-    history: VolumeHistory,
-    staged: VolumeStore,
-    version: VolumeVersion,
-    on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None],
-) -> str:
-    volume_replica = history.volume_replica
-    if volume_replica.role is not StorageRole.PRIMARY:
-        raise _fenced_error()
-    volume_replica.generation += 1
-    await volume_replica.run(partial(revoke_stat_cache, volume_replica.directory))
-    await volume_replica.run(volume_replica.store.discard)
-    await volume_replica.refresh_and_sync()
-    current = await volume_replica.build_inventory(volume_replica.head, invalidate_corrupt=True)
-    wanted = await volume_replica.build_inventory(version, invalidate_corrupt=False, store=staged)
-    async for batch in volume_replica.read(version, diff_inventories(current, wanted), staged):
-        await volume_replica.write(partial(volume_replica.store.write, batch))
-    before = await history.retain("restore") if volume_replica.head.position.number else None
-    if before is not None:
-        on_snapshot_taken(history.service, before)
-    position = VolumePosition(volume_replica.ballot, volume_replica.head.position.number + 1)
-    volume_replica.advance(await volume_replica.run(partial(volume_replica.store.commit, position)))
-    await wait_at_gate(
-        volume_replica, volume_replica.generation, lambda: volume_replica.gate.confirmed >= position.number
-    )
-    volume_replica.context.post(WriteAcknowledged(volume_replica.service))
-    return before.id if before else ""
 
 
 def _temporary_name() -> str:

@@ -197,8 +197,7 @@ class VolumeReplica:
         self._refused_at_bytes: int | None = None
         """What the store could still take when it refused its latest batch, or None if that was stored."""
         self.spools: list[Spool] = []
-        self.restoring_bytes = 0
-        """The disk space that is charged for staged restores."""
+        self.staged_restores: list[VolumeStore] = []
         self.staged_s = -math.inf
         """When chunks were last staged, in seconds of `time.monotonic()`."""
         self._store: VolumeStore | None = None
@@ -268,11 +267,6 @@ class VolumeReplica:
     def disk_bytes(self) -> int:
         """The disk space that the store file uses."""
         return store.used_bytes if (store := self._store) else 0
-
-    @property
-    def capacity_bytes(self) -> int:
-        """The size to which this volume's database may grow before anything has given way."""
-        return self.disk_bytes + self.budget.count_growth_bytes(self.service)
 
     @property
     def contents(self) -> VolumeContents:
@@ -773,7 +767,8 @@ class VolumeReplica:
         """
         for attempt in range(WRITE_ATTEMPTS_MAX):
             try:
-                return await self.run(partial(work, self.capacity_bytes))
+                growth_bytes = await self.budget.prepare_write(self.service)
+                return await self.run(partial(work, self.disk_bytes + growth_bytes))
             except NoRoomError as error:
                 needed_bytes = error.needed_bytes
                 if error.is_disk_short:

@@ -37,6 +37,7 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.budget import count_available_bytes
 from colla.node.volumes.manager import ReadView
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
@@ -260,7 +261,7 @@ class HeldSnapshots:
             retry_at_s = {program: at_s for program, at_s in retry_at_s.items() if at_s > time.monotonic()}
             for local in await self.list_local():
                 for program, size_bytes in _list_programs(local).items():
-                    free_bytes = local.volume_replica.capacity_bytes - local.volume_replica.disk_bytes
+                    free_bytes = count_available_bytes(local.volume_replica.budget.usage, local.service)
                     if program in retry_at_s or size_bytes > free_bytes:
                         continue
                     try:
@@ -463,7 +464,7 @@ def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, i
     programs = _list_programs(history)
     if isinstance(history, VolumeHistory):
         is_managed = history.service in core.volumes.controllers
-        disk_bytes = 0 if is_managed else history.volume_replica.disk_bytes
+        disk_bytes = 0 if is_managed else history.volume_replica.contents.charged_bytes
     else:
         is_managed = not retention.is_removed(history.entries)
         disk_bytes = 0

@@ -204,13 +204,17 @@ class SnapshotRequest(VolumeRequest, frozen=True):
 
     Attributes:
         operation: `capture` reports how file changes are being captured, and `replace` restores contents.
+            `check` only raises `disk_full` if there is no room for that. It answers with the name `snapshot`
+            if the volume's own store has that one.
         snapshot: A snapshot on the receiving node. Without one, `replace` reads the call's inputs.
         version: The receiver waits until it knows at least this version of the service.
+        size_bytes: The size of the contents to restore.
     """
 
-    operation: Literal["capture", "replace"]
+    operation: Literal["capture", "check", "replace"]
     snapshot: SnapshotId | None = None
     version: Count = 0
+    size_bytes: Count = 0
 
 
 class SnapshotResponse(msgspec.Struct, frozen=True):

@@ -20,6 +20,7 @@ from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.service import Service
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.restore import check_room_for_tree, check_room_for_version
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.entries import SnapshotEntry
 from colla.node.volumes.snapshots.retention import DAY_S
@@ -197,7 +198,7 @@ class SnapshotService:
         Raises:
             CollaError: The node is unreachable, refuses the request, or fails to perform it.
         """
-        timeout_s = DAY_S if request.operation == "replace" else RESPONSE_TIMEOUT_S
+        timeout_s = RESPONSE_TIMEOUT_S if request.operation == "capture" else DAY_S
         return await self._rpc.call(
             node, MANAGE_VOLUME, request, timeout_s, encode_tree(tree) if tree else None
         )
@@ -225,18 +226,36 @@ class SnapshotService:
     def _send_tree(self, caller: NodeId, request: VolumeRequest) -> AsyncGenerator[bytes, None]:
         return encode_tree(self._read_tree(request.service))
 
+    def _find_own_entry(self, request: SnapshotRequest) -> SnapshotEntry | None:
+        return self._volumes.get_history(request.service).find(request.snapshot) if request.snapshot else None
+
+    async def _check_room(self, request: SnapshotRequest) -> str:
+        volume_replica = self._volumes.get_volume_replica(request.service)
+        if (entry := self._find_own_entry(request)) is None:
+            await check_room_for_tree(volume_replica, request.size_bytes)
+            return ""
+        with volume_replica.pinned(entry.version):
+            await check_room_for_version(volume_replica, entry.version)
+        return entry.id
+
+    async def _replace(self, request: SnapshotRequest, chunks: AsyncIterator[bytes]) -> str:
+        if entry := self._find_own_entry(request):
+            return await self._volumes.restore_version(request.service, entry.version)
+        if request.snapshot:  # It may be in the archive of an earlier node of this computer.
+            ref = SnapshotRef(request.service, request.snapshot)
+            tree = self._snapshots.read(self._core().identity.node, ref)
+        else:
+            tree = decode_tree(chunks)
+        return await self._volumes.replace(request.service, validated_changes(tree), request.size_bytes)
+
     async def _execute(
         self, caller: NodeId, request: SnapshotRequest, chunks: AsyncIterator[bytes]
     ) -> SnapshotResponse:
         service = await self._wait_for_service(request.service)
+        if request.operation == "check":
+            return SnapshotResponse(await self._check_room(request))
         if request.operation == "replace":
-            if request.snapshot:
-                tree = self._snapshots.read(
-                    self._core().identity.node, SnapshotRef(service.id, request.snapshot)
-                )
-            else:
-                tree = decode_tree(chunks)
-            return SnapshotResponse(await self._volumes.replace(service.id, validated_changes(tree)))
+            return SnapshotResponse(await self._replace(request, chunks))
         report = self._volumes.capture_status(service.id)
         ingest = self._volumes.get_running_ingest(service.id)
         if not (report and ingest):

@@ -80,6 +80,10 @@ class TimelineRow:
         entries = [entry for copy in self._list_believed() for entry in copy.entries]
         return min(entries, key=lambda entry: REASON_ORDER.index(entry.reason))
 
+    def get_size_bytes(self, holder: NodeReport) -> int:
+        """Return the size that one of the row's holders reports."""
+        return next(copy for copy in self.copies if copy.holder is holder).entries[0].size_bytes
+
     def choose_holder(self, named: NodeId | None, storing: Collection[NodeId]) -> NodeReport:
         """Return the node to read from: the named one, the caller's, one in `storing`, or the only one.
 

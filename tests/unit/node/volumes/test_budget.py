@@ -1,0 +1,227 @@
+"""A node's volumes stay within its contribution, as `du` measures them, and the right things give way."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from random import randbytes
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+from volume_replicas import DEFINITION, SERVICE, FakeSidecar, VolumeHost, file, real_capture, three_hosts
+from waiting import eventually
+
+from colla.capture.protocol import FileChange, PathDeletion
+from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
+from colla.model.volume import VolumePosition
+from colla.node.volumes import warm_cache
+from colla.node.volumes.store import RESERVE_BYTES
+
+pytestmark = pytest.mark.extended
+
+MIB = 1 << 20
+CONTRIBUTED_BYTES = 16 * MIB
+NEIGHBOR = ServiceId(bytes(len(SERVICE)))
+Pair = tuple[VolumeHost, VolumeHost]
+
+
+@pytest.fixture
+async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
+    """A primary and its standby."""
+    async with three_hosts(tmp_path) as (primary, standby, _):
+        for host in (primary, standby):
+            host.contributed_bytes = CONTRIBUTED_BYTES
+            host.definition = DEFINITION
+        await primary.become_primary(standby)
+        yield primary, standby
+
+
+def measure_disk(host: VolumeHost) -> int:
+    total_bytes = 0
+    for path in host.directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            total_bytes += path.lstat().st_blocks * 512
+    return total_bytes
+
+
+async def store(host: VolumeHost, service: ServiceId, changes: list[FileChange]) -> bool:
+    """Commit changes as a primary would that ignores all limits. Return whether the node took them."""
+    volume_replica = host.data.get_volume_replica(service)
+    await volume_replica.open(create=True)
+    try:
+        await volume_replica.write(partial(volume_replica.store.write, changes))
+    except CollaError as error:
+        assert error.code == "disk_full"
+        return False
+    position = VolumePosition(volume_replica.ballot, volume_replica.head.position.number + 1)
+    volume_replica.advance(await volume_replica.run(partial(volume_replica.store.commit, position)))
+    return True
+
+
+async def fill(host: VolumeHost, service: ServiceId) -> None:
+    for size_bytes in (MIB // 4, MIB // 64):
+        while await store(host, service, file(randbytes(8).hex().encode(), randbytes(size_bytes))):
+            assert measure_disk(host) <= CONTRIBUTED_BYTES
+
+
+async def make_history(host: VolumeHost, count: int) -> tuple[FakeSidecar, list[str]]:
+    """Replace a file of 1 MiB repeatedly, and return the program and the IDs of the snapshots."""
+    program = await host.launch()
+    ids = []
+    for _ in range(count):
+        await program.commit(*file(b"table", randbytes(MIB)))
+        ids.append((await host.data.get_history(SERVICE).retain("update")).id)
+    return program, ids
+
+
+async def stream(changes: list[FileChange]) -> AsyncIterator[FileChange]:
+    for change in changes:
+        yield change
+
+
+async def test_history_gives_way_to_writes_and_plain_files(pair: Pair) -> None:
+    primary, _ = pair
+    history = primary.data.get_history(SERVICE)
+    ids = []
+    async with real_capture(primary) as (data, wait_replicated):
+        for number in range(24):
+            (data / f"photo{number % 3}").write_bytes(randbytes(MIB * 3 // 4))
+            await wait_replicated()
+            ids.append((await history.retain("update")).id)
+            assert max(map(measure_disk, pair)) <= CONTRIBUTED_BYTES
+    assert not history.find(ids[2])
+    assert all(map(history.find, ids[-8:]))
+    assert primary.volume_replica.contents.charged_bytes < CONTRIBUTED_BYTES // 2
+
+
+async def test_no_snapshot_gives_way_to_a_write_that_cannot_fit(pair: Pair) -> None:
+    primary, _ = pair
+    _, ids = await make_history(primary, 6)
+    assert not await store(primary, NEIGHBOR, file(b"film", randbytes(14 * MIB)))
+    assert all(map(primary.data.get_history(SERVICE).find, ids))
+    assert await store(primary, NEIGHBOR, file(b"film", randbytes(10 * MIB)))
+
+
+async def test_standby_keeps_room_for_a_neighbor_against_a_modified_primary(pair: Pair) -> None:
+    _, standby = pair
+    await fill(standby, SERVICE)
+    assert standby.volume_replica.disk_bytes > CONTRIBUTED_BYTES * 3 // 4
+    assert await store(standby, NEIGHBOR, file(b"page", randbytes(200_000)))
+
+
+async def test_lowered_contribution_costs_history_but_permits_deletions(pair: Pair) -> None:
+    primary, _ = pair
+    program, _ = await make_history(primary, 8)
+    primary.contributed_bytes = 6 * MIB
+    await eventually(lambda: measure_disk(primary) <= 5 * MIB)
+    primary.contributed_bytes = MIB
+    assert not await store(primary, NEIGHBOR, file(b"page", randbytes(100_000)))
+    await program.commit(*file(b"journal", randbytes(8000)), PathDeletion(b"table"))
+
+
+async def test_history_gives_way_on_a_disk_that_others_fill(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary, _ = pair
+    program, _ = await make_history(primary, 8)
+    disk_bytes = RESERVE_BYTES + 7 * MIB
+    measure_real_disk = shutil.disk_usage
+
+    def measure_small_disk(path: Path) -> object:
+        if not path.is_relative_to(primary.directory):
+            return measure_real_disk(path)
+        return Mock(total=disk_bytes, free=disk_bytes - measure_disk(primary))
+
+    monkeypatch.setattr(shutil, "disk_usage", measure_small_disk)
+    await program.commit(*file(b"note", randbytes(100_000)))
+    assert measure_disk(primary) <= 7 * MIB
+    with pytest.raises(CollaError, match="disk is full"):
+        await primary.volume_replica.write(
+            partial(primary.volume_replica.store.write, file(b"film", randbytes(8 * MIB)))
+        )
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_plain_files_on_a_former_primary_give_way(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, is_cached: bool
+) -> None:
+    former, successor = pair
+    async with real_capture(former) as (data, wait_replicated):
+        (data / "film").write_bytes(randbytes(2 * MIB))
+        await wait_replicated()
+    await successor.become_primary(former)
+    if is_cached:
+        monkeypatch.setattr(warm_cache, "BYTES_MIN", MIB)
+        await eventually(lambda: not data.exists())
+    await fill(former, NEIGHBOR)
+    await eventually(lambda: not list(former.directory.rglob("film")))
+    # Nor does a program start where its files do not fit.
+    await former.become_primary(successor)
+    with pytest.raises(CollaError, match="used up"):
+        await former.data.prepare_live_directory(SERVICE)
+
+
+async def test_excluded_files_count(pair: Pair) -> None:
+    primary, _ = pair
+    specification = DEFINITION.specification
+    volume = replace(specification.volume, exclude=("*.tmp",))
+    primary.definition = replace(DEFINITION, specification=replace(specification, volume=volume))
+    async with real_capture(primary, exclude=volume.exclude) as (data, wait_replicated):
+        (data / "thumbnails.tmp").write_bytes(randbytes(8 * MIB))
+        (data / "note").write_bytes(b"text")
+        await wait_replicated()
+        await eventually(lambda: primary.volume_replica.contents.charged_bytes > 8 * MIB)
+        assert primary.volume_replica.contents.size_bytes < MIB
+        await fill(primary, NEIGHBOR)
+
+
+@pytest.mark.parametrize("small", ["primary", "standbys"])
+async def test_restore_without_room_is_refused_before_it_begins(pair: Pair, small: str) -> None:
+    primary, standby = pair
+    program, ids = await make_history(primary, 4)
+    size_bytes = 8 * MIB
+    if small == "standbys":
+        primary.contributed_bytes *= 4
+        primary.volume_replica.get_quorum_room = lambda: MIB
+    changes = file(b"film", randbytes(size_bytes))
+    tree = stream(changes)
+    with pytest.raises(CollaError, match=f"no room for the restore: the volume's {small}"):
+        await primary.data.replace(SERVICE, tree, size_bytes)
+    assert await anext(tree) == changes[0]
+    assert all(map(primary.data.get_history(SERVICE).find, ids))
+    # A size that was understated does not get as far as stopping the program either.
+    with pytest.raises(CollaError, match="no room for the restore"):
+        await primary.data.replace(SERVICE, stream(changes))
+    assert not primary.requests
+    await program.commit(*file(b"note", b"still writable"))
+    assert await standby.tree() == program.tree
+
+
+async def test_staged_restore_makes_its_own_room(pair: Pair) -> None:
+    primary, standby = pair
+    program, _ = await make_history(primary, 10)
+    program.die()
+    await primary.data.on_replica_ended(program.replica)
+    film = randbytes(4 * MIB)
+    await primary.data.replace(SERVICE, stream(file(b"film", film)), len(film))
+    assert (await standby.tree())[b"film"][1] == film
+    assert measure_disk(primary) + len(film) <= CONTRIBUTED_BYTES
+
+
+async def test_own_snapshot_is_restored_without_room_for_a_copy(pair: Pair) -> None:
+    primary, standby = pair
+    program = await primary.launch()
+    await program.commit(*file(b"table", randbytes(4 * MIB)))
+    intact = program.tree
+    entry = await primary.data.get_history(SERVICE).retain("manual")
+    await program.commit(*file(b"table", randbytes(4 * MIB)))
+    program.die()
+    await primary.data.on_replica_ended(program.replica)
+    undo = await primary.data.restore_version(SERVICE, entry.version)
+    assert await standby.tree() == intact
+    assert await primary.tree(undo) == program.tree
