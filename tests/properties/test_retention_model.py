@@ -31,7 +31,7 @@ from colla.node.volumes.volume_replica import StorageRole
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
 WEEK_S = 7 * DAY_S
-BLOCK_BYTES = 1 << 20
+BLOCK_BYTES = 8 << 20
 STORED_BLOCK_BYTES = int(1.14 * BLOCK_BYTES)
 """What a real store needs for a block that was written page by page."""
 RESERVED_SHARE = 1 / 8

@@ -68,7 +68,7 @@ class VolumeUsage(NamedTuple):
 NOTHING: Final = VolumeUsage()
 
 
-class VolumeSpace(NamedTuple):
+class FileSystemSpace(NamedTuple):
     """What statfs(2) reports.
 
     Attributes:
@@ -151,7 +151,7 @@ class VolumeQuota:
         """Count a change that has been made."""
         self._used = self._used.plus(more, factor)
 
-    def measure_space(self) -> VolumeSpace:
+    def measure_space(self) -> FileSystemSpace:
         """Return the volume's size and free space. Without a limit, the size is that of the disk."""
         disk = os.statvfs(self._tree.fileno())
         size_bytes = remove_reserve(self.bytes_max) or disk.f_blocks * disk.f_frsize
@@ -161,7 +161,7 @@ class VolumeQuota:
             0, min(free_bytes, room.disk_bytes, self.allowed_bytes, disk.f_bavail * disk.f_frsize)
         )
         free_entries = max(0, min(PROGRAM_ENTRIES_MAX, room.entries, room.disk_entries))
-        return VolumeSpace(size_bytes, free_bytes, available_bytes, PROGRAM_ENTRIES_MAX, free_entries)
+        return FileSystemSpace(size_bytes, free_bytes, available_bytes, PROGRAM_ENTRIES_MAX, free_entries)
 
     @property
     def should_measure_disk(self) -> bool:

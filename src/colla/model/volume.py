@@ -21,11 +21,11 @@ BRANCHES_REPORTED_MAX = 32
 NEARLY_FULL = 0.8
 """The fraction of a volume's size limit at which users are warned."""
 VOLUME_RESERVE_BYTES = 256 << 20
-REWRITTEN_SPACE_FACTOR = 7
+REWRITTEN_SPACE_FACTOR = 8
 """How many times its size a volume needs on a node if all its data are rewritten again and again.
 
 The program's plain files, the store and two protected snapshots are four copies. An upload that replaces the
-data adds its spool and its chunks. The rest is for the store's indexes and the node's reserves.
+data adds a spool, a temporary file and chunks. The last is for the store's indexes and the node's reserves.
 """
 GROWING_SPACE_FACTOR = 3
 """The same for data that only grow, so that their snapshots take no space."""

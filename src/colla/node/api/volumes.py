@@ -90,6 +90,13 @@ class VolumeSource(NamedTuple):
     ref: SnapshotRef
 
 
+class RollbackSnapshot(NamedTuple):
+    """The snapshot from just before a service's last update."""
+
+    source: VolumeSource
+    size_bytes: int
+
+
 def _require_volume(service: Service) -> VolumeSpec:
     """Return the service's volume settings. Raises `CollaError` (`no_volume`) if it has none."""
     if service.specification.volume is None:
@@ -218,7 +225,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         error=volume_status.trouble,
         findings=(*volume_status.findings, *check_capture(core.display_name(service), capture)),
         rollback_version=before.version if before else 0,
-        rollback_snapshot=shorten_id(rollback_snapshot.ref.id) if rollback_snapshot else "",
+        rollback_snapshot=shorten_id(rollback_snapshot.source.ref.id) if rollback_snapshot else "",
         purge_at_s=purge_at_s(service),
         min_replicas=volume_status.min_replicas,
         key_count=len(core.names.list_key_values(service.id)),
@@ -436,8 +443,7 @@ async def restore_from(
 
 async def _find_rollback_snapshot(
     call: ApiContext, service: Service, status: VolumeStatus
-) -> tuple[VolumeSource, int] | None:
-    """Return the snapshot from just before the last update and its size in bytes, if there is one."""
+) -> RollbackSnapshot | None:
     if service.release.is_guarded and service.release.state != "passed":
         return None  # The release has not changed the volume, so a restore would only remove later writes.
     before = call.core.catalog.previous_specification(service.id, with_volume=True)
@@ -452,7 +458,7 @@ async def _find_rollback_snapshot(
     if row is None:
         return None
     holder = row.choose_holder(None, storing)
-    return VolumeSource(holder.node, row.ref), row.get_size_bytes(holder)
+    return RollbackSnapshot(VolumeSource(holder.node, row.ref), row.get_size_bytes(holder))
 
 
 def _refuse_futile_rollback(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -145,6 +146,7 @@ class VolumeAccount:
             transient_bytes=spooled_bytes + restoring_bytes,
             overhead_bytes=store.overhead_bytes,
             overdraft_bytes=overdraft_bytes,
+            admitted_bytes=sum(spool.reserved_bytes for spool in volume_replica.spools),
         )
 
     async def measure(self, *, at_once: bool) -> None:
@@ -158,7 +160,7 @@ class VolumeAccount:
         if definition := self._history.definition:
             self._creator, self._share_bytes = context.find_share(definition.specification.owner)
         if not self._is_idle():
-            self._live_bytes = self._estimate_plain_bytes() + self._excluded_bytes
+            self.note_live_directory()
         state = (volume_replica.disk_bytes, volume_replica.head)
         if state != self._measured_state:
             await volume_replica.run(lambda: volume_replica.store.chunks.measure_unreferenced_bytes())
@@ -196,16 +198,20 @@ class VolumeAccount:
             self._excluded_bytes = 0
             return
         before_bytes = self._estimate_plain_bytes()
-        listed_bytes = await asyncio.to_thread(measure_disk_usage, [directory / LIVE_DIRECTORY], sys.maxsize)
+        listed_bytes = await asyncio.to_thread(_measure_live_directory, directory / LIVE_DIRECTORY)
+        if listed_bytes is None:
+            self.forget_live_directory()
+            return
         replicated_bytes = max(before_bytes, self._estimate_plain_bytes())
         if not 0 < listed_bytes <= sys.maxsize:  # A pod's user may own the directory, or a path is too long.
             listed_bytes = replicated_bytes
-        if not await asyncio.to_thread((directory / LIVE_DIRECTORY).exists):
-            self.forget_live_directory()
-            return
         self._live_bytes = listed_bytes
         if not self._is_idle():
             self._excluded_bytes = max(0, listed_bytes - replicated_bytes)
+
+    def note_live_directory(self) -> None:
+        """Note that the live directories have the newest version."""
+        self._live_bytes = self._estimate_plain_bytes() + self._excluded_bytes
 
     def forget_live_directory(self) -> None:
         """Note that the live directories are gone."""
@@ -243,6 +249,11 @@ class VolumeAccount:
             self._corrupt_bytes = 0
         if self.warm_cache and self._warm_bytes and not self._is_primary:
             await self.warm_cache.give_way(self._delete)
+
+
+def _measure_live_directory(live: Path) -> int | None:
+    listed_bytes = measure_disk_usage([live], sys.maxsize)
+    return listed_bytes if os.path.lexists(live) else None
 
 
 def _measure_leftovers(directory: Path) -> tuple[int, int]:

@@ -58,6 +58,7 @@ class VolumeSpace(NamedTuple):
         transient_bytes: Spooled uploads and staged restores.
         overhead_bytes: The store's write-ahead log and free pages.
         overdraft_bytes: How much of its reserve for deletions it has used. This is not a further part.
+        admitted_bytes: Nor is this: the content of the uploads that the program is about to write.
     """
 
     size_bytes: int = 0
@@ -75,6 +76,7 @@ class VolumeSpace(NamedTuple):
     transient_bytes: int = 0
     overhead_bytes: int = 0
     overdraft_bytes: int = 0
+    admitted_bytes: int = 0
 
     @property
     def charged_bytes(self) -> int:
@@ -135,7 +137,9 @@ class NodeSpace:
     @property
     def deletion_reserve_bytes(self) -> int:
         """How far one volume may grow after its room has run out, because deleting takes writes too."""
-        return min(DELETION_RESERVE_BYTES_MAX, max(self.limit_bytes, self.charged_bytes) // 64)
+        # On a disk that others have filled, the limit is next to nothing, and the disk's margin takes this.
+        least_bytes = min(self.contributed_bytes, DISK_MARGIN_BYTES_MAX // 2)
+        return min(DELETION_RESERVE_BYTES_MAX, max(self.limit_bytes, self.charged_bytes, least_bytes) // 64)
 
     @cached_property
     def unused_reserves_bytes(self) -> int:
@@ -299,7 +303,7 @@ class NodeBudget:
         for service, volume in space.volumes.items():
             if volume.is_primary:
                 written_bytes -= self.consumers[service].unwritten_bytes
-        margin_bytes = max(RESERVE_BYTES, min(DISK_MARGIN_BYTES_MAX, disk.total // 50))
+        margin_bytes = max(RESERVE_BYTES, min(DISK_MARGIN_BYTES_MAX, disk.total // 16))
         self.disk_limit_bytes = max(0, written_bytes + disk.free - margin_bytes)
         self._disk_free_bytes = disk.free - RESERVE_BYTES
 

@@ -662,6 +662,7 @@ class VolumeManager:
         """
         if ingest := self._ingests.get(replica):
             await ingest.end()
+            self._accounts[ingest.volume_replica.service].note_live_directory()
 
     async def _restart_to_repair(self, service: ServiceId) -> None:
         async with self._suspension_locks[service]:

@@ -658,7 +658,8 @@ class SpooledUpload(StreamedUpload):
             if not earlier_bytes:
                 await self._evict_others(self._count_spool_space_bytes())
             total_bytes = earlier_bytes + self._length
-            fits = not earlier_bytes or total_bytes <= _count_free_bytes(ingest)
+            own_bytes = sum(spool.reserved_bytes for spool in ingest.volume_replica.spools)
+            fits = not own_bytes or own_bytes + self._length <= _count_free_bytes(ingest)
             if fits and await _make_node_room(ingest, total_bytes):
                 await self._check_open()
                 if self._count_reserved_bytes() <= earlier_bytes:  # Otherwise another body took the room.
@@ -684,7 +685,9 @@ class SpooledUpload(StreamedUpload):
             self._release_room()
 
     def _count_reserved_bytes(self) -> int:
-        return sum(spool.reserved_bytes for spool in self._ingest.volume_replica.spools)
+        """Return the length of the bodies that the programs of all volumes on this node are working on."""
+        volumes = self._ingest.volume_replica.budget.usage.volumes
+        return sum(volume.admitted_bytes for volume in volumes.values())
 
     def _release_room(self) -> None:
         self._spool.unanswered_bytes = 0

@@ -827,6 +827,7 @@ class VolumeStore:
         if self._query_value("PRAGMA freelist_count") < 2 * SLACK_PAGES:
             return False
         self._db.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES}); PRAGMA wal_checkpoint")
+        self._measure_files()
         return True
 
     def shrink(self) -> None:

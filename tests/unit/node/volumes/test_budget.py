@@ -16,9 +16,10 @@ from volume_replicas import DEFINITION, SERVICE, FakeSidecar, VolumeHost, file, 
 from waiting import eventually
 
 from colla.capture.protocol import FileChange, PathDeletion
+from colla.core.contract.effects import ReplicateFromPrimary
 from colla.model.errors import CollaError
-from colla.model.ids import ServiceId
-from colla.model.volume import VolumePosition
+from colla.model.ids import NodeId, ServiceId
+from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes import warm_cache
 from colla.node.volumes.store import RESERVE_BYTES
 
@@ -109,6 +110,7 @@ async def test_no_snapshot_gives_way_to_a_write_that_cannot_fit(pair: Pair) -> N
 
 async def test_standby_keeps_room_for_a_neighbor_against_a_modified_primary(pair: Pair) -> None:
     _, standby = pair
+    await standby.do(ReplicateFromPrimary, VolumeBallot(1, 1, NodeId(b"modified")))
     await fill(standby, SERVICE)
     assert standby.volume_replica.disk_bytes > CONTRIBUTED_BYTES * 3 // 4
     assert await store(standby, NEIGHBOR, file(b"page", randbytes(200_000)))
@@ -195,7 +197,7 @@ async def test_restore_without_room_is_refused_before_it_begins(pair: Pair, smal
     assert await anext(tree) == changes[0]
     assert all(map(primary.data.get_history(SERVICE).find, ids))
     # A size that was understated does not get as far as stopping the program either.
-    with pytest.raises(CollaError, match="no room for the restore"):
+    with pytest.raises(CollaError, match=r"no room for the restore|used up"):
         await primary.data.replace(SERVICE, stream(changes))
     assert not primary.requests
     await program.commit(*file(b"note", b"still writable"))

@@ -27,6 +27,13 @@ def test_default_size_holds_two_diverged_snapshots_and_a_rewrite(limit_bytes: in
     )
     (room,) = list_rooms(limit_bytes, volume)
     assert room.write_bytes >= size_bytes
+    # An upload is spooled first, but its chunks need hardly any indexes.
+    chunked_bytes = size_bytes * 102 // 100
+    uploading = volume._replace(
+        current_bytes=chunked_bytes, protected_bytes=2 * chunked_bytes, transient_bytes=size_bytes
+    )
+    (room,) = list_rooms(limit_bytes, uploading)
+    assert room.write_bytes >= size_bytes
 
 
 @pytest.mark.parametrize("limit_bytes", [100 * MIB, 4 << 30, 250 << 30])

@@ -118,7 +118,7 @@ async def test_full_node_refuses_uploads_and_stays_primary(server: FileServer, l
     assert (await server.request("POST")).startswith("200")
     server.host.contributed_bytes = server.host.volume_replica.disk_bytes + 90_000
     refusal = await server.request("PUT", server.write("photo", length), length)
-    assert refusal.startswith("507") and "colla node contribute" in refusal
+    assert refusal.startswith("507") and "colla status" in refusal
     assert (await server.request("POST", server.write("note", 10))).startswith("200")
 
 

@@ -31,6 +31,7 @@ from colla.capture.protocol import (
 from colla.core.contract.effects import SetOutputGate
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
+from colla.model.ids import ServiceId
 from colla.model.volume import GateState
 from colla.node.volumes import chunk_transfer, ingest, request_bodies, spools
 from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
@@ -210,6 +211,7 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
     elif limit == "contribution":
         a.contributed_bytes = a.volume_replica.disk_bytes + 6_000_000
     else:
+        a.contributed_bytes = 12_000_000  # The reserves grow with it.
         free_bytes = RESERVE_BYTES + 6_000_000
         monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(total=0, free=free_bytes - measure_spools()))
         await a.data.budget.measure_usage()
@@ -227,6 +229,34 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
         await client.abort()
     await eventually(lambda: not measure_spools())
     assert not program.ingest.volume_replica.spools
+
+
+@pytest.mark.parametrize("short", ["primary", "standbys"])
+async def test_upload_is_refused_at_its_head_unless_all_its_copies_fit(group: Group, short: str) -> None:
+    program, a, _ = group
+    if short == "primary":
+        a.contributed_bytes = 3 * len(FILM)
+    else:
+        a.volume_replica.get_quorum_room = lambda: len(FILM) - 1
+    client = await program.send(put(len(FILM)), b"")
+    assert (await client.read(999)).startswith(b"HTTP/1.1 507")
+    await client.abort()
+
+
+async def test_upload_waits_for_the_room_that_an_upload_to_a_neighbor_has(group: Group) -> None:
+    program, a, _ = group
+    a.contributed_bytes = 5 * len(FILM)
+    neighbor = a.data.get_volume_replica(ServiceId(bytes(len(SERVICE))))
+    await neighbor.open(create=True)
+    neighbor.spools.append(spools.Spool("client", Mock(), unanswered_bytes=len(FILM)))
+    client = await program.send(put(len(FILM)), FILM[:-1])
+    ending = asyncio.ensure_future(client.write(FILM[-1:]))
+    await asyncio.wait([ending], timeout=0.5)
+    assert not ending.done()
+    neighbor.spools.clear()
+    await ending
+    assert await program.receive_body(FILM[-20:]) == FILM
+    await client.abort()
 
 
 async def test_client_cannot_evict_the_slower_upload_of_another(group: Group) -> None:
