@@ -439,18 +439,10 @@ class ChangeIngest:
         def is_committed() -> bool:
             return volume_replica.gate.confirmed >= number and not self.find_gate_blocker()
 
-        def is_refused() -> bool:
-            size_bytes = volume_replica.head.totals.size_bytes
-            return volume_replica.quorum_room.is_refusing(volume_replica.authorized_peers, size_bytes)
-
         while not is_committed() or volume_replica.gate.lost:
             if may_skip():
                 return
-            if is_refused():
-                raise VolumeOverLimitError("volume_unavailable", NO_ROOM)
-            await wait_at_gate(
-                volume_replica, self._generation, lambda: is_committed() or may_skip() or is_refused()
-            )
+            await wait_at_gate(volume_replica, self._generation, lambda: is_committed() or may_skip())
         if number > self._acknowledged_segment:
             self._acknowledged_segment = number
             volume_replica.context.post(WriteAcknowledged(volume_replica.service))
@@ -470,7 +462,9 @@ class ChangeIngest:
         while not is_answered():
             if may_skip():
                 return False
-            await wait_at_gate(self.volume_replica, self._generation, lambda: is_answered() or may_skip())
+            await wait_at_gate(
+                self.volume_replica, self._generation, lambda: is_answered() or may_skip(), needs_quorum=False
+            )
         if self._completed_barrier < barrier and not self._ended:
             if self.is_over_limit and may_skip():
                 return False
@@ -842,7 +836,13 @@ class ChangeIngest:
             context.notify(LocalEvent("volume_capture_failed", text, self.volume_replica.service))
 
 
-async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate: Callable[[], bool]) -> None:
+async def wait_at_gate(
+    volume_replica: VolumeReplica,
+    generation: int,
+    predicate: Callable[[], bool],
+    *,
+    needs_quorum: bool = True,
+) -> None:
     """Wait until `predicate` is true, but fail if this node may no longer answer as the volume's primary.
 
     It is used to wait for writes to be captured or replicated before they are acknowledged.
@@ -851,8 +851,10 @@ async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate
         volume_replica: This node's stored copy of the volume.
         generation: The value of `volume_replica.generation` when the caller began. That counter changes when
             the data is replaced by a state that was not written here.
+        needs_quorum: Whether `predicate` depends on the standbys.
 
     Raises:
+        VolumeOverLimitError: The standbys that are needed have no room for the newest state.
         CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or this node has
             been forbidden to send responses for 15 seconds, for example for lack of a quorum.
     """
@@ -866,6 +868,10 @@ async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate
         return bool(reason) or predicate()
 
     while not reason and not await volume_replica.wait_until(decided, GATE_POLL_S):
+        size_bytes = volume_replica.head.totals.size_bytes
+        is_refused = volume_replica.quorum_room.is_refusing(volume_replica.authorized_peers, size_bytes)
+        if needs_quorum and is_refused and volume_replica.is_quorum_full and not predicate():
+            raise VolumeOverLimitError("volume_unavailable", NO_ROOM)
         blocker = volume_replica.gate.find_blocker(volume_replica.context.boot_s())
         closed_s = closed_s + GATE_POLL_S if blocker else 0
         if closed_s >= GATE_CLOSED_S_MAX:
