@@ -106,12 +106,14 @@ class ServerState(NamedTuple):
         mappable: The inodes that are open with `O_RDWR`, which allows a writable shared mapping.
         aliased: The inodes whose alias the kernel may have cached.
         bytes_max: The size limit that the server has from a sidecar, or 0.
+        stale: The open inodes for which the kernel may have cached the data of a failed write.
     """
 
     write_only: set[int]
     mappable: set[int]
     aliased: set[int]
     bytes_max: int
+    stale: set[int]
 
 
 class Tracker:
@@ -160,6 +162,9 @@ class Tracker:
         syncfs(2) would be simpler, but recent kernels do not wait for FUSE in it.
         """
         state = self._list()
+        for inode in state.stale:
+            with contextlib.suppress(FileNotFoundError):  # Another open has dropped the cache.
+                os.close(os.open(self._get_alias(inode), os.O_RDONLY))
         for inode in self._mappable.keys() - state.mappable:
             os.close(self._mappable.pop(inode))
         for inode in state.aliased - state.mappable:

@@ -241,6 +241,7 @@ class TrackingServer:
                 mappable=set(self._files.open_counts[os.O_RDWR]),
                 aliased=self._files.aliased,
                 bytes_max=self._files.quota.bytes_max,
+                stale={inode for inode in self._files.stale if self._files.nodes[inode].opens},
             )
             self._send(tuple(state))
         elif command in (ESTIMATE, CORRECT):

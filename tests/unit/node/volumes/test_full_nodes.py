@@ -79,7 +79,15 @@ async def test_writes_fail_but_reads_and_deletions_pass(service: Service, who: s
     server.is_relaxed = False
     await server.request("POST", server.write("index", 100))
     await contribute(server, hosts[who], 8 * MIB)
-    assert overwrite(server.data / "old", MIB) == errno.ENOSPC
+    content = (server.data / "old").read_bytes()
+    for size_bytes in (100, 100_000, MIB):
+        assert overwrite(server.data / "old", size_bytes) == errno.ENOSPC
+        is_unchanged = (server.data / "old").read_bytes() == content
+        assert is_unchanged, f"a refused write of {size_bytes} bytes is visible"
+    with (server.data / "old").open("rb", buffering=0) as reader:
+        assert overwrite(server.data / "old", 100) == errno.ENOSPC
+        await server.request("GET")
+        assert reader.read(100) == content[:100]
     assert (await server.request("PUT", length=MIB)).startswith("507")
     assert (await server.request("GET")).startswith("200")
 
