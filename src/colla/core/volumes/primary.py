@@ -535,7 +535,11 @@ class PrimaryState:
             return
         online = self._candidates(service, storage_refusal, leaving, now)
         others = [node for node in configuration.voter_set.voters if node != self._context.me]
-        ready = [each.node for each in online if each.willing and each.caught_up and each.node in others]
+        ready = [
+            candidate.node
+            for candidate in online
+            if candidate.willing and candidate.caught_up and candidate.node in others
+        ]
         self.is_replaceable = len(ready) > 1 and any(map(self._has_room_to_run, ready))
         away = [
             node

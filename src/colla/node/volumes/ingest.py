@@ -733,7 +733,7 @@ class ChangeIngest:
             self._bulk_since_s = min(time.monotonic(), self._pending_since_s)
         self._batch_bytes += sum(map(self._measure_content_bytes, batch))
         self._batch_page_bytes += sum(
-            len(each.data) for each in batch if isinstance(each, protocol.PageWrite)
+            len(change.data) for change in batch if isinstance(change, protocol.PageWrite)
         )
         self.allowance.is_batch_open = True
         head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
