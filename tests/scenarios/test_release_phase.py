@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -362,14 +362,15 @@ async def test_command_without_a_replica_says_what_to_do(route):
         group.call(group[0], SetActive(service, False))
 
 
-def test_rollback_offers_no_snapshot_unless_the_release_has_passed():
+async def test_rollback_offers_no_snapshot_unless_the_release_has_passed():
     group, service = start_shop(volume=VolumeSpec())
     call = make_api_call(group, service, None)
-    snapshot = SimpleNamespace(metadata=SimpleNamespace(trigger="update", version=1))
-    call.node = SimpleNamespace(snapshot_service=SimpleNamespace(list_snapshots=lambda _: [snapshot]))
+    timeline = Mock()
+    call.node = SimpleNamespace(snapshots=SimpleNamespace(search=AsyncMock(return_value=timeline)))
     phase = deploy(group, service, "true").release
     offered = []
     for state in ("pending", "failed", "passed"):
         group.call(group[0], ReportReleasePhase(service, phase.id, state))
-        offered.append(volume_routes._find_rollback_snapshot(call, call.resolve_service()))
-    assert offered == [None, None, snapshot]
+        found = await volume_routes._find_rollback_snapshot(call, call.resolve_service(), Mock(replicas=()))
+        offered.append(found and found.source.ref)
+    assert offered == [None, None, timeline.find_before_update.return_value.ref]
