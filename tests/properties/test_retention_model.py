@@ -324,7 +324,7 @@ async def test_hourly_snapshots_are_thinned_to_days_and_weeks(monkeypatch: pytes
         node.main.commit(Blocks([0]))
         await node.wait(HOUR_S)
     ages_s = [node.wall_s - entry.at_s for entry in node.main.history.entries]
-    assert len(ages_s) <= 25 + 7 + 4 + 2
+    assert len(ages_s) <= 25 + 7 + 4 + 5
     for period_s, count in ((HOUR_S, 24), (DAY_S, 7), (WEEK_S, 5)):
         assert {age_s // period_s for age_s in ages_s} >= set(range(count))
 

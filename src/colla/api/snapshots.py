@@ -31,8 +31,8 @@ SnapshotReason = Literal[
 service. A `diverged` snapshot has writes that a failover set aside.
 """
 SnapshotTrust = Literal["own", "confirmed", "unconfirmed"]
-"""Who vouches for a snapshot: one of the caller's nodes; the nodes of two other members, or the record of
-manual snapshots; or only one other member, who could have invented it.
+"""Who vouches for a snapshot: one of the caller's nodes; the nodes of two other members, a named node, or the
+record of manual snapshots; or only one other member, who could have invented it.
 """
 ServiceFate = Literal["present", "removed", "lost"]
 """What has become of a snapshot's service. A `removed` one still has its volume. A `lost` one was purged or
@@ -109,9 +109,14 @@ class RemovedServiceInfo(msgspec.Struct, frozen=True):
 
 
 class SnapshotsQuery(msgspec.Struct, frozen=True):
-    """Selects the snapshots of the services that have or had this name. If it is empty, all match."""
+    """Selects the snapshots of the services that have or had this name. If it is empty, all match.
+
+    Attributes:
+        node: A node to trust. No other member's node then influences the snapshots that it has.
+    """
 
     service: str = ""
+    node: str = ""
 
 
 class SnapshotsResponse(msgspec.Struct, frozen=True):

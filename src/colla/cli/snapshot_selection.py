@@ -77,7 +77,7 @@ def select_snapshot(snapshots: Sequence[SnapshotInfo], name: str, when: str) -> 
         when: An ID, a name, a time, which selects the last snapshot up to then, or "" for the last of all.
 
     Raises:
-        CollaError: `not_found`, or `bad_request` if several lost services with that name match.
+        CollaError: `not_found`, or `bad_request` if several snapshots or lost services have that name.
     """
     hint = _format_list_hint(name)
     for snapshot in snapshots:
@@ -86,7 +86,11 @@ def select_snapshot(snapshots: Sequence[SnapshotInfo], name: str, when: str) -> 
     moment_s = _parse_moment(when)
     if moment_s is None:
         if named := [snapshot for snapshot in snapshots if snapshot.name == when]:
-            return _keep_one_service(named, name)[0]
+            first, *others = _keep_one_service(named, name)
+            if others:
+                text = f"Several snapshots of {name} are called {when}, so choose one by its ID."
+                raise CollaError("bad_request", text, hint)
+            return first
         text = f"{when!r} is neither a snapshot of {name} on an online node nor a time such as 14:05."
         raise CollaError("not_found", text, hint)
     stored = [snapshot for snapshot in snapshots if snapshot.holders and snapshot.reason != "diverged"]
@@ -167,7 +171,7 @@ async def resolve_snapshot(
     """
     if not name:
         raise make_missing_state_error("SERVICE")
-    snapshots = (await client.list_snapshots(name)).snapshots
+    snapshots = (await client.list_snapshots(name, node)).snapshots
     candidates: Sequence[SnapshotInfo] = snapshots
     if node and _parse_moment(when) is not None:
         held = [item for item in snapshots if any(holder.node == node for holder in item.holders)]

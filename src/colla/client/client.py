@@ -1168,13 +1168,14 @@ class Client:
         """
         return await self._call("GET", f"services/{_quote_segment(name)}/volume", VolumeStatusResponse)
 
-    async def list_snapshots(self, name: str = "") -> SnapshotsResponse:
+    async def list_snapshots(self, name: str = "", node: str = "") -> SnapshotsResponse:
         """Return your snapshots on all online nodes, all that this node stores, and the removed services.
 
         Args:
             name: Select the services that have or had this name, including purged ones.
+            node: Believe this node if other members' nodes disagree with it.
         """
-        return await self._call("GET", "snapshots", SnapshotsResponse, query={"service": name})
+        return await self._call("GET", "snapshots", SnapshotsResponse, query={"service": name, "node": node})
 
     async def create_snapshot(self, name: str, snapshot_name: str = "") -> SnapshotCreatedResponse:
         """Create a snapshot of the service `name` that does not expire.

@@ -112,7 +112,7 @@ class ManualSnapshotRegistry:
         self._catalog = catalog
         self._writes = writes
 
-    def read(self, service_id: ServiceId) -> ManualSnapshotsBody:
+    def read(self, service_id: ServiceId, *, only_owner: bool = False) -> ManualSnapshotsBody:
         """Return the merged lists of those who may change the service. A purged service has none."""
         service = self._catalog.service(service_id)
         if service is None:
@@ -123,6 +123,7 @@ class ManualSnapshotRegistry:
             for record in self._context.records.versions(TOPIC_SNAPSHOTS, RecordKey(KIND_MANUAL, service_id))
             if (author := membership.author_of(record))
             and may_change(membership, author.member, service.owner, *service.delegates)
+            and (author.member == service.owner or not only_owner)
         ]
         bodies = [_decode(record) for record in undominated(records)]
         deleted = sorted(dict.fromkeys(deletion for body in bodies for deletion in body.deleted))
@@ -138,7 +139,11 @@ class ManualSnapshotRegistry:
         service = self._catalog.require_changeable(request.service, self._context.require_member())
         before = self.read(service.id)
         listed = tuple(snapshot for snapshot in before.listed if snapshot.id != request.id)
-        removed_ms = [snapshot.at_ms for snapshot in before.listed if snapshot.id == request.id]
+        removed_ms = [
+            snapshot.at_ms
+            for snapshot in before.listed
+            if snapshot.id == request.id and snapshot != request.snapshot
+        ]
         if request.snapshot is not None:
             ManualSnapshotsBody(listed).check_addition(service.name, request.snapshot.name)
             listed += (request.snapshot,)

@@ -5,6 +5,7 @@ Invariant: the route that deletes a protected snapshot acts only on this node, a
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import time
 from collections.abc import Sequence
@@ -132,7 +133,7 @@ async def locate_snapshot(
     return VolumeSource(holder.node, row.ref)
 
 
-@routes.get("snapshots", dashboard="write")
+@routes.get("snapshots", "not_found", dashboard="write")
 async def _list_snapshots(call: ApiCall[SnapshotsQuery]) -> SnapshotsResponse:
     """List the caller's snapshots on all online nodes, all those on this node, and the removed services."""
     core = call.core
@@ -150,9 +151,14 @@ async def _list_snapshots(call: ApiCall[SnapshotsQuery]) -> SnapshotsResponse:
         SnapshotQuery(name, existing.id if existing else ServiceId(b""))
     )
     snapshots = []
+    trusted = resolve_holder(call, call.body.node)
     for row in timeline.rows:
+        # A node must not pass off another service as this one, or a restore would overwrite that.
+        actual = core.catalog.service(row.ref.service)
+        if name and actual and actual != existing and actual.name != name and row.trust != "own":
+            continue
         _, manual = manuals.pop(row.ref, (None, None))
-        snapshots.append(_describe_row(core, row, manual))
+        snapshots.append(_describe_row(core, dataclasses.replace(row, trusted=trusted), manual))
     snapshots += [_describe_missing(core, timeline, service, manual) for service, manual in manuals.values()]
     snapshots.sort(key=lambda snapshot: snapshot.at_s, reverse=True)
     removed = tuple(
@@ -187,9 +193,14 @@ def _describe_row(core: Core, row: TimelineRow, manual: ManualSnapshot | None) -
     in_place = find_restorable_service(core, summary.service, summary.owner, summary.has_volume)
     # The name in an entry is the primary's word, so it counts only where the owner's list no longer does.
     is_list_gone = service is None or service.owner != summary.owner
+    is_named = is_list_gone and summary.name and row.trust != "unconfirmed"
+    if is_named and any(
+        other.name == summary.name for other in core.manual_snapshots.read(summary.service).listed
+    ):
+        is_named = False
     info = SnapshotInfo(
         id=row.short_id,
-        name=summary.name if is_list_gone and row.trust != "unconfirmed" else "",
+        name=summary.name if is_named else "",
         service=summary.service_name,
         service_id=summary.service.hex(),
         owner=core.member_name(summary.owner),
@@ -329,12 +340,24 @@ async def _delete_snapshot(call: ApiCall[SnapshotDeleteRequest]) -> SnapshotDele
             deleted_on.append(holder.name)
 
     if row:
-        await run_all(*(delete_on(copy.holder) for copy in row.copies))
+        spared = _list_unseen_branches(row)
+        await run_all(*(delete_on(copy.holder) for copy in row.copies if copy.holder not in spared))
+        for holder in spared:
+            text = f"{holder.name} keeps the snapshot, because it has writes that a failover set aside."
+            hint = "Check it with `colla snapshot ls`, and delete it again or on that node."
+            failures.append(CollaError("not_allowed", text, hint))
     if failures:
         raise failures[0]
     return SnapshotDeletedResponse(
         call.path["id"], tuple(sorted(deleted_on)), tuple(kept), tuple(map(core.node_name, silent))
     )
+
+
+def _list_unseen_branches(row: TimelineRow) -> list[NodeReport]:
+    """Return the nodes on which a state has acknowledged writes that its row does not tell of."""
+    if row.summary.reason == "diverged":
+        return []
+    return [copy.holder for copy in row.copies if any(entry.acknowledged_writes for entry in copy.entries)]
 
 
 @routes.delete("local-snapshots/{id}", "not_found", dashboard="local")

@@ -121,12 +121,13 @@ async def fetch_volume_status(call: ApiContext, service: Service) -> VolumeStatu
 
 
 def list_storing_nodes(status: VolumeStatus) -> list[NodeId]:
-    """Return the nodes that are meant to store the volume now."""
-    return [
+    """Return the nodes that are meant to store the volume now. The primary, which writes it, is first."""
+    nodes = [
         volume_replica.node
         for volume_replica in status.replicas
         if volume_replica.role in ("voter", "non_voter")
     ]
+    return sorted(nodes, key=lambda node: node != status.primary)
 
 
 def _replicas_with_data(status: VolumeStatus) -> dict[NodeId, VolumeContents]:
@@ -417,6 +418,7 @@ async def restore_from(
         )
     if update:
         await update()
+    name = call.core.display_name(service)
     try:
         if isinstance(source, VolumeSource):
             call.operation.commit()
@@ -426,11 +428,14 @@ async def restore_from(
         replaced = await _replace_contents(call, service, source, size_bytes)
     except CollaError as error:
         if call.operation.committed and error.code in _UNCONFIRMED_ERRORS:
-            raise _make_unconfirmed_error(call.core.display_name(service), error) from error
+            raise _make_unconfirmed_error(name, error) from error
         if call.operation.committed:
             await _set_secrets(call, service, {name: current[name] for name in changed if name in current})
+        if update:
+            text = f"{error.message} {name} already has the earlier program, but still its current data."
+            hint = f"{error.hint} Repeat the restore to complete it."
+            raise CollaError(error.code, text, hint) from error
         raise
-    name = call.core.display_name(service)
     undo = snapshot or replaced
     if undo and not call.operation.is_connected():
         text = (

@@ -373,7 +373,7 @@ class SnapshotHistory(ABC):
             self._clock_origin_s = self._boot_s()
         if entry.reason in ("hourly", "scheduled"):
             self._last_periodic = entry
-        self._set_entries(retention.drop_excess((*self.entries, entry)))
+        self._set_entries(retention.drop_excess((*self.entries, entry), entry.clock_s))
 
     async def _add_durably(self, entry: SnapshotEntry) -> None:
         self._add(entry)

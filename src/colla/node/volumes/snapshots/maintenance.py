@@ -100,6 +100,7 @@ class SnapshotMaintenance:
                     if awake_s - self._overdue_s[service.id] >= PURGE_GRACE_S:
                         await self._submit(RemoveService(service.id))
                 await self._list_inherited(service)
+                await self._countersign(service)
             except CollaError as error:
                 log.warning("snapshot maintenance for %s failed and will be retried: %s", service.name, error)
 
@@ -126,7 +127,9 @@ class SnapshotMaintenance:
         core = self._core()
         if not service.adopted_by or service.owner != core.membership.owner_of(core.identity.node):
             return
-        for row in (await self._snapshots.search(SnapshotQuery(service=service.id))).rows:
+        rows = (await self._snapshots.search(SnapshotQuery(service=service.id))).rows
+        # A primary can repeat a name for a later state, so the first one keeps it.
+        for row in sorted(rows, key=lambda row: (row.trust != "own", row.at_s)):
             summary = row.summary
             is_inherited = summary.service == service.id and summary.owner != service.owner
             if summary.reason != "manual" or not is_inherited or row.trust == "unconfirmed":
@@ -139,6 +142,16 @@ class SnapshotMaintenance:
             nodes = tuple(copy.holder.node for copy in row.copies[:HOLDERS_MAX])
             manual = ManualSnapshot(summary.id, name, int(summary.at_s * 1000), summary.version, nodes)
             await self._submit(SetManualSnapshot(service.id, summary.id, manual))
+
+    async def _countersign(self, service: Service) -> None:
+        """As the owner, repeat what others have listed, because their records end with their rights."""
+        core = self._core()
+        if service.owner != core.membership.owner_of(core.identity.node):
+            return
+        signed = core.manual_snapshots.read(service.id, only_owner=True).listed
+        listed = core.manual_snapshots.read(service.id).listed
+        if added := [manual for manual in listed if manual not in signed]:
+            await self._submit(SetManualSnapshot(service.id, added[0].id, added[0]))  # This writes them all.
 
     async def _report_losses(self, service: Service) -> None:
         """On a node of the owner, publish which manual snapshots are lost, and which are back or deleted."""

@@ -42,7 +42,7 @@ PROTECTED_SNAPSHOTS_MAX: Final = 12
 HOURLY_SNAPSHOTS_MAX: Final = 96
 """Thinning leaves about 36, and more on a computer that is mostly off."""
 EVENT_SNAPSHOTS_MAX: Final = 24
-"""The limit on the other unprotected automatic snapshots."""
+"""The limit on the other unprotected automatic snapshots. Those of the last hour count separately."""
 MANUAL_SNAPSHOTS_MAX: Final = 32
 BRANCHES_MAX: Final = 256
 LARGE_DEFINITION_BYTES: Final = 128 << 10
@@ -256,8 +256,15 @@ def compute_expiry_s(entries: Sequence[SnapshotEntry], index: int, clock_s: floa
 
 
 def _drop_expired(history: HistoryState) -> tuple[SnapshotEntry, ...]:
-    entries = [entry for index, entry in enumerate(history.entries) if not _has_expired(history, index)]
-    return drop_excess(_thin(entries, history.clock_s))
+    entries = []
+    for index, entry in enumerate(history.entries):
+        is_periodic = entry.reason in ("scheduled", "hourly")
+        if not _has_expired(history, index):
+            entries.append(entry)
+        elif is_periodic and history.head and history.clock_s < entry.clock_s + UNPROTECTED_AGE_MAX_S:
+            # Only its protection ends. A state that has not changed for weeks has no other snapshot.
+            entries.append(replace(entry, is_protected=False))
+    return drop_excess(_thin(entries, history.clock_s), history.clock_s)
 
 
 def _has_expired(history: HistoryState, index: int) -> bool:
@@ -289,12 +296,15 @@ def _thin(entries: Sequence[SnapshotEntry], clock_s: float) -> list[SnapshotEntr
     return remaining
 
 
-def drop_excess(entries: Sequence[SnapshotEntry]) -> tuple[SnapshotEntry, ...]:
+def drop_excess(entries: Sequence[SnapshotEntry], clock_s: float) -> tuple[SnapshotEntry, ...]:
     """Return the entries within the limits on their number. Protected and lasting ones always stay."""
     hourly = [entry for entry in entries if entry.reason == "hourly"]
     events = [entry for entry in entries if entry.is_automatic and entry.reason != "hourly"]
     excess = _choose_most_redundant(hourly, HOURLY_SNAPSHOTS_MAX)
-    excess += _choose_most_redundant(events, EVENT_SNAPSHOTS_MAX)
+    # Otherwise, the snapshots that a restore takes could displace the one that it is about to read.
+    older_count = sum(clock_s - entry.clock_s >= HOUR_S for entry in events)
+    excess += _choose_most_redundant(events[:older_count], EVENT_SNAPSHOTS_MAX)
+    excess += _choose_most_redundant(events[older_count:], EVENT_SNAPSHOTS_MAX)
     remaining = [entry for entry in entries if entry not in excess]
     large = [
         entry

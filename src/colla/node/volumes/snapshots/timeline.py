@@ -49,22 +49,31 @@ class SnapshotCopy(NamedTuple):
 
 @dataclass(frozen=True)
 class TimelineRow:
-    """One state of a service, with its copies. Those on the caller's nodes come first."""
+    """One state of a service, with its copies. Those on the caller's nodes come first.
+
+    Attributes:
+        trusted: A node that the person has chosen to believe.
+    """
 
     ref: SnapshotRef
     short_id: str
     copies: Sequence[SnapshotCopy]
+    trusted: NodeId | None = None
 
     @property
     def trust(self) -> SnapshotTrust:
         if self.copies[0].holder.is_own:
             return "own"
+        if any(copy.holder.node == self.trusted for copy in self.copies):
+            return "confirmed"
         return "confirmed" if len({copy.holder.member for copy in self.copies}) > 1 else "unconfirmed"
 
     def _list_believed(self) -> list[SnapshotCopy]:
-        """Return the caller's copies, or else that of the member with the median time."""
+        """Return the caller's copies, or that of the trusted node, or of the member with the median time."""
         if own := [copy for copy in self.copies if copy.holder.is_own]:
             return own
+        if trusted := [copy for copy in self.copies if copy.holder.node == self.trusted]:
+            return trusted
         by_member = {copy.holder.member: copy for copy in self.copies}
         ordered = sorted(by_member.values(), key=lambda copy: copy.at_s)
         return [ordered[(len(ordered) - 1) // 2]]
@@ -84,8 +93,10 @@ class TimelineRow:
         """Return the size that one of the row's holders reports."""
         return next(copy for copy in self.copies if copy.holder is holder).entries[0].size_bytes
 
-    def choose_holder(self, named: NodeId | None, storing: Collection[NodeId]) -> NodeReport:
-        """Return the node to read from: the named one, the caller's, one in `storing`, or the only one.
+    def choose_holder(self, named: NodeId | None, storing: Sequence[NodeId]) -> NodeReport:
+        """Return the node to read from: the named one, the caller's, or the first in `storing`.
+
+        If no node stores the volume, the only holder is returned too.
 
         Raises:
             CollaError: `not_found` if the named node lacks the state, or `choose_node`.
@@ -96,9 +107,10 @@ class TimelineRow:
                 return chosen[0]
             text = f"That node is offline or does not have snapshot {self.short_id}."
             raise CollaError("not_found", text, self.make_choice_error().hint)
-        for holder in holders:
-            if holder.is_own or holder.node in storing or len(holders) == 1:
-                return holder
+        if holders[0].is_own or (len(holders) == 1 and not storing):
+            return holders[0]
+        if current := [holder for node in storing for holder in holders if holder.node == node]:
+            return current[0]
         raise self.make_choice_error()
 
     def make_choice_error(self) -> CollaError:
@@ -150,20 +162,24 @@ class Timeline:
         """Return the last state that `version` of a service had before it was updated.
 
         A standby that hears of an update late retains a state that is too old or already migrated, so the
-        word of one standby is not enough.
+        word of one standby is not enough. Any node can claim to have been the primary, so that counts last.
         """
         found = []
         for row in self.rows:
-            if row.ref.service != service or row.summary.version != version:
-                continue
-            nodes = [
-                copy.holder.node
+            witnesses = [
+                copy
                 for copy in row.copies
-                if any(entry.reason == "update" for entry in copy.entries)
+                if any((entry.reason, entry.version) == ("update", version) for entry in copy.entries)
             ]
-            if len(nodes) > 1 or primary in nodes or row.summary.position.ballot.node in nodes:
-                found.append(row)
-        return max(found, key=lambda row: (row.summary.position.number, row.at_s), default=None)
+            if row.ref.service != service or not witnesses:
+                continue
+            claim = TimelineRow(row.ref, row.short_id, witnesses, trusted=primary)
+            nodes = [copy.holder.node for copy in witnesses]
+            if len(nodes) > 1 or primary in nodes or claim.summary.position.ballot.node in nodes:
+                found.append(claim)
+        found = [claim for claim in found if claim.trust != "unconfirmed"] or found
+        last = max(found, key=lambda claim: (claim.summary.position.number, claim.at_s), default=None)
+        return self.find(service, last.ref.id) if last else None
 
 
 def shorten_id(snapshot_id: str) -> str:
