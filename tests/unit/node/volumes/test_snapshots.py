@@ -258,7 +258,9 @@ async def test_truncated_or_malformed_contents_and_inventories_are_errors(chunks
         for chunk in chunks:
             yield chunk
 
-    rpc, _ = connect_to_primary(b"anna", Role.MEMBER, Mock(replace=lambda _, tree: collect_tree(tree)))
+    rpc, _ = connect_to_primary(
+        b"anna", Role.MEMBER, Mock(replace=lambda _, tree, size_bytes: collect_tree(tree))
+    )
     for method, sent in (
         (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace")),
         (READ_CHANGES, VolumeRequest(b"wiki")),
