@@ -96,7 +96,7 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
     await club.wait_until_purged()
     later = await club.wait_for_snapshot("laptop", node="shed", reason="removal")
     assert {found.owner for found in await club.list_snapshots("attic", node="shed")} == {"anna"}
-    await club.colla("attic", f"restore wiki@{later} --yes", code=4)
+    await club.colla("attic", f"restore wiki@{later} --node shed --yes", code=4)
     await club.colla("attic", "restore wiki --yes")
     await club.wait_for_page("attic", ORIGINAL)
 
@@ -122,7 +122,7 @@ async def test_status_says_that_protected_snapshots_make_writes_fail(club: Club)
     await club.wait_for_snapshot("attic", reason="removal")
     await club.deploy("attic", "second")
     attic = club.nodes["attic"]
-    await attic.ask(lambda client: client.contribute(replace(STORING, disk_bytes=1_700_000)))
+    await attic.ask(lambda client: client.contribute(replace(STORING, disk_bytes=3_800_000)))
     with pytest.raises(CollaError):
         await club.request("attic", data=Random(2).randbytes(900_000))
 
@@ -154,9 +154,9 @@ async def test_the_owner_undoes_the_work_of_a_modified_node(club: Club) -> None:
 
     await club.colla("laptop", "member rm eve --yes")
     club.nodes.pop("den").cut_power()
-    snapshots = await club.list_snapshots("attic", reason="primary")
+    snapshots = await club.list_snapshots("attic", reason="emptied")
     assert {holder.node for snapshot in snapshots for holder in snapshot.holders} == {"attic", "shed", "barn"}
-    snapshot = await club.wait_for_snapshot("attic", node="barn", reason="primary", version=2)
+    snapshot = await club.wait_for_snapshot("attic", node="barn", reason="emptied", version=2)
     await club.colla("attic", f"restore wiki@{snapshot} --node barn --clone")
     await club.wait_for_page("attic", ORIGINAL, "wiki-old")
     (manual,) = await club.list_snapshots("attic", reason="manual")

@@ -195,7 +195,7 @@ def _list_changes(core: Core, prepared: PreparedRestore, service: Service) -> tu
     definition = prepared.definition
     changes = []
     if _build_update(core, prepared, service):
-        changes.append(f"the program and its settings (to version {definition.specification.version})")
+        changes.append(f"the program with its settings (to version {definition.specification.version})")
     changes += [f"the secret {name}" for name in _find_changed_secrets(core, prepared, service)]
     if keys := [entry.path for entry in _list_changed_keys(core, service.id, definition)]:
         changes.append(f"the key-value store ({_format_keys(keys)})")

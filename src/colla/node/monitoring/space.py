@@ -152,7 +152,8 @@ class SpaceMonitor:
             can_purge=bool(known and known.trashed_ms) and not space.is_removed,
             running_bytes=estimate_plain_bytes(totals) if candidate and candidate.can_run else 0,
             unprotected_bytes=max(0, totals.size_bytes - shared_bytes),
-            refused_bytes=int(self._volumes.budget.get_refused_bytes(service) * space.write_cost),
+            # An upload is also spooled.
+            refused_bytes=int(self._volumes.budget.get_refused_bytes(service) * (space.write_cost + 1)),
         )
 
     async def _add_snapshots(self, advice: SpaceAdvice) -> SpaceAdvice:

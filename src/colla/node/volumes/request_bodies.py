@@ -614,6 +614,7 @@ class SpooledUpload(StreamedUpload):
         if min(self._count_spool_space_bytes(), volume_replica.get_quorum_room()) < self._length:
             await volume_replica.measure_room()
         if min(self._count_spool_space_bytes(), volume_replica.get_quorum_room()) < self._length:
+            volume_replica.budget.note_upload(volume_replica.service, self._length, has_room=False)
             raise _disk_full_error()
 
     async def _grow_spool(self, added_bytes: int) -> None:
