@@ -97,8 +97,9 @@ def select_snapshot(snapshots: Sequence[SnapshotInfo], name: str, when: str) -> 
     if not stored:
         raise CollaError("not_found", f"No online node has a snapshot of {name} that you may read.", hint)
     earlier = [snapshot for snapshot in stored if snapshot.at_s <= moment_s]
-    if chosen := choose_snapshot_at(_keep_one_service(earlier, name), moment_s):
-        return chosen if when else _prefer_removal(stored, chosen)
+    candidates = _keep_one_service(earlier, name)
+    if chosen := choose_snapshot_at(candidates, moment_s):
+        return chosen if when else _prefer_removal(candidates, chosen)
     text = (
         f"There is no snapshot at or before that time. The oldest snapshot of {name} is "
         f"from {format_time(min(snapshot.at_s for snapshot in stored))}."
@@ -109,10 +110,9 @@ def select_snapshot(snapshots: Sequence[SnapshotInfo], name: str, when: str) -> 
 def _prefer_removal(snapshots: Sequence[SnapshotInfo], newest: SnapshotInfo) -> SnapshotInfo:
     """Return the state at a service's removal, which is listed earlier if the service had had it before."""
     for snapshot in snapshots:
-        is_comparable = snapshot.service_id == newest.service_id and snapshot.trust == newest.trust
         has_older_data = snapshot.has_volume and snapshot.written_at_s < newest.written_at_s
         is_older = has_older_data or snapshot.version < newest.version
-        if snapshot.reason == "removal" and is_comparable and not is_older:
+        if snapshot.reason == "removal" and snapshot.trust == newest.trust and not is_older:
             return snapshot
     return newest
 
@@ -149,6 +149,7 @@ def suggest_later_state(snapshots: Sequence[SnapshotInfo], chosen: SnapshotInfo,
         for other in snapshots
         if other.service_id == chosen.service_id
         and other.holders
+        and other.can_restore == chosen.can_restore
         and other.reason != "diverged"
         and chosen.written_at_s + 1 < other.written_at_s <= moment_s
     ]

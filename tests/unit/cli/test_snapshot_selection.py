@@ -95,6 +95,12 @@ def test_a_lost_service_comes_back_as_it_was_at_its_last_removal() -> None:
     assert select_snapshot([make_snapshot(3), removal], "wiki", "") == make_snapshot(3)
 
 
+def test_a_former_owner_gets_the_last_state_of_her_own_time() -> None:
+    hers = make_snapshot(1, reason="transfer", fate="lost")
+    later = make_snapshot(2, reason="removal", fate="lost", owner="ida", can_restore=False)
+    assert select_snapshot([later, hers], "wiki", "") == hers
+
+
 def test_another_service_with_the_same_name_is_not_selected_silently() -> None:
     purged = make_snapshot(1, fate="lost", trust="unconfirmed")
     planted = make_snapshot(5, fate="lost", service_id="22")
