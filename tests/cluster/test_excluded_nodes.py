@@ -63,7 +63,9 @@ async def test_owner_gets_the_writes_of_a_disallowed_node_back(tmp_path: Path, c
         assert [finding.code for finding in plan.findings] == ["unsent_writes"]
 
         reference = f"wiki@{branch.id}"
-        await owner.run_colla("volume", "export", reference, str(tmp_path / "branch.tar"), prefix=())
+        await owner.run_colla(
+            "volume", "export", reference, str(tmp_path / "branch.tar"), "--node", friend.name, prefix=()
+        )
         with tarfile.open(tmp_path / "branch.tar") as archive:
             exported = b"".join(file.read() for file in map(archive.extractfile, archive) if file)
         assert stranded.encode() in exported and newer.encode() not in exported
