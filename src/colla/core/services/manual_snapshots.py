@@ -3,7 +3,9 @@
 The list holds no data. It lets a deletion reach nodes that are offline, and makes a loss noticeable. Each
 record is its author's view of an observed-remove set, so concurrent changes are all kept.
 
-Invariant: a node lets go of a snapshot only if the list says that it was deleted, never because it is absent.
+Invariants:
+- A node lets go of a snapshot only if the list says that it was deleted, never because it is absent.
+- Delegates and administrators can add to the owner's list, but only the owner can remove from it.
 """
 
 from __future__ import annotations
@@ -96,6 +98,12 @@ def register_manual_snapshots(record_set: RecordSet, quotas: QuotaConfig) -> Non
     record_set.register(TOPIC_SNAPSHOTS, _check_record, quota=quota)
 
 
+def make_deletion_error(service_name: str) -> CollaError:
+    """Return the error for another member who tries to delete a snapshot that does not expire."""
+    text = f"Only the owner of {service_name} can delete a manual snapshot, or writes that were set aside."
+    return CollaError("not_allowed", text, "Ask the owner to delete it.")
+
+
 def _decode(record: Record) -> ManualSnapshotsBody:
     return msgspec.msgpack.decode(record.body, type=ManualSnapshotsBody)
 
@@ -118,25 +126,31 @@ class ManualSnapshotRegistry:
         if service is None:
             return ManualSnapshotsBody()
         membership = self._context.membership
-        records = [
-            record
-            for record in self._context.records.versions(TOPIC_SNAPSHOTS, RecordKey(KIND_MANUAL, service_id))
-            if (author := membership.author_of(record))
-            and may_change(membership, author.member, service.owner, *service.delegates)
-            and (author.member == service.owner or not only_owner)
-        ]
-        bodies = [_decode(record) for record in undominated(records)]
+        records = []
+        owner_records = []
+        for record in self._context.records.versions(TOPIC_SNAPSHOTS, RecordKey(KIND_MANUAL, service_id)):
+            author = membership.author_of(record)
+            if author and may_change(membership, author.member, service.owner, *service.delegates):
+                records.append(record)
+                if author.member == service.owner:
+                    owner_records.append(record)
+        bodies = [_decode(record) for record in undominated(owner_records)]
         deleted = sorted(dict.fromkeys(deletion for body in bodies for deletion in body.deleted))
+        if not only_owner:
+            bodies += [_decode(record) for record in undominated(records)]
         gone = {(deletion.id, deletion.at_ms) for deletion in deleted}
         merged = dict.fromkeys(snapshot for body in bodies for snapshot in body.listed)
         listed = [snapshot for snapshot in merged if (snapshot.id, snapshot.at_ms) not in gone]
+        del listed[2 * LISTED_MAX :]  # The owner's come first, so others cannot displace them.
         listed.sort(key=lambda snapshot: snapshot.at_ms)
-        return ManualSnapshotsBody(tuple(listed[: 2 * LISTED_MAX]), tuple(deleted[-DELETED_MAX:]))
+        return ManualSnapshotsBody(tuple(listed), tuple(deleted[-DELETED_MAX:]))
 
     @handles(SetManualSnapshot)
     def on_set(self, request_id: int, request: SetManualSnapshot, now: Instant) -> None:
-        """Write the changed list. Raises `CollaError` (`not_found`, `not_owner` or `too_many`)."""
+        """Write the changed list. Raises `CollaError` if the member may not, or the list is full."""
         service = self._catalog.require_changeable(request.service, self._context.require_member())
+        if request.snapshot is None and self._context.require_member() != service.owner:
+            raise make_deletion_error(service.name)
         before = self.read(service.id)
         listed = tuple(snapshot for snapshot in before.listed if snapshot.id != request.id)
         removed_ms = [

@@ -207,7 +207,6 @@ class ChangeIngest:
         """Since when sessions have been failing while a barrier is pending, in seconds since boot."""
         self.replacement_search = asyncio.Lock()
         """Lets one upload at a time search the store for the file that it replaces, so that writes go on."""
-        """The request bodies that are waiting on disk for this replica, or that it has not yet answered."""
         self._pending_since_s = self._bulk_since_s = math.inf
         """When the oldest pending barrier was requested, and the oldest uncommitted bulk write was known."""
         self._large_body_since_s = self._large_body_s = -math.inf

@@ -13,6 +13,12 @@ from snapshot_nodes import Wiki, start_wiki
 
 from colla.api.snapshots import SnapshotCreateRequest, SnapshotRestoreRequest, SnapshotsQuery
 from colla.cli.snapshot_selection import resolve_snapshot, select_snapshot
+from colla.core.services.manual_snapshots import (
+    ManualSnapshot,
+    ManualSnapshotsBody,
+    SetManualSnapshot,
+    SnapshotDeletion,
+)
 from colla.core.services.requests import SetActive, SetDelegates, TransferService, UpdateService
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
@@ -22,7 +28,7 @@ from colla.node.api import restore, snapshots, volumes
 from colla.node.api.routes import ApiCall, ApiContext
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.retention import DAY_S
-from colla.node.volumes.snapshots.rpc import SnapshotListing, SnapshotQuery, SnapshotSummary
+from colla.node.volumes.snapshots.rpc import SnapshotListing, SnapshotQuery, SnapshotRef, SnapshotSummary
 
 pytestmark = pytest.mark.extended
 INVENTED_ID = "e" * 64
@@ -191,6 +197,26 @@ async def test_a_manual_snapshot_stays_listed_when_its_author_is_no_delegate_any
     await wiki.anna.maintain()
     await wiki.anna.submit(SetDelegates(wiki.service, ()))
     assert "first" in [row.name for row in await wiki.list_rows()]
+
+
+async def test_a_delegate_cannot_make_a_manual_snapshot_disappear(
+    wiki: Wiki, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await wiki.anna.submit(SetDelegates(wiki.service, (wiki.ben.core.context.require_member(),)))
+    await wiki.create("first")
+    wiki.group.run(3.0)
+    (manual,) = wiki.anna.core.manual_snapshots.read(wiki.service).listed
+    with pytest.raises(CollaError, match="Only the owner"):
+        await wiki.ben.snapshots.delete(wiki.anna.core.identity.node, SnapshotRef(wiki.service, manual.id))
+    with pytest.raises(AssertionError, match="Only the owner"):
+        await wiki.ben.submit(SetManualSnapshot(wiki.service, manual.id, None))
+
+    forged = ManualSnapshotsBody(deleted=(SnapshotDeletion(manual.at_ms + 1000, manual.id, manual.at_ms),))
+    monkeypatch.setattr(wiki.ben.core.manual_snapshots, "read", lambda service: forged)
+    other = ManualSnapshot("0" * 64, "other", manual.at_ms, 1, ())
+    await wiki.ben.submit(SetManualSnapshot(wiki.service, other.id, other))
+    wiki.group.run(3.0)
+    assert wiki.anna.core.manual_snapshots.read(wiki.service) == ManualSnapshotsBody((manual, other))
 
 
 async def test_deleting_an_ordinary_row_spares_writes_that_another_node_has_set_aside(wiki: Wiki) -> None:

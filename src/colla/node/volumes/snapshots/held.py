@@ -27,6 +27,7 @@ from colla.core.contract.events import CoreEvent, ObjectStored, SnapshotsMeasure
 from colla.core.contract.views import NodeIdentity
 from colla.core.node import Core
 from colla.core.objects.service_objects import is_service_key
+from colla.core.services.manual_snapshots import make_deletion_error
 from colla.core.services.secrets import list_needed_secrets, open_keys, seal_keys
 from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
@@ -317,6 +318,10 @@ class HeldSnapshots:
         # A former owner may read the snapshots of a service that still exists, but not delete them.
         if service := self._core().catalog.service(ref.service):
             authorize_request(self._core(), service, caller)
+            entries = [entry for held in await self._list_holding(ref) for entry in held.entries]
+            is_lasting = any(entry.id == ref.id and entry.is_lasting for entry in entries)
+            if is_lasting and self._core().membership.owner_of(caller) != service.owner:
+                raise make_deletion_error(service.name)
         else:
             await self.find(caller, ref)
 
