@@ -533,6 +533,14 @@ async def test_a_snapshot_and_a_removed_app_are_deleted(club: DashboardGroup, tm
     for name in ("first", "second", "third"):
         await sign_guestbook(club, name, "ledger")
         await attic.ask(lambda client, name=name: client.create_snapshot("ledger", name=name))
+        # A node protects the first data that it sees, which must not be those that are deleted below.
+        await wait_for_api(
+            club,
+            lambda client: client.list_snapshots("ledger"),
+            lambda listing: any(
+                holder.protected_until_s for row in listing.snapshots for holder in row.holders
+            ),
+        )
 
     async def list_names(client: Client) -> set[str]:
         return {snapshot.name for snapshot in (await client.list_snapshots("ledger")).snapshots} - {""}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import tarfile
 import zipfile
 from functools import partial
@@ -13,11 +14,13 @@ import pytest
 from aiohttp.test_utils import RawTestServer
 from snapshot_nodes import start_wiki
 
+from colla.api.paths import VOLUMES_NAME
 from colla.api.snapshots import SnapshotExportRequest, SnapshotFilesQuery
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileEntry, PageWrite, PathDeletion, encode
 from colla.model.errors import CollaError
 from colla.node.api import snapshot_files
 from colla.node.dashboard.downloads import send_snapshot
+from colla.node.volumes.snapshots.archived import ArchivedHistory
 from colla.node.volumes.snapshots.files import check_page
 from colla.node.volumes.snapshots.rpc import DirectoryPage, ListedFile, PathRequest
 from colla.node.volumes.snapshots.tar import VolumeArchive
@@ -129,6 +132,39 @@ async def test_deleted_files_are_listed_exported_and_downloaded(album, tmp_path)
         assert refusal.value.code == ("not_a_file" if path == link.path else "not_found")
 
 
+@pytest.mark.extended
+async def test_a_file_is_read_from_the_archive_of_a_removed_node(album, tmp_path):
+    ben = album.wiki.ben
+    path = tmp_path / "archive" / VOLUMES_NAME / album.wiki.service.hex()
+    path.mkdir(parents=True)
+    for stored in ben.history.volume_replica.directory.glob("store.db*"):
+        shutil.copy(stored, path)
+    await album.wiki.lose(ben)
+    with pytest.raises(CollaError, match="does not have"):
+        await album.list("data/a")
+    archived = ArchivedHistory(album.wiki.service, path, ben.core.identity, ben.volumes.context)
+    await archived.load()
+    ben.held_snapshots._archived = [archived]
+    assert len((await album.list("data/a")).entries) == 4
+    assert await album.download("data/a/photo.jpg") == PHOTO
+
+
+@pytest.mark.extended
+async def test_a_download_outlasts_the_deletion_of_its_snapshot(album):
+    wiki = album.wiki
+    film = Random(2).randbytes(8 << 20)
+    await wiki.write(film)
+    entry = await wiki.anna.history.retain("manual")
+    await wiki.write(b"overwritten")
+    request = PathRequest(wiki.service, entry.id, b"notes")
+    changes = wiki.anna.snapshots.read_path(wiki.anna.host.node, request)
+    await anext(changes)
+    await wiki.anna.held_snapshots.delete(request, including_protected=True)
+    await wiki.anna.history.volume_replica.drop_recent_versions()
+    assert b"".join([change.data async for change in changes]) == film
+
+
+@pytest.mark.extended
 async def test_a_member_without_the_right_to_export_reads_nothing(album):
     wiki = album.wiki
     request = PathRequest(wiki.service, wiki.ben.history.entries[-1].id, b"data")

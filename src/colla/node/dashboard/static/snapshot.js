@@ -116,7 +116,8 @@ export function SnapshotRow({ snapshot, isOpen, toggle, ...props }) {
   const tags = [
     labels.tags[problem],
     findProtectionEnd(snapshot) && labels.tags.protected,
-    props.snapshots.some(one => one.owner !== owner) && labels.ownedBy(owner),
+    owner !== props.status.node.member_name && props.snapshots.some(one => one.owner !== owner)
+      && labels.ownedBy(owner),
   ].filter(Boolean)
   const title = html`${name ? `“${name}”` : labels.reasons[reason]}${
     tags.map(tag => html` <span class="tag">${tag}</span>`)}`

@@ -19,8 +19,8 @@ const labels = {
     `${count(snapshots.length, 'snapshot')}, the latest from ${formatTime(snapshots[0].at_s)}`,
   open: 'Show timeline',
   removedTag: 'removed',
-  removed: ({ owner, removed_at_s, purge_at_s }) => `This app of ${owner} was removed ${
-    formatTime(removed_at_s)}. Its data is kept until ${formatTime(purge_at_s)}.`,
+  removed: ({ owner, removed_at_s, purge_at_s }) => `Removed ${formatTime(removed_at_s)}. It belongs to ${
+    owner}, and its data is kept until ${formatTime(purge_at_s)}.`,
   lost: 'This app was deleted or has another owner. Restoring a snapshot brings it back as a new app.',
   foreign: owner => `This computer keeps these snapshots for ${owner}, who can restore them.`,
   activate: 'Bring back',

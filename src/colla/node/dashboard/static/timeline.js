@@ -129,12 +129,12 @@ export function AppTimeline({ service, status, refresh, backups = [], renderBack
       <${SilentNodes} listing=${listing} />`}<//>
     <${Timeline} ...${{ snapshots, backups, renderBackup, status, actions }} />
     ${service.can_modify && service.specification.volume && html`
-      <${Form} class="inline spaced" submit=${labels.create} action=${create} refresh=${reload}
+      <${Form} class="inline new-snapshot" submit=${labels.create} action=${create} refresh=${reload}
         done=${({ nodes, findings }) => `${labels.created(nodes)} ${describeFindings(findings)}`}>
         <${Field} label=${labels.name} name="name" placeholder="before-cleanup" /><//>
       <p><small>${labels.retention}</small></p>`}
     ${snapshots.length < all.length && html`
-      <p><a href=${`#/snapshots/${encode(service.name)}`}>${labels.namesakes}</a></p>`}
+      <p><small><a href=${`#/snapshots/${encode(service.name)}`}>${labels.namesakes}</a></small></p>`}
     ${children}
   <//>`
 }
