@@ -532,7 +532,7 @@ async def test_a_snapshot_and_a_removed_app_are_deleted(club: DashboardGroup, tm
     await deploy_guestbook(club, tmp_path / "first", "first", "ledger", volume=VolumeSpec(replicas=1))
     for name in ("first", "second", "third"):
         await sign_guestbook(club, name, "ledger")
-        await attic.ask(lambda client, name=name: client.create_snapshot("ledger", name=name))
+        await attic.ask(lambda client, name=name: client.create_snapshot("ledger", name))
         # A node protects the first data that it sees, which must not be those that are deleted below.
         await wait_for_api(
             club,

@@ -369,6 +369,7 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
     await cluster.join("kitchen-pi", "cleo")
     await cluster.deploy("--volume /data")
     await cluster.write("one")
+    await cluster.wait_for_voters(3)
     await cluster.colla("snapshot create wiki@early")
     await cluster.deploy("--env NEW=1")
     await cluster.write("two")
@@ -392,7 +393,6 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         await tab.get_by_text("standby, up to date").nth(1).wait_for()
         await tab.get_by_role("link", name="Backup and restore").click()
         await club.open_snapshot("early", "Restore")
-        await tab.get_by_label("Get it from").select_option(index=1)
         assert "also changes the program" in await club.accept_plan()
         await club.wait_for_text("Restored wiki to")
         assert await cluster.read() == ["one"]
@@ -403,7 +403,6 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
             await tab.evaluate(AXE.read_text("utf-8") + ";0")
             assert not await tab.evaluate(SERIOUS)
         await club.button("Undo").click()
-        await tab.get_by_label("Get it from").select_option(index=1)
         async with tab.expect_response("**/restore"):
             await club.accept_plan()
         assert await cluster.read() == ["one", "two"]
