@@ -22,7 +22,7 @@ from subprocess import PIPE, STDOUT
 
 import aiohttp
 import pytest
-from dashboard_browser import SERIOUS
+from dashboard_browser import SERIOUS, open_browser
 from dashboard_group import CHROMIUM, DashboardGroup
 from msgspec.structs import asdict
 from playwright.async_api import async_playwright
@@ -373,14 +373,9 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
     await cluster.colla("snapshot create wiki@early")
     await cluster.deploy("--env NEW=1")
     await cluster.write("two")
-    async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(
-            executable_path=CHROMIUM, args=["--no-sandbox", "--no-proxy-server", "--disable-gpu"]
-        )
-        tab = await browser.new_page(locale="en-GB", viewport={"width": 1040, "height": 900})
-        errors = []
+    async with open_browser() as browser:
+        tab = browser.tab
         tab.set_default_timeout(0)
-        tab.on("pageerror", lambda error: errors.append(str(error)))
         club = DashboardGroup(cluster.nodes, tab)
 
         async def press(name: str, then: str, *, sure: bool = False) -> None:
@@ -398,7 +393,6 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         assert await cluster.read() == ["one"]
         await club.button("Undo").wait_for()
         await tab.get_by_text("Running on").wait_for()
-        await tab.screenshot(path=cluster.base / "volume.png", full_page=True)
         if AXE.exists():
             await tab.evaluate(AXE.read_text("utf-8") + ";0")
             assert not await tab.evaluate(SERIOUS)
@@ -438,8 +432,6 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         await club.visit("service/wiki", "laptop")
         await press(f"Force failover to {survivor}", f"Running on {survivor}", sure=True)
         assert await cluster.read() == ["one", "two", "three"]
-        await browser.close()
-    assert not errors
 
 
 @pytest.mark.nightly
