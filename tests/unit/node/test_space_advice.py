@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -20,10 +21,12 @@ from colla.node.monitoring.space_advice import (
     SpaceShortage,
     VolumeCharge,
     VolumeFacts,
+    choose_snapshots,
     describe_shortage,
     find_shortage,
 )
 from colla.node.volumes.budget import VolumeSpace
+from colla.node.volumes.snapshots.retention import HistoryState
 from colla.project.deploy_plan import DeployOptions
 from colla.project.redeploy import plan_redeploy
 from sim.group import SimGroup
@@ -114,6 +117,28 @@ def test_deleting_the_advised_amount_ends_the_shortage() -> None:
     deleted = find_shortage(make_node(make_volume(400, new=150))).advice.amount_bytes // MIB
     assert deleted < 150
     assert find_shortage(make_node(make_volume(400 - deleted)), was_short=True) is None
+
+
+@pytest.mark.parametrize(
+    ("action", "amount_bytes", "expected"),
+    [("delete_protected", 50, "bc"), ("delete_protected", 500, "bcd"), ("delete_diverged", 50, "e")],
+)
+def test_only_the_oldest_snapshots_that_free_the_amount_are_named(
+    action: str, amount_bytes: int, expected: str
+) -> None:
+    entries = tuple(
+        SimpleNamespace(
+            id=name,
+            version=SimpleNamespace(number=number),
+            is_protected=name != "e",
+            has_unmerged_writes=name == "e",
+        )
+        for number, name in enumerate("abcde")
+    )
+    # The first snapshot is empty, and the next two share their content.
+    old_content = {frozenset(holders): 90 for holders in ((1, 2), (3,), (4,))}
+    history = HistoryState(entries, 0.0, 0.0, old_content=old_content)
+    assert choose_snapshots(history, SpaceAdvice(action, amount_bytes)) == list(expected)
 
 
 def test_no_node_can_advise_purging_a_service_that_is_in_use() -> None:

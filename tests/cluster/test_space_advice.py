@@ -1,0 +1,129 @@
+"""A volume that is too large for its nodes: who is told and when, what still works, and the advice."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+from alert_servers import serve_alerts
+from real_nodes import RealNode
+from small_nodes import DAY_S, MIB, Answer, SmallGroup, hash_content, start_small_group
+from waiting import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
+
+TABLE_BYTES = 95 * MIB
+"""The nodes have room for three copies of this, but not for four."""
+SHORTAGE = re.compile(r"(\w+) (?:is running out of space|refuses writes for lack of space)")
+
+
+async def read_status(node: RealNode) -> str:
+    return " ".join((await node.run_colla("status", merge=True, code=None)).text.split())
+
+
+async def wait_for_status(node: RealNode, pattern: str) -> str:
+    async def find() -> re.Match[str] | None:
+        return re.search(pattern, await read_status(node))
+
+    status = (await eventually(find, f"the status on {node.name} has {pattern!r}")).string
+    print(status)
+    return status
+
+
+async def run_advice(group: SmallGroup, status: str, command: str) -> None:
+    """Run each such command in the owner's `status` on the node that it names."""
+    nodes = {node.name: node for node in group.nodes}
+    advice = re.findall(rf"`colla ([^`]*{command}[^`]*)`(?: on (\w+))?", status)
+    assert advice, status
+    for words, name in advice:
+        confirmation = ["--yes"] if "rm" in words.split() else []
+        await nodes[name or group.owner.name].run_colla(*words.split(), *confirmation)
+
+
+async def rewrite_table(group: SmallGroup) -> None:
+    written = await group.rewrite("database", "table", TABLE_BYTES)
+    assert written.status == 200, written.text
+    await group.wait_until_replicated("database")
+    group.check_contributions()
+
+
+async def start_churn(group: SmallGroup) -> None:
+    """Deploy both apps, and rewrite the database once after it has been protected."""
+    await group.deploy("database")
+    await group.deploy("wiki")
+    resized = await group.owner.run_colla("volume", "set", "database", "--size", "136M", merge=True)
+    assert "often rewritten" in " ".join(resized.text.split())
+    await group.upload("database", "note", b"obsolete")
+    await rewrite_table(group)
+    await group.pass_time(DAY_S, "database")
+    assert not SHORTAGE.search(await read_status(group.owner))
+    await rewrite_table(group)
+
+
+async def fill_nodes(group: SmallGroup) -> None:
+    """Rewrite the database after its next protected snapshot, and check that only its writes are refused."""
+    await group.pass_time(7 * DAY_S, "database")
+    assert await group.rewrite("database", "table", TABLE_BYTES) == Answer(500, "ENOSPC")
+    assert (await group.request("PUT", "database", "upload", os.urandom(20 * MIB))).status == 507
+    assert await group.request("GET", "database", "note") == (200, hash_content(b"obsolete"))
+    assert await group.request("DELETE", "database", "note") == (200, "deleted")
+    await group.upload("wiki", "page", os.urandom(200_000))
+    group.check_contributions()
+
+
+async def wait_until_writable(group: SmallGroup) -> None:
+    async def is_writable() -> bool:
+        return (await group.rewrite("database", "table", TABLE_BYTES)).status == 200
+
+    await eventually(is_writable, "the database can be rewritten")
+    await group.wait_until_replicated("database")
+
+
+async def test_owners_are_warned_in_time_and_contributing_more_recovers(tmp_path: Path) -> None:
+    async with serve_alerts() as servers, start_small_group(tmp_path) as group:
+        shed = group.nodes[1]
+        await group.owner.run_colla("alert", "add", servers.make_http_url())
+        await shed.run_colla("alert", "add", servers.mail_url)
+        await start_churn(group)
+        for node in (group.owner, shed):
+            await wait_for_status(node, "shed is running out of space[^`]* database takes [^`]*protected")
+        for inbox in (servers.hooks, servers.mails):
+            await eventually(
+                lambda inbox=inbox: re.search("shed is running out[^`]*`colla node contribute", str(inbox)),
+                "an alert has the advice",
+                180,
+            )
+
+        await fill_nodes(group)
+        usage = (await shed.run_colla("df", merge=True)).text
+        assert re.search(r"snapshots\s+database", usage) and "protected" in usage
+        status = await wait_for_status(group.owner, "refuses writes")
+        assert "snapshot rm" not in status
+        await run_advice(group, status, "node contribute")
+        await wait_until_writable(group)
+        await group.upload("database", "upload", os.urandom(20 * MIB))
+        assert not SHORTAGE.search(await read_status(group.owner))
+
+        # The wiki's size was not chosen, so it has followed the contributions.
+        async def has_grown() -> bool:
+            return (await shed.ask(lambda client: client.get_volume("wiki"))).max_size_bytes > 80 * MIB
+
+        await eventually(has_grown)
+        assert (await shed.ask(lambda client: client.get_volume("database"))).max_size_bytes == 136 * MIB
+
+
+@pytest.mark.partition
+async def test_on_small_disks_the_advice_is_to_delete(tmp_path: Path) -> None:
+    async with start_small_group(tmp_path, disk_bytes=430 * MIB) as group:
+        await start_churn(group)
+        status = await wait_for_status(group.owner, "running out of space")
+        assert "contribute --disk" not in status and "snapshot rm" not in status
+
+        await fill_nodes(group)
+        status = await wait_for_status(group.owner, "refuses writes")
+        assert "contribute --disk" not in status and "An attack" in status
+        await run_advice(group, status, "snapshot rm")
+        await wait_until_writable(group)
+        group.check_contributions()
