@@ -56,6 +56,8 @@ QUARANTINED_MAX = 64
 """How many corrupt chunks are retained for inspection. The oldest are deleted first."""
 DISK_RESERVE_BYTES = 512 * 1024 * 1024
 """A new object is refused if it would leave less free disk space than this for the rest of the system."""
+DISK_RESERVE_SHARE = 0.02
+"""The reserve on a small disk. Volumes leave no more than that free, and must not block every deploy."""
 _OVERLOAD_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """The read errors that say nothing about a chunk, and that other nodes can cause."""
 
@@ -449,10 +451,11 @@ class ChunkStore:
         """
         if total_bytes > max(self.quota_bytes, self._index.present_bytes):
             raise QuotaExceededError(total_bytes, self.quota_bytes)
-        free_bytes = shutil.disk_usage(self.directory).free
+        disk = shutil.disk_usage(self.directory)
+        reserve_bytes = min(DISK_RESERVE_BYTES, DISK_RESERVE_SHARE * disk.total)
         # Chunks that are already stored, as in a resumed or repeated put, need no additional space.
-        if total_bytes > self._index.present_bytes + free_bytes - DISK_RESERVE_BYTES:
-            raise disk_too_full_error(total_bytes, free_bytes)
+        if total_bytes > self._index.present_bytes + disk.free - reserve_bytes:
+            raise disk_too_full_error(total_bytes, disk.free)
 
     def begin(self, object_id: ObjectId) -> bool:
         """Record on disk that an object is being downloaded, so that its chunks survive a restart.
