@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from pathlib import Path
@@ -14,8 +15,9 @@ from waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
 
-TABLE_BYTES = 95 * MIB
-"""The nodes have room for three copies of this, but not for four."""
+TABLE_BYTES = 8 * MIB
+TABLES = [f"table{number}" for number in range(12)]
+"""The nodes have room for three copies of these, but not for four."""
 SHORTAGE = re.compile(r"(\w+) (?:is running out of space|refuses writes for lack of space)")
 
 
@@ -42,11 +44,11 @@ async def run_advice(group: SmallGroup, status: str, command: str) -> None:
         await nodes[name or group.owner.name].run_colla(*words.split(), *confirmation)
 
 
-async def rewrite_table(group: SmallGroup) -> None:
-    written = await group.rewrite("database", "table", TABLE_BYTES)
-    assert written.status == 200, written.text
+async def rewrite_tables(group: SmallGroup, tables: list[str]) -> None:
+    for table in tables:
+        written = await group.rewrite("database", table, TABLE_BYTES)
+        assert written.status == 200, f"{table}: {written.text}"
     await group.wait_until_replicated("database")
-    group.check_contributions()
 
 
 async def start_churn(group: SmallGroup) -> None:
@@ -56,29 +58,26 @@ async def start_churn(group: SmallGroup) -> None:
     resized = await group.owner.run_colla("volume", "set", "database", "--size", "136M", merge=True)
     assert "often rewritten" in " ".join(resized.text.split())
     await group.upload("database", "note", b"obsolete")
-    await rewrite_table(group)
-    await group.pass_time(DAY_S, "database")
     assert not SHORTAGE.search(await read_status(group.owner))
-    await rewrite_table(group)
+    await rewrite_tables(group, TABLES)
+    await wait_for_status(group.owner, "running out of space")
+    await group.pass_time(DAY_S, "database")
+    await rewrite_tables(group, TABLES)
+    group.check_contributions()
 
 
 async def fill_nodes(group: SmallGroup) -> None:
     """Rewrite the database after its next protected snapshot, and check that only its writes are refused."""
     await group.pass_time(7 * DAY_S, "database")
-    assert await group.rewrite("database", "table", TABLE_BYTES) == Answer(500, "ENOSPC")
-    assert (await group.request("PUT", "database", "upload", os.urandom(20 * MIB))).status == 507
+    for table in TABLES:
+        if (written := await group.rewrite("database", table, TABLE_BYTES)).status != 200:
+            break
+    assert written == Answer(500, "ENOSPC")
+    assert (await group.request("PUT", "database", "upload", os.urandom(TABLE_BYTES))).status == 507
     assert await group.request("GET", "database", "note") == (200, hash_content(b"obsolete"))
     assert await group.request("DELETE", "database", "note") == (200, "deleted")
     await group.upload("wiki", "page", os.urandom(200_000))
     group.check_contributions()
-
-
-async def wait_until_writable(group: SmallGroup) -> None:
-    async def is_writable() -> bool:
-        return (await group.rewrite("database", "table", TABLE_BYTES)).status == 200
-
-    await eventually(is_writable, "the database can be rewritten")
-    await group.wait_until_replicated("database")
 
 
 async def test_owners_are_warned_in_time_and_contributing_more_recovers(tmp_path: Path) -> None:
@@ -102,7 +101,7 @@ async def test_owners_are_warned_in_time_and_contributing_more_recovers(tmp_path
         status = await wait_for_status(group.owner, "refuses writes")
         assert "snapshot rm" not in status
         await run_advice(group, status, "node contribute")
-        await wait_until_writable(group)
+        await rewrite_tables(group, TABLES)
         await group.upload("database", "upload", os.urandom(20 * MIB))
         assert not SHORTAGE.search(await read_status(group.owner))
 
@@ -118,12 +117,20 @@ async def test_owners_are_warned_in_time_and_contributing_more_recovers(tmp_path
 async def test_on_small_disks_the_advice_is_to_delete(tmp_path: Path) -> None:
     async with start_small_group(tmp_path, disk_bytes=430 * MIB) as group:
         await start_churn(group)
-        status = await wait_for_status(group.owner, "running out of space")
-        assert "contribute --disk" not in status and "snapshot rm" not in status
-
         await fill_nodes(group)
         status = await wait_for_status(group.owner, "refuses writes")
-        assert "contribute --disk" not in status and "An attack" in status
-        await run_advice(group, status, "snapshot rm")
-        await wait_until_writable(group)
+        assert "contribute --disk" not in status
+        amount_mib = max(
+            map(float, re.findall(r"Delete ([\d.]+) MiB of the newest data in database", status))
+        )
+        count = math.ceil(amount_mib * MIB / TABLE_BYTES)
+        for table in TABLES[:count]:
+            assert await group.request("DELETE", "database", table) == (200, "deleted")
+        await rewrite_tables(group, TABLES[count:])
+
+        # Now only protected snapshots are left to make room for a large upload.
+        upload = os.urandom(60 * MIB)
+        assert (await group.request("PUT", "database", "upload", upload)).status == 507
+        await run_advice(group, await wait_for_status(group.owner, "An attack"), "snapshot rm")
+        await group.upload("database", "upload", upload)
         group.check_contributions()

@@ -25,7 +25,7 @@ from colla.node.monitoring.space_advice import (
     describe_shortage,
     find_shortage,
 )
-from colla.node.volumes.budget import VolumeSpace
+from colla.node.volumes.budget import NodeSpace, VolumeSpace, compute_room
 from colla.node.volumes.snapshots.retention import HistoryState
 from colla.project.deploy_plan import DeployOptions
 from colla.project.redeploy import plan_redeploy
@@ -73,6 +73,13 @@ def test_volumes_that_outgrow_the_room_for_rewriting_together_are_reported_early
     assert "shop takes 240 MiB (80 MiB for protected snapshots)" in finding.text
     assert "wiki" not in finding.text
     assert "`colla node contribute --disk 1337MiB`" in finding.advice
+
+
+@pytest.mark.parametrize("data", [190, 200, 210, 220, 350])
+def test_new_data_that_could_not_be_rewritten_once_is_reported(data: int) -> None:
+    volume = make_volume(data)._replace(untried_bytes=data * MIB)
+    room = compute_room(NodeSpace(1000 * MIB, 1000 * MIB, {volume.service: volume.space}), volume.service)
+    assert room.write_bytes >= data * MIB or find_shortage(make_node(volume))
 
 
 CHURNED = make_volume(220, protected=440)

@@ -27,6 +27,7 @@ from colla.model.ids import NodeId, ServiceId, short_id
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.monitoring import space_advice
 from colla.node.monitoring.space_advice import NodeFacts, SpaceAdvice, SpaceShortage, VolumeFacts
+from colla.node.runner import now
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.account import estimate_plain_bytes
 from colla.node.volumes.budget import NO_SPACE, VolumeSpace
@@ -150,6 +151,7 @@ class SpaceMonitor:
             self._get_name(service, history),
             space,
             can_purge=bool(known and known.trashed_ms) and not space.is_removed,
+            untried_bytes=_count_untried_bytes(history),
             running_bytes=estimate_plain_bytes(totals) if candidate and candidate.can_run else 0,
             unprotected_bytes=max(0, totals.size_bytes - shared_bytes),
             # An upload is also spooled.
@@ -199,6 +201,15 @@ class SpaceMonitor:
             log.debug("could not ask a node about its space: %s", error)
             shortage = self._reported.get(node)  # Silence does not mean that it has room again.
         return shortage if shortage and is_credible(self._core(), node, shortage.advice) else None
+
+
+def _count_untried_bytes(history: SnapshotHistory) -> int:
+    volume = history.definition.specification.volume if history.definition else None
+    if volume is None or volume.only_grows:
+        return 0
+    tried_s = now().wall_s - space_advice.UNTRIED_S
+    sizes = (entry.version.totals.size_bytes for entry in history.entries if entry.at_s <= tried_s)
+    return max(0, history.head.totals.size_bytes - max(sizes, default=0))
 
 
 def is_credible(core: Core, node: NodeId, advice: SpaceAdvice) -> bool:

@@ -1,8 +1,8 @@
 """Decides whether a node is running out of space, and which one action helps. Everything here is pure.
 
-The forecast assumes that the data which protected snapshots show to be rewritten will be rewritten again. It
-ignores what gives way to writes. Data that only grows and unprotected history therefore cause no early
-warning. All sizes are bytes on disk.
+The forecast assumes that the data which protected snapshots show to be rewritten will be rewritten again, and
+that data which is too new to tell will be rewritten once. It ignores what gives way to writes. Data that only
+grows and unprotected history therefore cause no early warning. All sizes are bytes on disk.
 """
 
 from __future__ import annotations
@@ -34,6 +34,9 @@ WORTHWHILE_SHARE: Final = 0.05
 """Deleting something that does not end a shortage is advised only if it frees this share of the limit."""
 REWRITTEN_COPIES: Final = 3
 """The old copies of rewritten data: two protected snapshots, and the state that is being replaced."""
+UNTRIED_S: Final = 2 * retention.DAY_S
+UNTRIED_COPIES: Final = 1.8
+"""The room for rewriting new data in one burst, which a primary admits only as if its files grew as well."""
 VOLUMES_NAMED_MAX: Final = 3
 SNAPSHOTS_NAMED_MAX: Final = 4
 ATTACK_WARNING: Final = (
@@ -55,6 +58,7 @@ class VolumeFacts(NamedTuple):
         running_bytes: The plain files that its program needs here, or 0 if it would not run here.
         unprotected_bytes: A lower bound on the current data that no protected snapshot has.
         refused_bytes: What a recently refused write would have taken.
+        untried_bytes: The growth of the last `UNTRIED_S`, unless the volume is declared to only grow.
     """
 
     service: ServiceId
@@ -64,6 +68,13 @@ class VolumeFacts(NamedTuple):
     running_bytes: int = 0
     unprotected_bytes: int = 0
     refused_bytes: int = 0
+    untried_bytes: int = 0
+
+    @property
+    def next_write_bytes(self) -> int:
+        """What a repetition of its last rewrite or refused upload would take."""
+        rewritten_bytes = min(self.space.current_bytes, self.space.protected_bytes)
+        return max(self.refused_bytes, int(rewritten_bytes * self.space.write_cost)) if self.is_in_use else 0
 
     @property
     def is_in_use(self) -> bool:
@@ -157,7 +168,11 @@ def forecast_bytes(volume: VolumeFacts, deleted_bytes: int = 0) -> int:
     current_bytes = space.current_bytes - deleted_bytes
     plain_bytes = max(0, max(space.plain_bytes, volume.running_bytes) - deleted_bytes)
     rewritten_bytes = min(current_bytes, space.protected_bytes)
-    further_bytes = max(REWRITTEN_COPIES * rewritten_bytes, space.protected_bytes + volume.refused_bytes)
+    further_bytes = max(
+        REWRITTEN_COPIES * rewritten_bytes,
+        int(UNTRIED_COPIES * (volume.untried_bytes - deleted_bytes)),
+        space.protected_bytes + volume.refused_bytes,
+    )
     return current_bytes + plain_bytes + space.diverged_bytes + further_bytes
 
 
@@ -232,7 +247,6 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
     for volume in volumes:
         if amount_bytes := _find_amount_to_delete(volume, excess_bytes + worthwhile_bytes):
             return SpaceAdvice("delete_data", amount_bytes, volume=_build_charge(volume))
-    is_full = _is_full(node)
     options: list[tuple[SpaceAction, VolumeFacts, int]] = []
     options += [("purge", volume, volume.kept_bytes) for volume in volumes if volume.can_purge]
     options += [("delete_diverged", volume, volume.space.diverged_bytes) for volume in volumes]
@@ -241,14 +255,15 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
         for volume in volumes
         if volume.space.is_removed
     ]
-    if is_full:  # A volume in use gets new protected snapshots, so this only gains time.
+    # A volume in use gets new protected snapshots, so this only gains time.
+    if _is_full(node) or sum(volume.kept_bytes for volume in volumes) > RECOVERED_SHARE * node.limit_bytes:
         options += [("delete_protected", volume, volume.space.protected_bytes) for volume in volumes]
     for action, volume, freed_bytes in options:
         if freed_bytes >= min(excess_bytes, worthwhile_bytes):
             taken_bytes = needed_bytes
             if action == "delete_protected" and volume.is_in_use:
-                taken_bytes = sum(other.kept_bytes + other.refused_bytes for other in volumes)
-            wanted_bytes = max(worthwhile_bytes, taken_bytes - TARGET_SHARE * node.limit_bytes)
+                taken_bytes = sum(other.kept_bytes + other.next_write_bytes for other in volumes)
+            wanted_bytes = max(worthwhile_bytes, taken_bytes - RECOVERED_SHARE * node.limit_bytes)
             return SpaceAdvice(action, int(min(freed_bytes, wanted_bytes)), volume=_build_charge(volume))
     return SpaceAdvice("add_disk", math.ceil(needed_bytes / TARGET_SHARE))
 
