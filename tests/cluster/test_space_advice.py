@@ -29,9 +29,7 @@ async def wait_for_status(node: RealNode, pattern: str) -> str:
     async def find() -> re.Match[str] | None:
         return re.search(pattern, await read_status(node))
 
-    status = (await eventually(find, f"the status on {node.name} has {pattern!r}")).string
-    print(status)
-    return status
+    return (await eventually(find, f"the status on {node.name} has {pattern!r}", 30)).string
 
 
 async def run_advice(group: SmallGroup, status: str, command: str) -> None:
@@ -100,7 +98,7 @@ async def test_owners_are_warned_in_time_and_contributing_more_recovers(tmp_path
         assert re.search(r"snapshots\s+database", usage) and "protected" in usage
         status = await wait_for_status(group.owner, "refuses writes")
         assert "snapshot rm" not in status
-        await run_advice(group, status, "node contribute")
+        await run_advice(group, status, "node contribute --disk")
         await rewrite_tables(group, TABLES)
         await group.upload("database", "upload", os.urandom(20 * MIB))
         assert not SHORTAGE.search(await read_status(group.owner))

@@ -781,7 +781,7 @@ async def test_put_larger_than_free_space_is_rejected_early(
     stores: Any, large: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = await stores.open()
-    usage = type("Usage", (), {"free": 3_000_000 + 512 * 1024 * 1024})()
+    usage = type("Usage", (), {"total": 1 << 40, "free": 3_000_000 + 512 * 1024 * 1024})()
     monkeypatch.setattr("colla.node.objects.chunk_store.shutil.disk_usage", lambda directory: usage)
     with pytest.raises(CollaError) as caught:
         await store.put(large)
