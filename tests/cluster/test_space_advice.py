@@ -71,7 +71,7 @@ async def fill_nodes(group: SmallGroup) -> None:
         if (written := await group.rewrite("database", table, TABLE_BYTES)).status != 200:
             break
     assert written == Answer(500, "ENOSPC")
-    assert (await group.request("PUT", "database", "upload", os.urandom(TABLE_BYTES))).status == 507
+    assert (await group.request("PUT", "database", "upload", os.urandom(5 * MIB))).status == 507
     assert await group.request("GET", "database", "note") == (200, hash_content(b"obsolete"))
     assert await group.request("DELETE", "database", "note") == (200, "deleted")
     await group.upload("wiki", "page", os.urandom(200_000))

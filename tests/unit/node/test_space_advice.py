@@ -94,6 +94,7 @@ REMOVED = make_volume(100, "old")._replace(can_purge=True)
         (make_node(CHURNED, foreign=9000), "free_disk"),
         (make_node(CHURNED, offer=2000, foreign=900), "free_disk"),
         (make_node(make_volume(400, new=150)), "delete_data"),
+        (make_node(make_volume(400, new=60)), "delete_data"),
         (make_node(make_volume(400)), "add_disk"),
         (make_node(CHURNED, REMOVED, make_volume(1, "wiki", diverged=90)), "purge"),
         (make_node(CHURNED, make_volume(1, "wiki", diverged=90)), "delete_diverged"),

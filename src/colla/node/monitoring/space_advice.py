@@ -245,7 +245,8 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
     excess_bytes = needed_bytes - RECOVERED_SHARE * node.limit_bytes
     volumes = sorted(node.volumes, key=lambda volume: -volume.kept_bytes)
     for volume in volumes:
-        if amount_bytes := _find_amount_to_delete(volume, excess_bytes + worthwhile_bytes):
+        ample_bytes = _find_amount_to_delete(volume, excess_bytes + worthwhile_bytes)
+        if amount_bytes := ample_bytes or _find_amount_to_delete(volume, excess_bytes):
             return SpaceAdvice("delete_data", amount_bytes, volume=_build_charge(volume))
     options: list[tuple[SpaceAction, VolumeFacts, int]] = []
     options += [("purge", volume, volume.kept_bytes) for volume in volumes if volume.can_purge]
