@@ -310,8 +310,9 @@ async def check_that_other_members_are_refused(cluster: SnapshotCluster) -> None
     assert not any(snapshot.can_restore for snapshot in snapshots)
     exported = await cluster.colla(f"volume export wiki {cluster.base}", "cellar")
     assert "This is snapshot" in exported and "on cellar" in exported
-    for line in (f"volume export wiki {cluster.base}", "restore wiki@0s --yes", "restore wiki --clone"):
+    for line in (f"volume export wiki {cluster.base}", "restore wiki --clone"):
         await cluster.colla(line, "shed", code=1)
+    await cluster.colla("restore wiki@0s --yes", "shed", code=4)
     snapshot = snapshots[0].id
     await cluster.colla(f"volume export wiki@{snapshot} {cluster.base}", "shed", code=4)
     with pytest.raises(CollaError, match="No online node has a snapshot"):
@@ -323,10 +324,9 @@ async def check_that_other_members_are_refused(cluster: SnapshotCluster) -> None
             f"restore wiki@{snapshot} --yes",
             f"restore wiki@{snapshot} --clone",
             f"snapshot rm wiki@{snapshot} --yes",
-            "snapshot create wiki",
-            "rollback wiki",
-            "failover wiki --force --yes",
         ):
+            await cluster.colla(line, at, code=4 if at == "shed" else 1)
+        for line in ("snapshot create wiki", "rollback wiki", "failover wiki --force --yes"):
             await cluster.colla(line, at, code=1)
 
 
@@ -359,7 +359,7 @@ async def test_forced_failover_and_the_loss_of_all_volume_replicas(cluster: Snap
     loft.cut_power()
     await eventually(lambda: sees_nodes(cluster.laptop, 2))
     export = f"volume export wiki@0s {cluster.base}/last.tar"
-    assert "No online node has a snapshot" in await cluster.colla(export, code=1)
+    assert "No online node has a snapshot" in await cluster.colla(export, code=4)
 
 
 @pytest.mark.nightly

@@ -27,7 +27,7 @@ LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
 PAGES_WITH_PROGRAMS = ("README.md", "docs/tutorial/program.md")
 SANDBOX_MARKS = (pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),)
 # A command ends where its code span, its line or its place in a pipeline does.
-COLLA_COMMAND = re.compile(r"(?:^|`|\| )colla ([a-z][^`|#<>\n]*)", re.MULTILINE)
+COLLA_COMMAND = re.compile(r"(?:^|`|\| )colla ([a-z](?:[^`|#<>\n]|(?<! )#)*)", re.MULTILINE)
 
 
 def pages() -> list[Path]:
