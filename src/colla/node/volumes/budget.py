@@ -183,18 +183,32 @@ def count_available_bytes(space: NodeSpace, service: ServiceId) -> int:
     volume = space.volumes.get(service, NO_SPACE)
     siblings = (other for other in space.volumes.values() if other.creator == volume.creator)
     creator_bytes = sum(sibling.charged_bytes for sibling in siblings)
-    unused_bytes = min(space.usable_bytes - space.charged_bytes, volume.share_bytes - creator_bytes)
+    # What other volumes have used of the reserves is charged already.
+    reserves_bytes = min(
+        space.unused_reserves_bytes + volume.overdraft_bytes, DELETION_RESERVES * space.deletion_reserve_bytes
+    )
+    unused_bytes = min(
+        space.usable_bytes - space.charged_bytes - reserves_bytes,
+        volume.share_bytes - creator_bytes - DELETION_RESERVES * _compute_reserve_size(space, volume),
+    )
     neighbors_bytes = (volume.charged_bytes + creator_bytes) // 2 // NEIGHBOR_DIVISOR
-    available_bytes = int(unused_bytes) - neighbors_bytes - DELETION_RESERVES * space.deletion_reserve_bytes
+    available_bytes = int(unused_bytes) - neighbors_bytes
     if available_bytes <= 0:
         return available_bytes
     # The growth adds to the weight too.
     return available_bytes * NEIGHBOR_DIVISOR // (NEIGHBOR_DIVISOR + 1)
 
 
+def _compute_reserve_size(space: NodeSpace, volume: VolumeSpace) -> int:
+    """Return a volume's whole reserve for deletions. That of a large node would take all of a small share."""
+    share_bytes = max(volume.share_bytes, volume.charged_bytes, DISK_MARGIN_BYTES_MAX // 2)
+    return int(min(space.deletion_reserve_bytes, share_bytes / 64))
+
+
 def count_reserve_bytes(space: NodeSpace, service: ServiceId) -> int:
     """Return what is left of a volume's reserve for deletions."""
-    own_bytes = space.deletion_reserve_bytes - space.volumes.get(service, NO_SPACE).overdraft_bytes
+    volume = space.volumes.get(service, NO_SPACE)
+    own_bytes = _compute_reserve_size(space, volume) - volume.overdraft_bytes
     return int(max(0, min(own_bytes, space.unused_reserves_bytes, space.disk_free_bytes)))
 
 

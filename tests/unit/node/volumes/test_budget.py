@@ -19,8 +19,9 @@ from colla.capture.protocol import FileChange, PathDeletion
 from colla.core.contract.effects import ReplicateFromPrimary
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
-from colla.model.volume import VolumeBallot, VolumePosition
+from colla.model.volume import VolumeBallot, VolumePosition, compute_fitting_size
 from colla.node.volumes import warm_cache
+from colla.node.volumes.budget import NodeSpace, VolumeSpace, compute_room, count_storable_bytes
 from colla.node.volumes.store import RESERVE_BYTES
 
 pytestmark = pytest.mark.extended
@@ -114,6 +115,33 @@ async def test_standby_keeps_room_for_a_neighbor_against_a_modified_primary(pair
     await fill(standby, SERVICE)
     assert standby.volume_replica.disk_bytes > CONTRIBUTED_BYTES * 3 // 4
     assert await store(standby, NEIGHBOR, file(b"page", randbytes(200_000)))
+
+
+async def test_two_volumes_that_use_up_their_reserves_leave_room_for_a_third(pair: Pair) -> None:
+    _, standby = pair
+    large = [ServiceId(letter * len(SERVICE)) for letter in (b"x", b"y")]
+    for size_bytes in (MIB // 4, MIB // 64):
+        has_grown = [True]
+        while any(has_grown):
+            changes = file(randbytes(8).hex().encode(), randbytes(size_bytes))
+            has_grown = [await store(standby, service, changes) for service in large]
+    assert await store(standby, SERVICE, file(b"page", randbytes(100_000)))
+    assert measure_disk(standby) <= CONTRIBUTED_BYTES
+
+
+@pytest.mark.parametrize("share_bytes", [100 * MIB, 400 * MIB])
+def test_default_size_fits_into_a_small_share_of_a_large_node(share_bytes: int) -> None:
+    size_bytes = compute_fitting_size(share_bytes)
+    volume = VolumeSpace(
+        share_bytes=share_bytes,
+        is_primary=True,
+        current_bytes=size_bytes,
+        protected_bytes=2 * size_bytes,
+        plain_bytes=size_bytes,
+    )
+    space = NodeSpace(10 << 30, 10 << 30, {SERVICE: volume})
+    assert compute_room(space, SERVICE).write_bytes >= size_bytes
+    assert volume.charged_bytes + count_storable_bytes(space, SERVICE) <= share_bytes
 
 
 async def test_lowered_contribution_costs_history_but_permits_deletions(pair: Pair) -> None:
