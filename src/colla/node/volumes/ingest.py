@@ -743,7 +743,7 @@ class ChangeIngest:
             if self._batch_bytes >= BULK_BYTES:
                 self._bulk_segment = head.position.number
             self._batch_bytes = 0
-            volume_replica.quorum_room.added_bytes += self._batch_page_bytes
+            volume_replica.quorum_room.note_batch(self._batch_page_bytes, head.totals.size_bytes)
             self._batch_page_bytes = 0
             self.allowance.is_batch_open = False
         volume_replica.advance(head)

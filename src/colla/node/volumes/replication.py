@@ -42,6 +42,8 @@ log = logging.getLogger(__name__)
 
 IN_FLIGHT_MAX = 16
 """The limit on unacknowledged segments per standby. Later writes are merged into one segment."""
+IN_FLIGHT_DIVISOR = 16
+"""The same happens once those segments take this part of the primary's room, which keeps their versions."""
 MEASURED_CHANGES_MAX = 4096
 """How many changes are measured in one step on the store's thread, so that writes need not wait long."""
 RETRY_FIRST_S = 0.05
@@ -88,6 +90,8 @@ class ReplicationSender:
         self._room = volume_replica.quorum_room
         self._sent_added_bytes = 0
         """The value of `QuorumRoom.added_bytes` for the last version that was sent."""
+        self._pinned_added_bytes: deque[int] = deque()
+        """The same for each version in `_sent`."""
         self._query: tuple[int, int] | None = None
         """`QuorumRoom.measurement` and `_sent_added_bytes` for the `RoomQuery` that is not answered yet."""
         self._attempted_bytes: int | None = None
@@ -146,11 +150,13 @@ class ReplicationSender:
     def _pin(self, version: VolumeVersion) -> VolumeVersion:
         self._volume_replica.pins[version.number] += 1
         self._sent.append(version)
+        self._pinned_added_bytes.append(self._sent_added_bytes)
         return version
 
     def _unpin(self, count: int) -> None:
         for _ in range(count):
             self._volume_replica.pins[self._sent.popleft().number] -= 1
+            self._pinned_added_bytes.popleft()
 
     def _note_refusal(self, size_bytes: int) -> None:
         now_s = time.monotonic()
@@ -205,6 +211,7 @@ class ReplicationSender:
         announced = -1
         measurement = self._room.measurement
         query_due_s = 0.0
+        room_bytes = 0
 
         def must_query() -> bool:
             is_due = measurement != self._room.measurement or time.monotonic() >= query_due_s
@@ -214,7 +221,9 @@ class ReplicationSender:
             return can_send() or must_query()
 
         def can_send() -> bool:
-            return volume_replica.head != sent[-1] and len(sent) <= IN_FLIGHT_MAX
+            in_flight_bytes = self._sent_added_bytes - self._pinned_added_bytes[0]
+            has_window = len(sent) <= IN_FLIGHT_MAX and in_flight_bytes <= room_bytes // IN_FLIGHT_DIVISOR
+            return volume_replica.head != sent[-1] and has_window
 
         while True:
             await volume_replica.wait_until(has_work, COMMIT_NOTICE_DELAY_S)
@@ -222,6 +231,7 @@ class ReplicationSender:
                 query = wire.RoomQuery(must_measure=measurement != self._room.measurement)
                 measurement = self._room.measurement
                 query_due_s = time.monotonic() + ROOM_QUERY_INTERVAL_S
+                room_bytes = volume_replica.budget.get_room(volume_replica.service).write_bytes
                 self._query = (measurement, self._sent_added_bytes)
                 if query.must_measure:  # The standby holds the state before a write until it is committed.
                     await channel.send(wire.CommitNotice(announced := _committed_segment(volume_replica)))
@@ -252,10 +262,8 @@ class ReplicationSender:
     def _on_room_reply(self, reply: wire.RoomReply) -> None:
         if self._query is None:
             raise MalformedMessageError("the standby answered a query that was not sent")
-        measurement, added_bytes = self._query
+        self._room.reports[self._node] = StandbyRoom(*self._query, reply.write_bytes, reply.reserve_bytes)
         self._query = None
-        bytes_max = added_bytes + reply.write_bytes
-        self._room.reports[self._node] = StandbyRoom(measurement, bytes_max, bytes_max + reply.reserve_bytes)
         self._volume_replica.notify_waiters()
 
     async def _receive_acks(self, channel: ReplicationChannel, caught_up: asyncio.Event) -> None:

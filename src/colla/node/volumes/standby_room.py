@@ -12,19 +12,24 @@ from typing import NamedTuple
 
 from colla.model.ids import NodeId
 
+LAGGING_STATES = 2
+"""The states that a standby needs at once in order to catch up, however often they were rewritten."""
+
 
 class StandbyRoom(NamedTuple):
     """One standby's answer to a `RoomQuery`.
 
     Attributes:
         measurement: The latest value of `QuorumRoom.measurement` that it reflects.
-        write_bytes_max: How far `QuorumRoom.added_bytes` may rise through ordinary writes.
-        total_bytes_max: The same with the standby's reserve.
+        added_bytes: The same for `QuorumRoom.added_bytes`.
+        write_bytes: The room for ordinary writes beyond that.
+        reserve_bytes: The further room for deletions.
     """
 
     measurement: int
-    write_bytes_max: int
-    total_bytes_max: int
+    added_bytes: int
+    write_bytes: int
+    reserve_bytes: int
 
 
 class QuorumRoom:
@@ -34,31 +39,42 @@ class QuorumRoom:
         self._can_commit = can_commit
         self.added_bytes = 0
         """How much new content the program's batches have had in all."""
+        self._size_bytes = 0
         self.measurement = 0
         """Raising this asks all standbys to measure their room now."""
         self.reports: dict[NodeId, StandbyRoom] = {}
         self.refused_bytes: dict[NodeId, int] = {}
         """For each standby that had no room for its last segment, the volume's size in that segment."""
 
+    def note_batch(self, content_bytes: int, size_bytes: int) -> None:
+        """Count a batch's new content. `size_bytes` is the size of the volume after it."""
+        self.added_bytes += content_bytes
+        self._size_bytes = size_bytes
+
+    def _count_left_bytes(self, room: StandbyRoom) -> int:
+        return room.write_bytes - min(self.added_bytes - room.added_bytes, LAGGING_STATES * self._size_bytes)
+
     def get_write_bytes(self) -> float:
         """Return how much more content can be committed, which is infinite if that is not known."""
-        return self._find_room({node: room.write_bytes_max for node, room in self.reports.items()})
+        return self._find_room({node: self._count_left_bytes(room) for node, room in self.reports.items()})
 
     def get_total_bytes(self) -> float:
         """Return the same with the reserves for deletions."""
-        return self._find_room({node: room.total_bytes_max for node, room in self.reports.items()})
+        return self._find_room(
+            {node: self._count_left_bytes(room) + room.reserve_bytes for node, room in self.reports.items()}
+        )
 
     def _find_room(self, limits: Mapping[NodeId, int]) -> float:
         limits = {**limits, **dict.fromkeys(self.refused_bytes, 0)}
         for limit in (math.inf, *sorted(limits.values(), reverse=True)):
             if self._can_commit([node for node in limits if limits[node] >= limit]):
-                return max(0, limit - self.added_bytes)
+                return max(0, limit)
         return math.inf
 
     def is_measured(self, measurement: int) -> bool:
         """Return whether the standbys that have answered `measurement` have as much room as any others."""
         fresh = {
-            node: room.write_bytes_max
+            node: self._count_left_bytes(room)
             for node, room in self.reports.items()
             if room.measurement >= measurement
         }

@@ -8,6 +8,7 @@ import errno
 import os
 import sqlite3
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -209,3 +210,43 @@ async def test_an_exit_does_not_acknowledge_a_refused_batch(tmp_path: Path) -> N
         with pytest.raises(CollaError, match="exited before"):
             await held
         assert await primary.tree() == {}
+
+
+@pytest.mark.parametrize("slow_count", [1, 2])
+async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: Path, slow_count: int) -> None:
+    async with three_hosts(tmp_path) as hosts:
+        primary, *standbys = hosts
+        for host in hosts:
+            host.contributed_bytes = 12 * MIB
+        await primary.become_primary(*standbys)
+        program = await primary.launch()
+        volume_replica = primary.volume_replica
+        await eventually(lambda: len(volume_replica.quorum_room.reports) == len(standbys))
+        has_recovered = asyncio.Event()
+        for host in standbys[:slow_count]:
+            host.on_write = lambda target, data: has_recovered.wait()
+        for number in range(1, 13):
+            # This compresses so well that all segments fit into the buffers of a stream.
+            table = b"".join(os.urandom(16) * (MIB // 256) for _ in range(16))
+            await program.send(*file(b"table", table), protocol.ConsistencyPoint())
+            await eventually(lambda number=number: volume_replica.head.position.number == number)
+            await primary.wait_replicated_to(*standbys[slow_count:])
+            assert await volume_replica.has_room(MIB), number
+        has_recovered.set()
+        await primary.wait_replicated_to(*standbys)
+
+
+@MOUNTED
+async def test_a_file_cannot_outgrow_the_room_without_content(service: Service) -> None:
+    server, hosts = service
+    await contribute(server, hosts, 24 * MIB)
+    with (server.data / "new").open("wb") as opened:
+        for grow in (
+            partial(os.posix_fallocate, opened.fileno(), 0),
+            partial(os.ftruncate, opened.fileno()),
+            partial(os.pwrite, opened.fileno(), b"end"),
+        ):
+            with pytest.raises(OSError, match="No space"):
+                grow(30 * MIB)
+            grow(MIB)
+    assert (await server.request("POST")).startswith("200")
