@@ -317,11 +317,11 @@ def remove_stale_socket_directories() -> None:
                 remove_tree(directory)
 
 
-def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
+def measure_disk_usage(directories: Iterable[Path], bytes_max: int, *, apparent: bool = False) -> int:
     """Return the disk space in bytes that the directories use, counting each entry as at least 4 KiB.
 
     As soon as the total exceeds `bytes_max`, or a path is too long to scan, this stops and returns a number
-    greater than `bytes_max`.
+    greater than `bytes_max`. With `apparent`, files count with their length, as in `du --apparent-size`.
     """
     total = 0
     pending = [str(directory) for directory in directories]
@@ -330,7 +330,9 @@ def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
             with os.scandir(pending.pop()) as entries:
                 for entry in entries:
                     with suppress(FileNotFoundError):
-                        total += max(get_allocated_bytes(entry.stat(follow_symlinks=False)), FILE_BYTES_MIN)
+                        found = entry.stat(follow_symlinks=False)
+                        size_bytes = found.st_size if apparent else get_allocated_bytes(found)
+                        total += max(size_bytes, FILE_BYTES_MIN)
                         if entry.is_dir(follow_symlinks=False):
                             pending.append(entry.path)
                     if total > bytes_max:

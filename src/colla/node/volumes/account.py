@@ -198,7 +198,8 @@ class VolumeAccount:
             self._excluded_bytes = 0
             return
         before_bytes = self._estimate_plain_bytes()
-        listed_bytes = await asyncio.to_thread(_measure_live_directory, directory / LIVE_DIRECTORY)
+        live = directory / LIVE_DIRECTORY
+        listed_bytes = await asyncio.to_thread(_measure_live_directory, live, self._totals.size_bytes)
         if listed_bytes is None:
             self.forget_live_directory()
             return
@@ -251,8 +252,11 @@ class VolumeAccount:
             await self.warm_cache.give_way(self._delete)
 
 
-def _measure_live_directory(live: Path) -> int | None:
+def _measure_live_directory(live: Path, size_bytes: int) -> int | None:
     listed_bytes = measure_disk_usage([live], sys.maxsize)
+    if listed_bytes < size_bytes:  # Sparse or compressed files must not look as if a part were missing.
+        apparent_bytes = measure_disk_usage([live], size_bytes, apparent=True)
+        listed_bytes = max(listed_bytes, min(size_bytes, apparent_bytes))
     return listed_bytes if os.path.lexists(live) else None
 
 

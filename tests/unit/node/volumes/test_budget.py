@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 from collections.abc import AsyncIterator
 from functools import partial
@@ -194,6 +195,21 @@ async def test_plain_files_on_a_former_primary_give_way(
     await former.become_primary(successor)
     with pytest.raises(CollaError, match="used up"):
         await former.data.prepare_live_directory(SERVICE)
+
+
+async def test_program_with_a_sparse_file_starts_after_its_full_node_restarts(pair: Pair) -> None:
+    primary, standby = pair
+    async with real_capture(primary) as (data, wait_replicated):
+        (data / "table").write_bytes(randbytes(MIB))
+        os.truncate(data / "table", 2 * MIB)
+        await wait_replicated()
+    await primary.data.close()
+    primary.contributed_bytes = 2 * MIB
+    primary.start()
+    await primary.become_primary(standby)
+    async with real_capture(primary) as (data, wait_replicated):
+        (data / "table").unlink()
+        await wait_replicated()
 
 
 async def test_excluded_files_count(pair: Pair) -> None:
