@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 from collections.abc import Callable
 from pathlib import Path
 from random import randbytes
@@ -55,7 +56,8 @@ class FileServer:
             while data := await theirs.read(1 << 20):
                 received += data
                 if len(received.partition(b"\r\n\r\n")[2]) == length:
-                    handle()
+                    if inspect.iscoroutine(handling := handle()):
+                        await handling
                     await theirs.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
                     return
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import shutil
 import sqlite3
 from collections.abc import AsyncIterator
 from functools import partial
@@ -250,3 +251,15 @@ async def test_a_file_cannot_outgrow_the_room_without_content(service: Service) 
                 grow(30 * MIB)
             grow(MIB)
     assert (await server.request("POST")).startswith("200")
+
+
+@MOUNTED
+async def test_parallel_uploads_get_the_room_for_which_they_were_admitted(service: Service) -> None:
+    server, hosts = service
+    await contribute(server, hosts[:1], 20 * MIB)
+    server.host.contributed_bytes = 1 << 30
+    server.ingest.allowance.is_batch_open = True  # As under load, no periodic update comes in between.
+    all_arrived = asyncio.Barrier(8)
+    uploads = [server.request("PUT", all_arrived.wait, MIB // 2) for _ in range(all_arrived.parties)]
+    assert {response[:3] for response in await asyncio.gather(*uploads)} == {"200"}
+    assert shutil.disk_usage(server.data).free >= 4 * MIB
