@@ -18,7 +18,7 @@ import math
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
@@ -286,10 +286,25 @@ class NodeBudget:
         limit_bytes = int(min(contributed_bytes, self.disk_limit_bytes))
         volumes = {service: self.get_space(service) for service in self.consumers}
         present = {service: volume for service, volume in volumes.items() if volume is not NO_SPACE}
-        return NodeSpace(contributed_bytes, limit_bytes, present, self._disk_free_bytes)
+        space = NodeSpace(contributed_bytes, limit_bytes, present, self._disk_free_bytes)
+        return space if space.charged_bytes <= space.usable_bytes else self._omit_unwritten_files(space)
+
+    def _omit_unwritten_files(self, space: NodeSpace) -> NodeSpace:
+        """Count primaries whose plain files will not fit as standbys, so that nothing gives way to them."""
+        unwritten = {
+            service: self.consumers[service].unwritten_bytes
+            for service, volume in space.volumes.items()
+            if volume.is_primary and not volume.transient_bytes
+        }
+        for service, size_bytes in sorted(unwritten.items(), key=lambda item: -item[1]):
+            if size_bytes and space.charged_bytes > space.usable_bytes:
+                volume = space.volumes[service]
+                volume = volume._replace(is_primary=False, plain_bytes=volume.plain_bytes - size_bytes)
+                space = replace(space, volumes={**space.volumes, service: volume})
+        return space
 
     def get_space(self, service: ServiceId) -> VolumeSpace:
-        """Return one volume's part of `usage`."""
+        """Return one volume's part of `usage`, including plain files that will not fit."""
         if service not in self.consumers:
             return NO_SPACE
         return self.consumers[service].get_space(self._last_spaces.get(service, NO_SPACE).overdraft_bytes)

@@ -212,6 +212,22 @@ async def test_program_with_a_sparse_file_starts_after_its_full_node_restarts(pa
         await wait_replicated()
 
 
+async def test_plain_files_that_cannot_fit_cost_no_snapshot_and_no_neighbor(pair: Pair) -> None:
+    _, host = pair
+    history = host.data.get_history(SERVICE)
+    assert await store(host, SERVICE, file(b"film", randbytes(9 * MIB)))
+    await eventually(lambda: history.entries)
+    assert await store(host, SERVICE, file(b"note", randbytes(MIB)))
+    snapshot = await history.retain("manual")
+    assert await store(host, SERVICE, [PathDeletion(b"note")])
+    await host.become_primary()
+    with pytest.raises(CollaError, match="used up"):
+        await host.data.prepare_live_directory(SERVICE)
+    await host.data.budget.restore_headroom()
+    assert history.find(snapshot.id)
+    assert await store(host, NEIGHBOR, file(b"page", randbytes(MIB)))
+
+
 async def test_excluded_files_count(pair: Pair) -> None:
     primary, _ = pair
     specification = DEFINITION.specification
