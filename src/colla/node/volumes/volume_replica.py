@@ -53,7 +53,7 @@ from colla.model.volume import (
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import invariants, wire
-from colla.node.volumes.budget import NodeBudget, count_available_bytes, count_storable_bytes
+from colla.node.volumes.budget import NO_SPACE, NodeBudget, count_available_bytes, count_storable_bytes
 from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.spools import Spool
@@ -277,7 +277,7 @@ class VolumeReplica:
         """
         reported = self.branches[-BRANCHES_REPORTED_MAX:]
         synced = self.synced
-        space = self.budget.get_space(self.service)
+        space = self.budget.usage.volumes.get(self.service, NO_SPACE)
         return VolumeContents(
             synced.position,
             synced.totals.size_bytes,

@@ -225,6 +225,7 @@ async def test_plain_files_that_cannot_fit_cost_no_snapshot_and_no_neighbor(pair
         await host.data.prepare_live_directory(SERVICE)
     await host.data.budget.restore_headroom()
     assert history.find(snapshot.id)
+    assert host.volume_replica.contents.charged_bytes < CONTRIBUTED_BYTES
     assert await store(host, NEIGHBOR, file(b"page", randbytes(MIB)))
 
 
