@@ -214,6 +214,7 @@ async def test_program_with_a_sparse_file_starts_after_its_full_node_restarts(pa
 
 async def test_plain_files_that_cannot_fit_cost_no_snapshot_and_no_neighbor(pair: Pair) -> None:
     _, host = pair
+    await host.do(ReplicateFromPrimary, VolumeBallot(0, host.volume_replica.ballot.term, NodeId(b"other")))
     history = host.data.get_history(SERVICE)
     assert await store(host, SERVICE, file(b"film", randbytes(9 * MIB)))
     await eventually(lambda: history.entries)
