@@ -23,6 +23,7 @@ from colla.core.services.requests import CreateService, ModifyService
 from colla.model.contribution import AgentKind, Contribution, PolicyRefusal
 from colla.model.service import EGRESS_USE, AllowedNodes, VolumeSpec
 from colla.model.text import ELSEWHERE
+from colla.model.volume import SpaceState
 from colla.node.api.health import SAFETY_TEXTS, _classify
 from colla.node.monitoring.causes import _describe_refusal, group_by_cause, list_risks
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
@@ -472,3 +473,29 @@ def test_replica_that_would_wait_for_its_volume_competes_for_capacity(is_running
     assert [
         (forecast.outcome, forecast.is_contended) for forecast in forecasts if forecast.service == site
     ] == [("unknown", True)]
+
+
+@pytest.mark.parametrize(
+    ("spaces", "uncertain"),
+    [
+        (("standby_only", "ample"), ()),
+        (("standby_only", "standby_only"), ("n0",)),
+        (("full", "ample"), ("n0", "n2")),
+    ],
+)
+async def test_standby_without_room_is_no_spare(
+    spaces: tuple[SpaceState, ...], uncertain: tuple[str, ...]
+) -> None:
+    volume = VolumeSpec(consistency="consistent", min_replicas=2)
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, volume=volume)
+    first = group[0]
+    for number, space in enumerate(spaces, 1):
+        group[number].volumes.set_space(space)
+    watch_active_services(group, renew=True)
+    group.run(5.0)
+    (report,) = await describe_fault_tolerance(
+        SimpleNamespace(core=first.core, snapshot_service=AsyncMock(**{"call.side_effect": TimeoutError})),
+        observe_group(group, first),
+    )
+    assert report.uncertain_nodes == uncertain
+    assert ("have room" if uncertain else "survives") in report.summary

@@ -48,6 +48,7 @@ Blocker = Literal[
     "data",
     "quorum",
     "disks",
+    "space",
     "master",
     "capacity",
     "platform",
@@ -369,6 +370,19 @@ def is_current_replica(volume: VolumeStatus, replica: VolumeReplicaStatus) -> bo
     return replica.is_storing and (has_confirmed or replica.behind_s <= NEGLIGIBLE_LAG_S)
 
 
+def _has_room(volume: VolumeStatus, replicas: Sequence[VolumeReplicaStatus], host: NodeId) -> bool:
+    """Return whether `host` has room to run a volume, and enough of `replicas` to store its writes."""
+    spaces = {replica.node: replica.contents.space for replica in replicas if replica.contents}
+    voters = [replica.node for replica in replicas if replica.role == "voter"]
+    # The master prefers any voter to another node.
+    successors = [host] if host in voters else [host, *voters]
+    if host != volume.primary and any(spaces.get(node, "ample") != "ample" for node in successors):
+        return False
+    current = (replica.node for replica in replicas if is_current_replica(volume, replica))
+    disks = sum(node == host or spaces.get(node) != "full" for node in current)
+    return max(1, disks) >= volume.min_replicas
+
+
 def _predict_data_loss(
     volume: VolumeStatus | None, failed: Sequence[NodeId], keeps_primary: bool
 ) -> DataLoss:
@@ -419,8 +433,9 @@ class _SurvivingGroup:
     def doubt(self, blocker: Blocker) -> Blocker:
         """Return how to explain to users that `blocker` could not be ruled out."""
         silent = any(node not in self._observed.reports for node in self._nodes)
-        is_certain = blocker in ("dns", "unprepared") or (blocker in ("platform", "links") and not silent)
-        return blocker if is_certain else "unverified"
+        if blocker in ("platform", "links") and not silent:
+            return blocker
+        return blocker if blocker in ("dns", "unprepared", "space") else "unverified"
 
     def _contribution(self, node: NodeId) -> Contribution:
         entry = self._context.presence.entry(node)
@@ -544,7 +559,10 @@ class _SurvivingGroup:
         disks = sum(is_current_replica(volume, volume_replica) for volume_replica in replicas)
         if not self._strict:  # Any other node may still become a standby.
             disks = sum(not self._contribution(node).paused for node in self._nodes)
-        return "" if max(1, disks) >= volume.min_replicas else "disks"
+        if max(1, disks) < volume.min_replicas:
+            return "disks"
+        # Lack of room is only a doubt, because a full node still serves reads, and another may replace it.
+        return "space" if self._strict and not _has_room(volume, replicas, host) else ""
 
     # Executors.
 
@@ -673,7 +691,7 @@ class _SurvivingGroup:
             blockers = {node: self._find_volume_blocker(volume, node) for node in hosts}
             hosts = [node for node in hosts if not blockers[node]]
             if not hosts:
-                causes: tuple[Blocker, ...] = ("disks", "quorum")
+                causes: tuple[Blocker, ...] = ("space", "disks", "quorum")
                 return (), next((cause for cause in causes if cause in blockers.values()), "data")
         checks: tuple[tuple[Blocker, Callable[[Service, NodeId], bool]], ...] = (
             ("capacity", lambda service, node: node in executors and self._is_fit(service, node)),

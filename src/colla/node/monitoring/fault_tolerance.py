@@ -71,11 +71,21 @@ DOUBT_REASONS: Final = {
     "links": "some of the remaining nodes may not reach each other",
     "unverified": "no other node has confirmed that it could take over. A node may be busy or still be "
     "copying data",
+    "space": "too few of the remaining nodes have room for its volume",
     "unprepared": "its standbys are not ready yet",
     "not_running": "no replica is running",
     "": "other services may use up the remaining capacity first",
 }
-PAUSE_BLOCKERS: Final = ("capacity", "platform", "runtime", "files", "secrets", "master", "unprepared")
+PAUSE_BLOCKERS: Final = (
+    "capacity",
+    "platform",
+    "runtime",
+    "files",
+    "secrets",
+    "master",
+    "unprepared",
+    "space",
+)
 """What can stop a service when a node only pauses, and so still votes and forwards requests."""
 
 
