@@ -50,6 +50,7 @@ from colla.node.api.restore import _with_replicated_paths
 from colla.node.volumes.snapshots import held, history, retention
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.entries import HistoryRecord, SnapshotEntry
+from colla.node.volumes.snapshots.held import _summarize
 from colla.node.volumes.snapshots.key_values import record_key_values
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots.rpc import SnapshotQuery
@@ -671,3 +672,15 @@ async def test_the_node_of_a_guest_is_not_asked_for_snapshots(
 def test_a_restore_in_place_ends_an_import_that_would_keep_the_service_down() -> None:
     blocked = replace(SPECIFICATION, volume=replace(SPECIFICATION.volume, imports={"/data": 0}))
     assert _with_replicated_paths(blocked, DEFINITION) == SPECIFICATION
+
+
+async def test_an_older_state_keeps_its_reason_when_that_of_the_removal_is_deleted(siege: Siege) -> None:
+    for text in (b"first", b"last"):
+        await siege.send(*file(b"notes", text))
+        await siege.settle()
+    history = siege.victim.data.get_history(SERVICE)
+    await siege.victim.do(DropVolumeReplica, True)
+    assert history.entries[-1].reason == "removal"
+    await history.delete([history.entries[-1].id], including_protected=True)
+    assert retention.is_removed(history.entries)
+    assert _summarize(history, len(history.entries) - 1).reason == "scheduled"

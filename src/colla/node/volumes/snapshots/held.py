@@ -498,7 +498,7 @@ def _summarize(local: HeldHistory, index: int) -> SnapshotSummary:
         service_name=specification.name,
         name=entry.name if entry.reason == "manual" else "",
         owner=entry.definition.owner,
-        reason=entry.reason,
+        reason=entry.original_reason,
         at_s=entry.at_s,
         written_at_s=entry.version.written_ms / 1000,
         protected_for_s=remaining_s,

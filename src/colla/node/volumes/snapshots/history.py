@@ -406,8 +406,11 @@ class SnapshotHistory(ABC):
         protected = [entry for entry in remaining if entry.is_protected]
         if protected and retention.is_removed(entries) and not retention.is_removed(remaining):
             # No later snapshot will come, so the last protected one must make all of them expire.
-            remaining.remove(protected[-1])
-            remaining.append(replace(protected[-1], reason="removal", clock_s=entries[-1].clock_s))
+            last = protected[-1]
+            remaining.remove(last)
+            remaining.append(
+                replace(last, reason="removal", name=last.original_reason, clock_s=entries[-1].clock_s)
+            )
         self._set_entries(remaining)
         await self.free_space()
 
