@@ -158,3 +158,11 @@ def test_no_node_can_advise_purging_a_service_that_is_in_use() -> None:
     for service, name, expected in ((wiki, "wiki", False), (old, "wiki", False), (old, "old", True)):
         advice = SpaceAdvice("purge", volume=VolumeCharge(service, name, 1, 0, 0, False))
         assert is_credible(core, core.context.me, advice) == expected
+
+
+def test_a_node_is_full_while_the_rewrite_that_used_up_its_room_would_not_fit() -> None:
+    volume = make_volume(300, protected=130)
+    assert not find_shortage(make_node(volume)).is_full
+    volume = volume._replace(exhausted_bytes=280 * MIB)
+    assert find_shortage(make_node(volume)).is_full
+    assert not find_shortage(make_node(volume, offer=1250, disk=1250)).is_full

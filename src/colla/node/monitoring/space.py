@@ -154,6 +154,7 @@ class SpaceMonitor:
             untried_bytes=_count_untried_bytes(history),
             running_bytes=estimate_plain_bytes(totals) if candidate and candidate.can_run else 0,
             unprotected_bytes=max(0, totals.size_bytes - shared_bytes),
+            exhausted_bytes=int(self._volumes.budget.get_exhausted_bytes(service) * space.write_cost),
             # An upload is also spooled.
             refused_bytes=int(self._volumes.budget.get_refused_bytes(service) * (space.write_cost + 1)),
         )

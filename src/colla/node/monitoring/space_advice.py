@@ -59,6 +59,7 @@ class VolumeFacts(NamedTuple):
         unprotected_bytes: A lower bound on the current data that no protected snapshot has.
         refused_bytes: What a recently refused write would have taken.
         untried_bytes: The growth of the last `UNTRIED_S`, unless the volume is declared to only grow.
+        exhausted_bytes: The space that was recently too little for its program.
     """
 
     service: ServiceId
@@ -69,6 +70,7 @@ class VolumeFacts(NamedTuple):
     unprotected_bytes: int = 0
     refused_bytes: int = 0
     untried_bytes: int = 0
+    exhausted_bytes: int = 0
 
     @property
     def next_write_bytes(self) -> int:
@@ -217,7 +219,11 @@ def _is_full(node: NodeFacts) -> bool:
     space = NodeSpace(node.offered_bytes, node.limit_bytes, spaces)
     return any(
         count_available_bytes(space, volume.service)
-        <= max(volume.refused_bytes, FULL_SHARE * min(node.limit_bytes, volume.space.share_bytes))
+        <= max(
+            volume.refused_bytes,
+            volume.exhausted_bytes,
+            FULL_SHARE * min(node.limit_bytes, volume.space.share_bytes),
+        )
         for volume in node.volumes
         if volume.is_in_use
     )

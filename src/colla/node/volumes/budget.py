@@ -275,6 +275,8 @@ class NodeBudget:
         """Each measured volume's space when its overdraft was last updated."""
         self._refusals: dict[ServiceId, tuple[int, float]] = {}
         """The size of each volume's last refused upload, and when it is forgotten (monotonic clock)."""
+        self._exhaustions: dict[ServiceId, tuple[int, float]] = {}
+        """The same for the last room that each volume's program has used up."""
         self._release_lock = asyncio.Lock()
 
     # -- measuring ------------------------------------------------------------------------------------------
@@ -373,6 +375,19 @@ class NodeBudget:
     def get_refused_bytes(self, service: ServiceId) -> int:
         """Return the size of the upload that `note_upload` remembers, or 0."""
         content_bytes, until_s = self._refusals.get(service, (0, 0.0))
+        return content_bytes if time.monotonic() < until_s else 0
+
+    def note_exhaustion(self, service: ServiceId, content_bytes: int) -> None:
+        """Remember for a while that a program has used up a room of `content_bytes`.
+
+        Later measurements would not show that, because a rewrite gets back what was kept for plain files.
+        """
+        content_bytes = max(content_bytes, self.get_exhausted_bytes(service))
+        self._exhaustions[service] = (content_bytes, time.monotonic() + REFUSAL_MEMORY_S)
+
+    def get_exhausted_bytes(self, service: ServiceId) -> int:
+        """Return the room that `note_exhaustion` remembers, or 0."""
+        content_bytes, until_s = self._exhaustions.get(service, (0, 0.0))
         return content_bytes if time.monotonic() < until_s else 0
 
     async def prepare_write(self, service: ServiceId) -> int:

@@ -37,6 +37,8 @@ class AllowanceSender:
         self._sent: WriteAllowance | None = None
         self._stored_bytes = 0
         self._measured_at_bytes = 0
+        self._own_room_bytes = 0
+        """This node's room when the allowance was last computed, or 0 if the standbys had less."""
         self._reserve_users: dict[object, float] = {}
         """Until when each may use the reserve, in seconds of `time.monotonic()`."""
         self.is_batch_open = False
@@ -61,6 +63,8 @@ class AllowanceSender:
         """Answer a sidecar's `WriteCount`, after the batches before it were stored."""
         self._send = send
         self._stored_bytes = min(max(0, written_bytes), COUNT_MAX)
+        if self._own_room_bytes and self.is_short_of(0):
+            self._volume_replica.budget.note_exhaustion(self._volume_replica.service, self._own_room_bytes)
         if self.is_short_of(MEASURE_DIVISOR * (self._stored_bytes - self._measured_at_bytes)):
             self._measured_at_bytes = self._stored_bytes
             await self._volume_replica.measure_room()
@@ -95,6 +99,7 @@ class AllowanceSender:
         quorum_room = volume_replica.quorum_room
         room = volume_replica.budget.get_room(volume_replica.service)
         write_bytes = int(min(room.write_bytes, quorum_room.get_write_bytes()))
+        self._own_room_bytes = write_bytes if write_bytes == room.write_bytes else 0
         total_bytes = room.write_bytes + room.reserve_bytes
         if not volume_replica.is_quorum_full:  # Otherwise only a deletion can make the writes fit again.
             total_bytes = int(min(total_bytes, quorum_room.get_total_bytes()))

@@ -263,3 +263,27 @@ async def test_parallel_uploads_get_the_room_for_which_they_were_admitted(servic
     uploads = [server.request("PUT", all_arrived.wait, MIB // 2) for _ in range(all_arrived.parties)]
     assert {response[:3] for response in await asyncio.gather(*uploads)} == {"200"}
     assert shutil.disk_usage(server.data).free >= 4 * MIB
+
+
+@MOUNTED
+async def test_hard_links_cannot_outgrow_the_room(service: Service) -> None:
+    server, hosts = service
+    await contribute(server, hosts, 24 * MIB)
+    os.link(server.data / "old", server.data / "fits")
+    with pytest.raises(OSError, match="No space"):
+        for number in range(12):
+            os.link(server.data / "old", server.data / f"link{number}")
+    assert (await server.request("POST")).startswith("200")
+
+
+@WHO_IS_FULL
+@MOUNTED
+async def test_a_primary_remembers_that_a_write_used_up_its_room(service: Service, who: slice) -> None:
+    server, hosts = service
+    budget = server.host.data.budget
+    await contribute(server, hosts[who], 24 * MIB)
+    assert not budget.get_exhausted_bytes(SERVICE)
+    assert overwrite(server.data / "old", 40 * MIB) == errno.ENOSPC
+    await server.request("POST")
+    is_remembered = budget.get_exhausted_bytes(SERVICE) > budget.get_room(SERVICE).write_bytes
+    assert is_remembered == (server.host in hosts[who])
