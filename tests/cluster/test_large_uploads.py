@@ -129,6 +129,8 @@ async def upload_on_slow_links(
     *options: str,
 ) -> RealNode:
     """Deploy a program, upload while another home browses, and destroy the primary. Return a survivor."""
+    for node in cluster.nodes:  # The default size of a volume is an eighth of this.
+        await node.run_colla("node", "contribute", "--disk", "4G", prefix=())
     words = ("deploy", ".", "--name", "wiki", "--volume", "/data", "--timeout", "600", *options)
     await cluster.nodes[0].run_colla(*words, cwd=program, prefix=())
     primary = await cluster.wait_for_primary(3)
