@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from colla.core.contract.time import Instant
 from colla.core.contract.views import ElectionKind
 from colla.core.records.anti_entropy import AntiEntropySessions
 from colla.core.records.gossip import Multicast
@@ -47,6 +48,21 @@ def test_graceful_shutdown_fails_over_without_timeout(new_scenario):
     master.stop()
     group.run_until(lambda: group.get_masters(web) not in ([], [master]), 1.5, "somebody else masters web")
     scenario.settle(20.0)
+
+
+@ONE_SEED
+def test_master_that_shuts_down_does_not_outbid_its_successor(new_scenario):
+    """Regression: the successor stepped down, forgot a replica that it had offered, and placed another."""
+    scenario = new_scenario(5)
+    web = scenario.services["web"]
+    master = scenario.group.get_master(web)
+    dispatcher = master.core.dispatcher
+    mine = dispatcher._masterships.mine[web]
+    successor = mine.secondaries[0]
+    ballot = mine.ballot.next(0, successor)
+    now = Instant(1e9, 1e9)
+    dispatcher.on_stop_requested(now)
+    assert not dispatcher._protocol._should_outbid(mine, ballot, now, has_resigned=True)
 
 
 def test_master_and_secondaries_die(new_scenario):

@@ -67,6 +67,7 @@ class MasterProtocol:
         self._candidacies = candidacies
         self._sent_digests: dict[NodeId, bytes] = {}
         self._received_lists: dict[NodeId, tuple[bytes, tuple[MastershipEntry, ...]]] = {}
+        self._is_stopping = False
 
     # Services that this node masters.
 
@@ -130,6 +131,7 @@ class MasterProtocol:
         The standby then need not wait for a timeout. Services without a standby are skipped. This node
         remains the scheduler until the standby announces itself.
         """
+        self._is_stopping = True
         for mastership in self._masterships.mine.values():
             if mastership.secondaries:
                 self._hand_over(mastership.secondaries[0], mastership, b"", now)
@@ -239,7 +241,8 @@ class MasterProtocol:
             self._send_claim(peer, mine, now)
             return
         theirs = (message.running, message.ballot.proximity, message.ballot.node)
-        wins = (mine.ready_count(), mine.ballot.proximity, mine.ballot.node) > theirs
+        ours = (mine.ready_count(), mine.ballot.proximity, mine.ballot.node)
+        wins = ours > theirs and not self._is_stopping
         recently_reclaimed = self._has_just_reclaimed(mine, now)
         if wins and not recently_reclaimed and mine.handed_to != peer and not message.ballot.is_excessive:
             mine.reclaimed_s = now.boot_s
@@ -258,6 +261,8 @@ class MasterProtocol:
         self, mine: Mastership, ballot: Ballot, now: Instant, *, has_resigned: bool = False
     ) -> bool:
         """Return whether to claim above `ballot`, which is higher and no longer in use by any master."""
+        if self._is_stopping:
+            return False  # A claim would only unseat the successor, even if that seems to be gone.
         if ballot.is_excessive or not mine.ballot < ballot < mine.next_epoch_ballot:
             return False
         other = ballot.node
