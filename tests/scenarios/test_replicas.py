@@ -68,9 +68,13 @@ def test_no_spares_when_many_are_late_together(new_scenario):
     scenario = new_scenario(6)
     group = scenario.group
     web = scenario.services["web"]
-    for node in [host for host in group.hosts if host not in group.get_masters(web)][:3]:
+    busy = [*group.get_masters(web), *group.get_serving_hosts(web)]
+    for node in [host for host in group.hosts if host not in busy][:2]:
         node.stall(3.1)
-    group.run(3.1)
+    # Heartbeats are up to a second apart, and these two must be late by the time that a spare is due.
+    group.run(0.7)
+    idle_runner(group, web).stall(2.4)
+    group.run(2.4)
     assert not nodes_with_event(group, "spare_started")
 
 
