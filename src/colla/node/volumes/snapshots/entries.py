@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import cast
 
 import msgspec
 from msgspec.structs import replace
@@ -76,9 +75,9 @@ class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
         is_protected: Whether it stays even if a write needs its space, or another node asks to delete it.
         at_s: When it was taken (Unix time). This never decides when a protected one expires.
         clock_s: The same moment by the history's own clock; see `retention.py`.
-        name: What a person has called a manual snapshot, if anything. An entry that has taken the place of
-            a deleted `removal` has its earlier reason here.
+        name: What a person has called a manual snapshot, if anything.
         branch: What the core knows of a snapshot with the reason `diverged`.
+        earlier_reason: Its reason before it took the place of a deleted `removal`.
     """
 
     id: str
@@ -90,11 +89,12 @@ class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
     definition: ServiceDefinition
     name: str = ""
     branch: VolumeBranch | None = None
+    earlier_reason: SnapshotReason | None = None
 
     @property
     def original_reason(self) -> SnapshotReason:
         """Why it was taken, which is what people are shown."""
-        return cast("SnapshotReason", self.name) if self.reason == "removal" and self.name else self.reason
+        return self.earlier_reason or self.reason
 
     @property
     def is_automatic(self) -> bool:

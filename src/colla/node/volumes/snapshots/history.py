@@ -409,7 +409,9 @@ class SnapshotHistory(ABC):
             last = protected[-1]
             remaining.remove(last)
             remaining.append(
-                replace(last, reason="removal", name=last.original_reason, clock_s=entries[-1].clock_s)
+                replace(
+                    last, reason="removal", earlier_reason=last.original_reason, clock_s=entries[-1].clock_s
+                )
             )
         self._set_entries(remaining)
         await self.free_space()
