@@ -1014,7 +1014,9 @@ class ShimVolumeWorkload:
         else:
             with contextlib.suppress(OSError):  # The program may have prevented this, to its own harm.
                 os.mkdir(f"{sidecar_config['root']}/{OVERFULL_MARKER.decode()}")  # noqa: PTH102
-            self.shim.write_status(overfull=f"it wrote {found[1]} to its volume directories")
+            limit, value = found[1]
+            excess = EXCESS_TEXTS[limit].format(value)
+            self.shim.write_status(overfull=f"it wrote {excess} to its volume directories")
             os.kill(os.getpid(), signal.SIGALRM)
 
     def list_pids(self) -> list[int]:
