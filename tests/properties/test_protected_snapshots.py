@@ -176,8 +176,11 @@ class Siege:
             self.history.append(Moment(self.running_s, await victim.tree()))
 
     async def check(self) -> None:
-        distinct = {entry.version.number: entry for entry in self.entries}
-        contents = {number: await self.read(entry) for number, entry in distinct.items()}
+        contents = {}
+        for number in dict.fromkeys(entry.version.number for entry in self.entries):
+            # An unprotected snapshot may give way while an earlier one is being read.
+            if listed := [other for other in self.entries if other.version.number == number]:
+                contents[number] = await self.read(listed[0])
         trees = [contents[entry.version.number] for entry in self.entries if entry.is_protected]
         for index, attack in enumerate(self.history):
             # The margin covers the real time that the test takes.

@@ -276,8 +276,15 @@ class VolumeManager:
 
     @contextlib.contextmanager
     def read_version(self, service: ServiceId, version: VolumeVersion) -> Iterator[ReadView]:
-        """Provide a read-only view of a version that is retained now. It stays readable in the context."""
+        """Provide a read-only view of a snapshot's version, which stays readable in the context.
+
+        Raises:
+            CollaError: `not_found` if the snapshot is gone. Reading its remains would look like corruption.
+        """
         volume_replica = self.get_volume_replica(service)
+        if all(entry.version != version for entry in self.get_history(service).entries):
+            hint = "Run `colla snapshot ls` to find another one."
+            raise CollaError("not_found", "The node no longer has this snapshot.", hint)
         with volume_replica.pinned(version):
             yield ReadView(volume_replica, version)
 
@@ -831,7 +838,7 @@ class VolumeManager:
         """Like `replace`, for a version that this node retains now. No copy of it is made."""
         volume_replica = self.get_volume_replica(service)
         store = volume_replica.store
-        with volume_replica.pinned(version):
+        with self.read_version(service, version):
             restore.check_size_limit(volume_replica, version.totals.size_bytes)
             await restore.check_room_for_version(volume_replica, version)
             async with self.suspend_program(service):

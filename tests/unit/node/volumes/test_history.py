@@ -258,3 +258,15 @@ async def test_collecting_what_a_snapshot_uses_is_detected(
     await group.standby.volume_replica.drop_recent_versions()
     with pytest.raises(CollaError, match="corrupt"):
         await group.standby.tree(snapshot_id)
+
+
+async def test_reading_a_snapshot_that_has_just_gone_is_no_corruption(group: SnapshotGroup) -> None:
+    history = get_history(group.primary)
+    entry = history.find(await group.keep_photo(1))
+    await history.delete([entry.id])
+    with (
+        pytest.raises(CollaError, match="no longer"),
+        group.primary.data.read_version(SERVICE, entry.version) as view,
+    ):
+        await anext(view.changes())
+    assert group.primary.volume_replica.exists
