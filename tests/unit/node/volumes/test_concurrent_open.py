@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from colla.node.volumes.store import VolumeStore
+from colla.node.volumes.store import _HEAD_RECORD, VolumeStore
 
 # msgspec calls into Python for each nested struct that it analyzes. The second thread runs at that moment.
 PROGRAM = """
@@ -35,7 +35,7 @@ def test_new_process_opens_two_stores_at_once(tmp_path: Path) -> None:
     paths = [tmp_path / f"{number}.db" for number in range(2)]
     for path in paths:
         with closing(VolumeStore(path)) as store:
-            store._save_record(store._record, store.metadata)
+            store._save_record(_HEAD_RECORD, store.metadata)
             store._db.commit()
     done = subprocess.run([sys.executable, "-c", PROGRAM, *paths], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
