@@ -18,7 +18,11 @@ PARTS = {
         "tests/cluster/test_snapshots.py",
         "tests/cluster/test_snapshot_attacks.py",
     ),
-    "space": ("tests/cluster/test_space",),
+    "space": (
+        "tests/cluster/test_space.py",
+        "tests/cluster/test_space_advice.py",
+        "tests/cluster/test_space_full_nodes.py",
+    ),
     "programs-mariadb": ("tests/cluster/test_programs_with_mariadb.py",),
     "programs-postgresql": ("tests/cluster/test_programs_with_postgresql.py",),
     # The tests that use tests/support/container_cluster.py share fixed user ids, so they must be in the same
