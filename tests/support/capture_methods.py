@@ -18,7 +18,7 @@ from colla.capture.engine import CaptureEngine
 from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
 from colla.capture.freezing_engine import FreezingEngine
 from colla.capture.inotify import find_writable_inodes
-from colla.capture.protocol import CaptureMessage
+from colla.capture.protocol import CaptureMessage, WriteCount
 from colla.capture.tracked_engine import TrackedEngine
 from colla.capture.tracker import Tracker
 from colla.capture.tracking_mount import CURRENT, MOUNT_BOOTSTRAP, MountConfig
@@ -54,8 +54,13 @@ class ProgramView(NamedTuple):
         send: Callable[[CaptureMessage], None],
         call_supervisor: Callable[[str], str] = answer_as_supervisor,
     ) -> CaptureEngine:
-        """Create the engine that a sidecar would create for this view."""
-        common = tree, scope, ledger, bytes_max, send, call_supervisor
+        """Create the engine that a sidecar would create for this view. `send` gets only its batches."""
+
+        def send_batches(message: CaptureMessage) -> None:
+            if not isinstance(message, WriteCount):
+                send(message)
+
+        common = tree, scope, ledger, bytes_max, send_batches, call_supervisor
         if self.control is None:
             return FreezingEngine(*common)
         return TrackedEngine(*common, Tracker(self.control, str(self.root)))

@@ -232,8 +232,9 @@ def test_only_the_listed_routes_are_exposed() -> None:
 
 def test_exposed_routes_take_no_commands_or_paths() -> None:
     there = {f"{route.method} {route.path}": route for route in ROUTES}
-    # The command of a job runs in the sandbox of its service.
-    for name in (READ_ROUTES | WRITE_ROUTES | LOCAL_ROUTES) - {"POST services/{name}/jobs/{job}"}:
+    # The command of a job runs in the sandbox of its service, and a path in a snapshot is a key in a store.
+    confined = {"POST services/{name}/jobs/{job}", "GET snapshots/{id}/files"}
+    for name in (READ_ROUTES | WRITE_ROUTES | LOCAL_ROUTES) - confined:
         fields = getattr(there[name].request_type, "__struct_fields__", ())
         assert not {"command", "path", "target"}.intersection(fields), name
 
