@@ -16,7 +16,12 @@ PARTS = {
         "tests/cluster/test_volume_moves.py",
         "tests/cluster/test_last_writes.py",
         "tests/cluster/test_snapshots.py",
-        "tests/cluster/test_restore_points.py",
+        "tests/cluster/test_snapshot_attacks.py",
+    ),
+    "space": (
+        "tests/cluster/test_space.py",
+        "tests/cluster/test_space_advice.py",
+        "tests/cluster/test_space_full_nodes.py",
     ),
     "programs-mariadb": ("tests/cluster/test_programs_with_mariadb.py",),
     "programs-postgresql": ("tests/cluster/test_programs_with_postgresql.py",),
@@ -87,7 +92,7 @@ PARTS = {
     "dashboard": (
         "tests/cluster/test_dashboard_actions.py",
         "tests/cluster/test_dashboard_one_node.py",
-        "tests/cluster/test_dashboard_restore_points.py",
+        "tests/cluster/test_dashboard_snapshots.py",
     ),
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
     "recovery": ("tests/cluster/test_recovery.py", "tests/cluster/test_recovery_file.py"),

@@ -21,6 +21,16 @@ BRANCHES_REPORTED_MAX = 32
 NEARLY_FULL = 0.8
 """The fraction of a volume's size limit at which users are warned."""
 VOLUME_RESERVE_BYTES = 256 << 20
+REWRITTEN_SPACE_FACTOR = 8
+"""How many times its size a volume needs on a node if all its data are rewritten again and again.
+
+The program's plain files, the store and two protected snapshots are four copies. An upload that replaces the
+data adds a spool, a temporary file and chunks. The last is for the store's indexes and the node's reserves.
+"""
+GROWING_SPACE_FACTOR = 3
+"""The same for data that only grow, so that their snapshots take no space."""
+STORE_SLACK_BYTES = 16 << 20
+"""What a store's files may take beyond its content: the write-ahead log and free pages."""
 
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 ReasonText = Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
@@ -43,9 +53,9 @@ def unsent_writes_warning(service_name: str, node_name: str) -> Finding:
     """Return the warning for the last writes of a stopped program that are only on the node that ran it."""
     text = (
         f"The last writes of {service_name} were not sent, and are only on {node_name}. If the service "
-        "continues without them, they are kept there as a branch that does not expire."
+        "continues without them, they are kept there as a snapshot that does not expire."
     )
-    fix = Fix("inspect_branch", service_name)
+    fix = Fix("show_diverged", service_name)
     return Finding("warning", "unsent_writes", text, "", (fix,), service_name, node_name)
 
 
@@ -65,14 +75,25 @@ def add_reserve(size_bytes: int) -> int:
     return size_bytes + max(size_bytes // 20, min(size_bytes, VOLUME_RESERVE_BYTES))
 
 
-def choose_default_size(contributed_bytes: Iterable[int], replicas: int) -> int:
+def compute_space_needed(size_bytes: int, *, only_grows: bool = False) -> int:
+    """Return the contributed bytes with which a node never refuses a write within the volume's size."""
+    factor = GROWING_SPACE_FACTOR if only_grows else REWRITTEN_SPACE_FACTOR
+    return factor * size_bytes + STORE_SLACK_BYTES
+
+
+def compute_fitting_size(space_bytes: int, *, only_grows: bool = False) -> int:
+    """Return the inverse of `compute_space_needed` in bytes, rounded down to whole MiB, and at least one."""
+    factor = GROWING_SPACE_FACTOR if only_grows else REWRITTEN_SPACE_FACTOR
+    return max(1, (space_bytes - STORE_SLACK_BYTES) // factor >> 20) << 20
+
+
+def choose_default_size(contributed_bytes: Iterable[int], replicas: int, *, only_grows: bool = False) -> int:
     """Return the size limit of a new volume in bytes, or 0 if no node contributes disk space.
 
-    It is half of what the smallest of the `replicas` largest contributions holds, in whole MiB. The other
-    half is for the reserve, snapshots and other services, so that the volume is full before its nodes are.
+    It is what fits into each of the `replicas` largest contributions.
     """
     largest = sorted(filter(None, contributed_bytes), reverse=True)[:replicas]
-    return max(1, largest[-1] // 2 >> 20) << 20 if largest else 0
+    return compute_fitting_size(largest[-1], only_grows=only_grows) if largest else 0
 
 
 class VolumeBallot(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -130,6 +151,10 @@ class VolumeBranch(msgspec.Struct, frozen=True):
     until_ms: Count = 0
 
 
+SpaceState = Literal["ample", "standby_only", "full"]
+"""A node's room for a volume: enough to run it, only enough to store its writes, or at most the reserve."""
+
+
 class VolumeContents(msgspec.Struct, frozen=True):
     """A summary of what one node stores of a volume.
 
@@ -140,6 +165,8 @@ class VolumeContents(msgspec.Struct, frozen=True):
         disk_bytes: The total disk use, including the write log and the branches.
         written_ms: When that batch arrived, as Unix time in milliseconds.
         branches: Diverged states of the volume that lost to another and were saved here, newest first.
+        reclaimable_bytes: The part of `disk_bytes` that gives way to writes.
+        plain_bytes: The further space of the program's plain files.
     """
 
     position: VolumePosition = NO_POSITION
@@ -147,6 +174,14 @@ class VolumeContents(msgspec.Struct, frozen=True):
     disk_bytes: Count = 0
     written_ms: Count = 0
     branches: Annotated[tuple[VolumeBranch, ...], Meta(max_length=BRANCHES_REPORTED_MAX)] = ()
+    reclaimable_bytes: Count = 0
+    plain_bytes: Count = 0
+    space: SpaceState = "ample"
+
+    @property
+    def charged_bytes(self) -> int:
+        """The space that counts against the node's contribution and a member's share."""
+        return max(0, self.disk_bytes - self.reclaimable_bytes) + self.plain_bytes
 
 
 BlockerCode = Literal[
@@ -305,7 +340,6 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         min_replicas: How many disks must hold a write now before a response acknowledges it.
         single_disk_warning: Says that new writes are acknowledged from one disk, or is "" if they are not.
         silent_nodes: The nodes that may have the volume or vote on it, but are offline or did not respond.
-        excluded_branches: If they were requested, the branches on nodes that may not store the volume.
         catch_up: The standby that will end `blocker` by catching up, as long as it advances.
     """
 
@@ -321,7 +355,6 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     min_replicas: int = 1
     single_disk_warning: str = ""
     silent_nodes: tuple[NodeId, ...] = ()
-    excluded_branches: tuple[tuple[NodeId, VolumeBranch], ...] = ()
     catch_up: CatchUp | None = None
 
     @property

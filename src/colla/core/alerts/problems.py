@@ -9,8 +9,8 @@ due, as a dead man's switch that any sender can watch.
 
 Invariants:
 - Only a change between failure and success is written.
-- A problem of a node counts only from that node, a backup only from the service's owner, and a job only from
-  a node that may run the service.
+- A problem of a node counts only from that node, a backup or a snapshot only from the service's owner, and a
+  job only from a node that may run the service.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from colla.core.alerts.subscriptions import REASON_CHARS_MAX, AlertReason, decode_bodies
+from colla.core.alerts.subscriptions import REASON_CHARS_MAX, decode_bodies
 from colla.core.contract.codec import Timer
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
@@ -31,6 +31,7 @@ from colla.core.contract.events import (
     JobOutcomeReported,
     NodeInspected,
     RecordsChanged,
+    SnapshotLossReported,
 )
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.roles import Permission
@@ -47,9 +48,11 @@ from colla.model.volume import Count
 KIND_PROBLEM = "problem"
 KIND_BACKUP_DEADLINE = "deadline"
 NODE_CAUSES = ("disk", "certificate", "upgrade", "unsent")
-SERVICE_CAUSES = ("job", "backup")
+SERVICE_CAUSES = ("job", "backup", "snapshot")
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253
+DISK_TEXT_CHARS_MAX = 1600
+"""The text about a disk may be longer than the others, because it ends with its advice."""
 PROBLEMS_PER_NODE_MAX = 32
 """The most open problems of one author that count, so that no member can crowd out other alerts."""
 UNWRITTEN_MAX = 256
@@ -71,7 +74,7 @@ class ProblemBody(msgspec.Struct, frozen=True):
     cause: Annotated[str, Meta(max_length=12)]
     subject: Annotated[bytes, Meta(max_length=KEY_BYTES)]
     name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)] = ""
-    text: AlertReason = ""
+    text: Annotated[str, Meta(max_length=DISK_TEXT_CHARS_MAX)] = ""
     is_missed: bool = False
 
     @property
@@ -181,7 +184,7 @@ class ProblemRegistry:
         service = self._context.catalog.service(ServiceId(body.subject))
         if service is None or body.cause not in SERVICE_CAUSES:
             return False
-        if body.cause == "backup":
+        if body.cause in ("backup", "snapshot"):
             return author.member == service.owner
         return author.role.has_permission(Permission.OFFER) and service.allows_node(node, author.member)
 
@@ -199,6 +202,10 @@ class ProblemRegistry:
     @handles(BackupOutcomeReported)
     def on_backup_outcome(self, service: ServiceId, failure: str, now: Instant) -> None:
         self._publish([ProblemBody("backup", service, "", failure)], now)
+
+    @handles(SnapshotLossReported)
+    def on_snapshot_loss(self, service: ServiceId, snapshot: str, text: str, now: Instant) -> None:
+        self._publish([ProblemBody("snapshot", service, snapshot, text)], now)
 
     @handles(BackupScheduled)
     def on_backup_scheduled(
@@ -239,8 +246,9 @@ class ProblemRegistry:
 
     def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:
         for problem in problems:
+            chars_max = DISK_TEXT_CHARS_MAX if problem.cause == "disk" else REASON_CHARS_MAX
             body = msgspec.structs.replace(
-                problem, name=problem.name[:NAME_CHARS_MAX], text=problem.text[:REASON_CHARS_MAX]
+                problem, name=problem.name[:NAME_CHARS_MAX], text=problem.text[:chars_max]
             )
             if body.key in self._unwritten or len(self._unwritten) < UNWRITTEN_MAX:
                 self._unwritten[body.key] = body

@@ -92,6 +92,14 @@ class JobOutcomeReported(CoreEvent, frozen=True):
     is_missed: bool = False
 
 
+class SnapshotLossReported(CoreEvent, frozen=True):
+    """No node has this manual snapshot. `text` tells the owner, or is "" if it is back or deleted."""
+
+    service: ServiceId
+    snapshot: str
+    text: str = ""
+
+
 class BackupOutcomeReported(CoreEvent, frozen=True):
     """A backup of a service has ended on this node, or was disabled.
 
@@ -108,8 +116,8 @@ class HostedBackupsMeasured(CoreEvent, frozen=True):
     size_bytes: int
 
 
-class RestorePointUsage(msgspec.Struct, frozen=True):
-    """The disk space that a service's restore points take, and that of their programs.
+class SnapshotUsage(msgspec.Struct, frozen=True):
+    """The disk space that a service's snapshots take, and that of their programs.
 
     While the core manages the volume, it knows the size of its store and of its current program, so both are
     left out.
@@ -122,10 +130,10 @@ class RestorePointUsage(msgspec.Struct, frozen=True):
     programs: tuple[ObjectId, ...] = ()
 
 
-class RestorePointsMeasured(CoreEvent, frozen=True):
-    """These are now the volumes whose restore points take space that the core does not measure itself."""
+class SnapshotsMeasured(CoreEvent, frozen=True):
+    """These are now the volumes whose snapshots take space that the core does not measure itself."""
 
-    volumes: tuple[RestorePointUsage, ...]
+    volumes: tuple[SnapshotUsage, ...]
 
 
 class BackupScheduled(CoreEvent, frozen=True):

@@ -27,9 +27,9 @@ from colla.core.contract.events import (
     ObjectCorrupted,
     ObjectFetched,
     PresenceChanged,
-    RestorePointsMeasured,
-    RestorePointUsage,
     RoundBegan,
+    SnapshotsMeasured,
+    SnapshotUsage,
 )
 from colla.core.contract.time import Instant
 from colla.core.contract.views import CatalogView, MembershipView, RecordsView
@@ -48,7 +48,7 @@ from colla.core.objects.copies import (
     StoreCopyRequest,
     StoreCopyResponse,
 )
-from colla.core.objects.names import ObjectNames, is_snapshot_path, service_of
+from colla.core.objects.names import ObjectNames
 from colla.core.services.authority import authorized_records
 from colla.core.services.catalog_records import KIND_SPEC, decode_spec
 from colla.model.contribution import AgentKind
@@ -344,12 +344,7 @@ class ObjectReferences:
         uses = [f"the service {service.name}" for service in services]
         if any(released == object_id for released, _, _ in self._release_objects()):
             uses.append("a release of colla")
-        return uses + list(dict.fromkeys(map(self._describe_path, paths)))
-
-    def _describe_path(self, path: str) -> str:
-        service = service_of(path) if is_snapshot_path(path) else None
-        known = self._catalog.service(service) if service else None
-        return f"part of a snapshot of {known.name}" if known else repr(path)
+        return uses + list(dict.fromkeys(map(repr, paths)))
 
     def _collect_service_objects(self) -> dict[ObjectId, int]:
         return {specification.object: specification.object_bytes for specification in self._specifications()}
@@ -397,10 +392,10 @@ class DiskShares:
         self._granted: dict[ObjectId, tuple[MemberId, int]] = {}
         """The charged member and declared size in bytes of each stored or pending requested object."""
         self._retained: list[tuple[ObjectId, MemberId]] = []
-        """The programs of this node's restore points, with the creators of their services."""
+        """The programs of this node's snapshots, with the creators of their services."""
 
-    @handles(RestorePointsMeasured)
-    def on_restore_points_measured(self, usages: tuple[RestorePointUsage, ...], now: Instant) -> None:
+    @handles(SnapshotsMeasured)
+    def on_snapshots_measured(self, usages: tuple[SnapshotUsage, ...], now: Instant) -> None:
         self._retained = [(program, usage.creator) for usage in usages for program in usage.programs]
 
     def holds(self, wanted: ObjectId) -> bool:

@@ -20,7 +20,7 @@ disallowed node keeps its data until it has compared them with a primary's, and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from math import inf
 from typing import Protocol, assert_never
@@ -48,9 +48,9 @@ from colla.core.contract.events import (
     MembershipChanged,
     NodeResumed,
     PresenceChanged,
-    RestorePointsMeasured,
-    RestorePointUsage,
     SegmentStored,
+    SnapshotsMeasured,
+    SnapshotUsage,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
     VolumeInvariantViolated,
@@ -811,7 +811,7 @@ class VolumeController:
     def _evict_if_over_quota(
         self, service: Service, configuration: VolumeConfiguration, size_bytes: int, now: Instant
     ) -> bool:
-        """Stop the program and return True if its volume exceeds what the owner contributes.
+        """Stop the program and return True if its volume fills or exceeds what the owner contributes.
 
         The program is not stopped while this node is a voter without which the service could not continue.
         """
@@ -824,7 +824,10 @@ class VolumeController:
             or self._context.own.leaving
         ):
             return False
-        if why := self._subsystem.storage_refusal(service, size_bytes):
+        why = self._subsystem.storage_refusal(service, size_bytes)
+        if why is None and self.primary_state and self.primary_state.should_move_for_room(service, now):
+            why = VolumeBlocker("over_quota")
+        if why:
             self.backoff = (why, now.boot_s + self._config.disk_failure_backoff_s)
             self._programs.stop_program(self.service, why.describe(), now)
         return why is not None
@@ -1088,7 +1091,7 @@ class VolumeSubsystem:
         self._objects_bytes = objects_bytes
         self.programs = programs
         self.controllers: dict[ServiceId, VolumeController] = {}
-        self.restore_point_usages: tuple[RestorePointUsage, ...] = ()
+        self.snapshot_usages: tuple[SnapshotUsage, ...] = ()
         self.awake_s = NEVER
         self._handover_requests: list[int] = []
 
@@ -1150,16 +1153,18 @@ class VolumeSubsystem:
         ]
 
     def disk_bytes(self) -> int:
-        """Return the disk space, in bytes, that all local volume replicas use."""
-        managed_bytes = sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
+        """Return the disk space, in bytes, of all local volume replicas, less what gives way to writes."""
+        managed_bytes = sum(
+            controller.voter.contents.charged_bytes for controller in self.controllers.values()
+        )
         return managed_bytes + sum(usage.disk_bytes for usage in self._list_removed_volumes())
 
-    def _list_removed_volumes(self) -> list[RestorePointUsage]:
-        return [usage for usage in self.restore_point_usages if usage.service not in self.controllers]
+    def _list_removed_volumes(self) -> list[SnapshotUsage]:
+        return [usage for usage in self.snapshot_usages if usage.service not in self.controllers]
 
-    @handles(RestorePointsMeasured)
-    def on_restore_points_measured(self, volumes: tuple[RestorePointUsage, ...], now: Instant) -> None:
-        self.restore_point_usages = volumes
+    @handles(SnapshotsMeasured)
+    def on_snapshots_measured(self, volumes: tuple[SnapshotUsage, ...], now: Instant) -> None:
+        self.snapshot_usages = volumes
 
     def storage_refusal(
         self, service: Service, size_bytes: int, as_voter: bool = False
@@ -1182,13 +1187,13 @@ class VolumeSubsystem:
         if not (me.willing or as_voter):
             return VolumeBlocker("draining")
         taken = {
-            service_id: controller.voter.contents.disk_bytes
+            service_id: controller.voter.contents.charged_bytes
             for service_id, controller in self.controllers.items()
         }
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)
         removed = self._list_removed_volumes()
         removed_bytes = sum(usage.disk_bytes for usage in removed)
-        cause = ", counting restore points" if self.restore_point_usages else ""
+        cause = ", counting snapshots" if self.snapshot_usages else ""
         if self._objects_bytes() + sum(taken.values()) + removed_bytes > contribution.disk_bytes:
             return VolumeBlocker("over_quota", f"not enough contributed disk space is free{cause}")
         share = contribution.share
@@ -1197,7 +1202,7 @@ class VolumeSubsystem:
             known = filter(None, map(context.catalog.service, taken))
             charges = [(hosted.specification.owner, taken[hosted.id]) for hosted in known]
             charges += [(usage.creator, usage.disk_bytes) for usage in removed]
-            charges += [(usage.creator, usage.program_bytes) for usage in self.restore_point_usages]
+            charges += [(usage.creator, usage.program_bytes) for usage in self.snapshot_usages]
             charged_bytes = sum(
                 size for creator, size in charges if context.quota_member(creator) == quota_member
             )
@@ -1219,6 +1224,13 @@ class VolumeSubsystem:
             return LEAVING if self._context.own.leaving else None
         why, until_s = controller.backoff
         return controller.voter.recent_failure(now) or (why if now.boot_s < until_s else None)
+
+    def can_commit(self, service: ServiceId, standbys: Collection[NodeId]) -> bool:
+        """Return whether this node is the primary, and needs no other standbys than these for a write."""
+        controller = self.controllers.get(service)
+        state = controller.primary_state if controller else None
+        stored = dict.fromkeys((self._context.me, *standbys), 0)
+        return state is not None and quorum.durable_segment(state.configuration, stored) == 0
 
     def is_suspended(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node keeps the service's program stopped to replace the volume's contents."""

@@ -63,6 +63,7 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.links.port_mapping import PortMapper
 from colla.node.logs import NodeEventLog
 from colla.node.monitoring.service import MonitoringService
+from colla.node.monitoring.space import SpaceMonitor
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.operations import ApiOperation, OperationRegistry
@@ -75,7 +76,8 @@ from colla.node.storage.group_directory import GroupJoiner
 from colla.node.storage.settings import SettingsStore
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.import_service import ImportService
-from colla.node.volumes.restore_points.service import RestorePointService
+from colla.node.volumes.snapshots.client import SnapshotClient
+from colla.node.volumes.snapshots.held import HeldSnapshots
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.local_http import LocalSocketSite
 from colla.tasks import NamedLocks, TaskFailureLog, TaskScope, describe_error, format_traceback
@@ -156,7 +158,8 @@ class NodeComponents(Protocol):
     releases: ReleaseStore
     upgrader: NodeUpgrader
     snapshot_service: SnapshotService
-    restore_points: RestorePointService
+    snapshots: SnapshotClient
+    held_snapshots: HeldSnapshots
     import_service: ImportService
     volumes: VolumeManager
     backups: BackupService
@@ -168,6 +171,7 @@ class NodeComponents(Protocol):
     forwarding: PacketForwarding
     installer_server: InstallerServer
     monitoring: MonitoringService
+    space: SpaceMonitor
     port_mapper: PortMapper
     replicas: ReplicaManager
     rpc: PeerRpc

@@ -7,7 +7,7 @@ service has run here, that directory also holds the live directories, which only
 Invariants:
 - The effects for one volume replica are performed in order, but a fence takes effect as soon as it is
   requested.
-- A store that has restore points is never deleted.
+- A store that has snapshots is never deleted.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ import contextlib
 import logging
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, assert_never
 
-from colla.capture import protocol
-from colla.capture.protocol import CaptureStatus, FileChange, MalformedMessageError
+from colla.capture.protocol import CaptureStatus, FileChange, FileEntry, MalformedMessageError
 from colla.core.contract.effects import (
     BecomePrimary,
     DropVolumeReplica,
@@ -41,23 +40,24 @@ from colla.core.contract.events import (
     VolumeContentsChanged,
     VolumeOperationFailed,
     VolumeOperationSucceeded,
-    WriteAcknowledged,
 )
 from colla.core.volumes.requests import SuspendProgram
 from colla.environments.runtime import ABANDONED_PREFIX, remove_tree
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
-from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosition, add_reserve
+from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosition
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
-from colla.node.volumes import replication, wire
+from colla.node.volumes import replication, restore, wire
+from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
+from colla.node.volumes.budget import NodeBudget
 from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
+from colla.node.volumes.ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.live_scrub import LiveScrub
-from colla.node.volumes.restore_points.local import LocalRestorePoints
-from colla.node.volumes.retained_snapshots import PRUNE_BYTES_MIN, RetainedSnapshots, prune_for_space
 from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
-from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
+from colla.node.volumes.snapshots.entries import SnapshotEntry
+from colla.node.volumes.snapshots.history import VolumeHistory, release_history
+from colla.node.volumes.store import NoRoomError, VolumeStore, VolumeVersion
 from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
 from colla.node.volumes.volume_replica import (
     CORRUPT_STORE_FILE,
@@ -81,8 +81,6 @@ log = logging.getLogger(__name__)
 
 TEMPORARY_PREFIX = "spare-"
 """The name prefix of directories that are being staged or deleted. They are removed at startup."""
-SALVAGED_DIRECTORY = "damaged"
-"""Where the live directories are preserved after a corrupt volume replica has been reset to empty."""
 ENDED_REPLICAS_MAX = 1024
 """How many ended replicas are remembered, because their responses may still be in flight."""
 OPEN_TIMEOUT_S = 10.0
@@ -91,8 +89,8 @@ STREAMS_MAX = 48
 COMMIT_WAIT_S = 3.0
 CAPTURE_WAIT_S = 10.0
 SUSPEND_S = 600.0
-RESTORE_POINT_CHECK_S = 1.0
-RESTORE_POINT_RETRY_S = 10.0
+HISTORY_CHECK_S = 1.0
+HISTORY_RETRY_S = 10.0
 
 T = TypeVar("T")
 AwaitedVolumeEffect = (
@@ -129,6 +127,23 @@ class ReadView:
                 if change.path != MARKER_PATH:
                     yield change
 
+    async def get_entry(self, path: bytes) -> FileEntry | None:
+        """Return the metadata of `path`, or None if it does not exist."""
+        return await self._volume_replica.run(lambda: self._store.get_entry(self._version.number, path))
+
+    async def list_directory(self, path: bytes, after: bytes, count_max: int) -> list[FileEntry]:
+        """Return the first entries directly in `path` whose names sort after `after`."""
+        return await self._volume_replica.run(
+            lambda: self._store.list_directory(self._version.number, path, after, count_max)
+        )
+
+    async def read_path(self, path: bytes) -> AsyncIterator[FileChange]:
+        """Yield `path` and everything below it as `changes` would, without reading anything else."""
+        plan = self._store.plan_subtree(self._version.number, path)
+        async for batch in self._volume_replica.read(self._version, plan, self._store):
+            for change in batch:
+                yield change
+
 
 class VolumeManager:
     """Owns this node's copies of service volumes, and does the I/O to store and replicate them.
@@ -145,7 +160,7 @@ class VolumeManager:
         self._submit = submit
         self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
         self._transfers: dict[ServiceId, ChunkTransfer] = {}
-        self._snapshots: dict[ServiceId, RetainedSnapshots] = {}
+        self._histories: dict[ServiceId, VolumeHistory] = {}
         self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._scrubs: dict[ServiceId, LiveScrub] = {}
         self._suspension_locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -158,9 +173,14 @@ class VolumeManager:
         self._latest_ingest: dict[ServiceId, ChangeIngest] = {}
         self._background = BackgroundTasks()
         self._warm_caches: dict[ServiceId, WarmCache] = {}
+        self._accounts: dict[ServiceId, VolumeAccount] = {}
+        self.budget = NodeBudget(
+            directory, context.contributed_bytes, partial(release_history, self._histories.values())
+        )
+        self._background.spawn_restarting(self.budget.run)
         self._loop = asyncio.get_running_loop()
-        self.refused_for_protection_s: float | None = None
-        """When a write last failed while protected restore points took space, by `VolumeContext.boot_s`."""
+        self.on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None] = lambda service, entry: None
+        """Is called when this node, as the primary, has taken an hourly snapshot or one before a restore."""
         for left in (
             *directory.glob(f"{TEMPORARY_PREFIX}*"),
             *directory.glob(f"[0-9a-f]*/{TEMPORARY_PREFIX}*"),
@@ -174,10 +194,10 @@ class VolumeManager:
         for volume_replica in list(self._volume_replicas.values()):
             await volume_replica.fenceable_tasks.cancel_and_wait()
             try:
-                await self.get_restore_points(volume_replica.service).save(with_clock=True)
+                await self.get_history(volume_replica.service).save(with_clock=True)
             except CollaError as error:
                 name = short_id(volume_replica.service)
-                log.warning("volume of %s: cannot store its restore points: %s", name, error)
+                log.warning("volume of %s: cannot store its snapshots: %s", name, error)
             await volume_replica.close()
 
     def get_volume_replica(self, service: ServiceId) -> VolumeReplica:
@@ -188,33 +208,25 @@ class VolumeManager:
         """
         if service not in self._volume_replicas:
             self._volume_replicas[service] = VolumeReplica(
-                service,
-                self._directory / service.hex(),
-                self._context,
-                self.disk_bytes,
-                self._drop_staged_chunks,
+                service, self._directory / service.hex(), self._context, self.budget
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
-            restore_points = LocalRestorePoints(self._volume_replicas[service])
-            self._snapshots[service] = RetainedSnapshots(self._transfers[service], restore_points)
+            history = VolumeHistory(
+                self._volume_replicas[service], lambda entry: self.on_snapshot_taken(service, entry)
+            )
+            self._histories[service] = history
+            account = VolumeAccount(history, partial(self._is_idle, service), self._delete_now)
+            self._accounts[service] = account
+            self.budget.consumers[service] = account
+            self._background.spawn_restarting(account.run)
             self._scrubs[service] = LiveScrub(
                 self._volume_replicas[service],
                 lambda: self._background.spawn(self._restart_to_repair(service)),
             )
-            self._volume_replicas[service].prune_for_space = partial(
-                prune_for_space, self._snapshots.values()
-            )
-            self._volume_replicas[service].note_refused_write = self._note_refused_write
-            self._volume_replicas[service].prune_restore_point = restore_points.prune
-            self._volume_replicas[service].list_restore_points = lambda: restore_points.points
-            self._volume_replicas[service].before_advance = restore_points.before_advance
+            self._volume_replicas[service].before_advance = history.before_advance
             self._background.spawn_restarting(self._volume_replicas[service].watch_disk)
-            self._background.spawn_restarting(partial(self._maintain_restore_points, restore_points))
+            self._background.spawn_restarting(partial(self._maintain_history, history))
         return self._volume_replicas[service]
-
-    def get_snapshots(self, service: ServiceId) -> RetainedSnapshots:
-        """Return the object that retains, sends and receives the snapshots of the service's volume."""
-        return self._snapshots[self.get_volume_replica(service).service]
 
     def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer:
         """Return the object that pre-copies content to the standbys of the service's volume."""
@@ -226,10 +238,6 @@ class VolumeManager:
             service for service, volume_replica in self._volume_replicas.items() if volume_replica.exists
         )
 
-    def disk_bytes(self) -> int:
-        """Return the disk space that all volume replicas on this node use, in bytes."""
-        return sum(volume_replica.disk_bytes for volume_replica in self._volume_replicas.values())
-
     @property
     def context(self) -> VolumeContext:
         """The node's facilities that volume replicas use."""
@@ -240,24 +248,15 @@ class VolumeManager:
         """How much the volume replicas have sent to other nodes since this node started."""
         return self._context.upload.sent_bytes
 
-    async def _drop_staged_chunks(self) -> None:
-        for service in self.services():
-            try:
-                await self._volume_replicas[service].collect_garbage(including_staged=True)
-            except CollaError as error:
-                # The failure of one volume must not count against the one that needs the space.
-                log.warning("volume of %s: cannot delete staged chunks: %s", short_id(service), error)
+    # -- snapshots ------------------------------------------------------------------------------------------
 
-    # -- restore points -------------------------------------------------------------------------------------
+    def get_history(self, service: ServiceId) -> VolumeHistory:
+        """Return the object that holds this node's snapshots of the service's volume."""
+        return self._histories[self.get_volume_replica(service).service]
 
-    def get_restore_points(self, service: ServiceId) -> LocalRestorePoints:
-        """Return the object that holds this node's restore points of the service's volume."""
-        return self.get_snapshots(service).restore_points
-
-    def list_restore_points(self) -> list[LocalRestorePoints]:
-        """Return that object for each open volume replica that has restore points."""
-        found = [snapshots.restore_points for snapshots in self._snapshots.values()]
-        return [restore_points for restore_points in found if restore_points.points]
+    def list_histories(self) -> list[VolumeHistory]:
+        """Return that object for each open volume replica that has snapshots."""
+        return [history for history in self._histories.values() if history.entries]
 
     async def open_all(self) -> bool:
         """Open every store on the disk, including those of volumes that the core has forgotten.
@@ -270,74 +269,70 @@ class VolumeManager:
             try:
                 await self._open_existing(ServiceId(bytes.fromhex(path.parent.name)))
             except (CollaError, ValueError) as error:
-                log.warning("cannot read the restore points in %s: %s", path, error)
+                log.warning("cannot read the snapshots in %s: %s", path, error)
                 if isinstance(error, CollaError) and error.code != "format_too_old":
                     is_complete = False
         return is_complete
 
     @contextlib.contextmanager
     def read_version(self, service: ServiceId, version: VolumeVersion) -> Iterator[ReadView]:
-        """Provide a read-only view of a version that is retained now. It stays readable in the context."""
+        """Provide a read-only view of a snapshot's version, which stays readable in the context.
+
+        Raises:
+            CollaError: `not_found` if the snapshot is gone. Reading its remains would look like corruption.
+        """
         volume_replica = self.get_volume_replica(service)
+        if all(entry.version != version for entry in self.get_history(service).entries):
+            hint = "Run `colla snapshot ls` to find another one."
+            raise CollaError("not_found", "The node no longer has this snapshot.", hint)
         with volume_replica.pinned(version):
             yield ReadView(volume_replica, version)
 
-    async def update_restore_points(self, service: ServiceId) -> None:
-        """Take and expire the volume's restore points as they are due. Raises `CollaError`."""
-        restore_points = self.get_restore_points(service)
-        had_points = bool(restore_points.points)
-        # During a removal, the data would look as if they had come back after their last restore point.
+    async def update_history(self, service: ServiceId) -> None:
+        """Take and expire the volume's snapshots as they are due. Raises `CollaError`."""
+        history = self.get_history(service)
+        had_entries = bool(history.entries)
+        # During a removal, the data would look as if they had come back after their last snapshot.
         if not self._locks[service].locked():
-            restore_points.update()
-        if had_points and not restore_points.points:
-            await self._delete_if_unused(restore_points.volume_replica)
-        await restore_points.save()
+            await history.update_and_measure()
+        if had_entries and not history.entries:
+            await self._delete_if_unused(history.volume_replica)
+        await history.save()
 
-    async def delete_restore_points(self, service: ServiceId, ids: list[str]) -> None:
-        """Delete restore points for this computer's owner. No other node may cause this call."""
-        restore_points = self.get_restore_points(service)
-        await restore_points.delete(ids)
-        await self._delete_if_unused(restore_points.volume_replica)
+    async def delete_snapshots(
+        self, service: ServiceId, ids: Collection[str], *, including_protected: bool = False
+    ) -> None:
+        """Delete snapshots and free their space. Only this computer's owner may include protected ones."""
+        await self._open_existing(service)
+        history = self.get_history(service)
+        if not any(map(history.find, ids)):
+            return
+        await history.delete(ids, including_protected=including_protected)
+        await self._delete_if_unused(history.volume_replica)
 
-    async def _maintain_restore_points(self, restore_points: LocalRestorePoints) -> None:
-        volume_replica = restore_points.volume_replica
+    async def _maintain_history(self, history: VolumeHistory) -> None:
+        volume_replica = history.volume_replica
         while True:
             await volume_replica.wait_until(lambda: volume_replica.exists)
-            await volume_replica.wait_until(lambda: not restore_points.is_saved, RESTORE_POINT_CHECK_S)
+            await volume_replica.wait_until(lambda: not history.is_saved, HISTORY_CHECK_S)
             try:
-                await self.update_restore_points(volume_replica.service)
+                if history.poll() or not history.is_saved:
+                    await self.update_history(volume_replica.service)
             except CollaError as error:
                 name = short_id(volume_replica.service)
-                log.warning("volume of %s: cannot store its restore points: %s", name, error)
-                await asyncio.sleep(RESTORE_POINT_RETRY_S)
+                log.warning("volume of %s: cannot store its snapshots: %s", name, error)
+                await asyncio.sleep(HISTORY_RETRY_S)
 
     async def _delete_if_unused(self, volume_replica: VolumeReplica) -> None:
-        """Delete a store that was kept only for restore points that are now gone."""
+        """Delete a store that was kept only for snapshots that are now gone."""
         async with self._locks[volume_replica.service]:
-            has_states = volume_replica.branches or volume_replica.snapshots
-            is_empty = volume_replica.head.position == NO_POSITION and not has_states
-            if (
-                is_empty
-                and volume_replica.role is StorageRole.FENCED
-                and not volume_replica.list_restore_points()
-            ):
-                await self._drop(volume_replica, including_branches=True)
-                self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
-
-    async def _note_refused_write(self) -> bool:
-        for restore_points in self.list_restore_points():
-            volume_replica = restore_points.volume_replica
-            protects_old_state = any(
-                point.is_protected and point.version.number != volume_replica.head.number
-                for point in restore_points.points
+            is_empty = (
+                volume_replica.head.position == NO_POSITION
+                and not self.get_history(volume_replica.service).entries
             )
-            if (
-                protects_old_state
-                and await volume_replica.run(volume_replica.store.measure_old_bytes) >= PRUNE_BYTES_MIN
-            ):
-                self.refused_for_protection_s = self._context.boot_s()
-                return True
-        return False
+            if is_empty and volume_replica.role is StorageRole.FENCED:
+                await self._drop(volume_replica)
+                self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
 
     # -- the core's effects ---------------------------------------------------------------------------------
 
@@ -394,7 +389,10 @@ class VolumeManager:
                 )
                 await volume_replica.refresh_and_sync()
                 self._ensure_warm_cache(volume_replica)
-                await self._take_restore_point_before(effect)
+                if volume_replica.exists and not self._accounts[effect.service].is_measured:
+                    # Until then, history counts as current, which could make this node look full.
+                    await self.budget.measure_usage(at_once=False)
+                await self._take_snapshot_before(effect)
                 await self._apply_effect(
                     volume_replica, effect, lambda: fence_count != self._fence_counts[volume_replica.service]
                 )
@@ -409,16 +407,16 @@ class VolumeManager:
             else:
                 self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
 
-    async def _take_restore_point_before(self, effect: AwaitedVolumeEffect) -> None:
-        restore_points = self.get_restore_points(effect.service)
-        writer = restore_points.volume_replica.head.position.ballot.node
+    async def _take_snapshot_before(self, effect: AwaitedVolumeEffect) -> None:
+        history = self.get_history(effect.service)
+        writer = history.volume_replica.head.position.ballot.node
         if isinstance(effect, DropVolumeReplica):
-            restore_points.take("removal")
-            await restore_points.save()
+            history.take("removal")
+            await history.save()
         elif isinstance(effect, FetchVolumeState) or (
             isinstance(effect, ReplicateFromPrimary | BecomePrimary) and effect.ballot.node != writer
         ):
-            restore_points.take("primary")
+            history.take("primary")
 
     async def _apply_effect(
         self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]
@@ -470,11 +468,13 @@ class VolumeManager:
                         ingest.resume()
             case SaveBranch():
                 if volume_replica.exists:
-                    await volume_replica.save_branch(effect.why, effect.answers, effect.until_ms)
+                    await self.get_history(effect.service).save_branch(
+                        effect.why, effect.answers, effect.until_ms
+                    )
             case DropVolumeReplica():
-                # A snapshot is still here only if a current volume replica has not received it yet.
-                has_saved_states = volume_replica.branches or volume_replica.snapshots
-                await self._drop(volume_replica, including_branches=effect.branches or not has_saved_states)
+                if effect.branches:
+                    self.get_history(effect.service).drop_manual_and_diverged()
+                await self._drop(volume_replica)
             case _:
                 assert_never(effect)
         volume_replica.notify_waiters()
@@ -483,22 +483,16 @@ class VolumeManager:
         """Return the disk space that the warm caches take."""
         return sum(cache.size_bytes for cache in self._warm_caches.values())
 
+    def _is_idle(self, service: ServiceId) -> bool:
+        return service not in self._latest_ingest or self._latest_ingest[service].finished
+
     def _ensure_warm_cache(self, volume_replica: VolumeReplica) -> None:
-        def free_bytes() -> int:
-            taken = self.disk_bytes() + self.count_warm_bytes()
-            return self._context.contributed_bytes() - taken
-
-        def idle() -> bool:
-            return (
-                volume_replica.service not in self._latest_ingest
-                or self._latest_ingest[volume_replica.service].finished
-            )
-
-        if volume_replica.exists and volume_replica.service not in self._warm_caches:
-            self._warm_caches[volume_replica.service] = WarmCache(
-                volume_replica, free_bytes, idle, self._delete_in_background
-            )
-            self._background.spawn_restarting(self._warm_caches[volume_replica.service].run)
+        service = volume_replica.service
+        if volume_replica.exists and service not in self._warm_caches:
+            cache = WarmCache(volume_replica, partial(self._is_idle, service), self._delete_in_background)
+            self._warm_caches[service] = cache
+            self._accounts[service].warm_cache = cache
+            self._background.spawn_restarting(cache.run)
 
     def _update_senders(self, volume_replica: VolumeReplica) -> None:
         wanted = self._replication_targets.get(volume_replica.service)
@@ -522,9 +516,10 @@ class VolumeManager:
                     replication.ReplicationSender(self._transfers[volume_replica.service], node).run
                 )
 
-    async def _drop(self, volume_replica: VolumeReplica, *, including_branches: bool) -> None:
+    async def _drop(self, volume_replica: VolumeReplica) -> None:
         volume_replica.generation += 1
-        deletes_store = including_branches and not volume_replica.list_restore_points()
+        history = self.get_history(volume_replica.service)
+        deletes_store = not history.entries
         if deletes_store:
             await volume_replica.close()
         else:
@@ -533,11 +528,8 @@ class VolumeManager:
             await volume_replica.sync()
         unused = volume_replica.directory if deletes_store else volume_replica.directory / LIVE_DIRECTORY
         await volume_replica.run(partial(self._delete_in_background, unused))
-        if including_branches and not deletes_store:
-            snapshots = self._snapshots[volume_replica.service]
-            await snapshots.release(snapshots.digests)
-            await volume_replica.drop_branches(lambda branch: True)
-            await snapshots.abandon_backfill()
+        self._accounts[volume_replica.service].forget_live_directory()
+        await history.free_space()
         if self._directory.exists():
             await volume_replica.run(partial(sync_directory, self._directory))
 
@@ -546,11 +538,13 @@ class VolumeManager:
 
         Thread-safe; raises `OSError`.
         """
-        if directory.exists():
-            # Rename it within its parent. Moving it elsewhere requires write permission on the directory
-            # itself, which directories owned by containers do not grant.
-            renamed = directory.rename(directory.with_name(_temporary_name()))
+        if renamed := _move_aside(directory):
             self._loop.call_soon_threadsafe(lambda: self._background.spawn(_delete(renamed)))
+
+    async def _delete_now(self, directory: Path) -> None:
+        """Rename the directory away immediately, and wait until its space is free. Raises `OSError`."""
+        if renamed := _move_aside(directory):
+            await asyncio.wait([self._background.spawn(_delete(renamed))])
 
     # -- replication streams --------------------------------------------------------------------------------
 
@@ -567,18 +561,12 @@ class VolumeManager:
                 request = await channel.receive(
                     wire.ReplicationMessage, OPEN_TIMEOUT_S, wire.REQUEST_BYTES_MAX
                 )
-                if isinstance(request, wire.SnapshotQuery | wire.SnapshotOffer):
-                    await self._serve_snapshots(peer, request, channel)
-                    return
                 if not isinstance(request, wire.StreamRequest):
                     raise MalformedMessageError("the stream does not start with a request")
                 volume_replica = self._volume_replicas.get(request.service)
                 if (
                     volume_replica is not None
-                    and (
-                        _is_authorized(self._transfers[request.service], peer, request)
-                        or self._snapshots[request.service].may_fetch(peer, request)
-                    )
+                    and _is_authorized(self._transfers[request.service], peer, request)
                     and self._streams[volume_replica.service] < STREAMS_MAX
                 ):
                     self._streams[volume_replica.service] += 1
@@ -591,25 +579,6 @@ class VolumeManager:
                 log.log(level, "volume stream with %s failed: %r", short_id(peer), error)
                 if volume_replica is not None:
                     volume_replica.on_session_failed(error)
-
-    async def _serve_snapshots(
-        self, peer: NodeId, request: wire.SnapshotQuery | wire.SnapshotOffer, channel: wire.ReplicationChannel
-    ) -> None:
-        """Answer a query or an offer. Unlike in replication, a full disk here does not fence the volume."""
-        if not self._context.may_store(request.service, peer):
-            return
-        snapshots = self._snapshots.get(request.service)
-        if snapshots is None:
-            await channel.send(wire.SnapshotList(()))
-        elif self._streams[request.service] < STREAMS_MAX:
-            self._streams[request.service] += 1
-            try:
-                if isinstance(request, wire.SnapshotOffer):
-                    await snapshots.receive(peer, request, channel)
-                await channel.send(wire.SnapshotList(snapshots.digests))
-            finally:
-                self._streams[request.service] -= 1
-        await channel.wait_closed()
 
     # -- running replicas -----------------------------------------------------------------------------------
 
@@ -624,10 +593,14 @@ class VolumeManager:
         If this node has maintained a plain-file copy of the volume as a standby, that copy is moved there
         first. `on_progress` is called while that copy is brought up to date. The files that an earlier
         program of `trial` has left are never replaced.
+
+        Raises:
+            NoRoomError: The files are not here yet, and do not fit.
         """
         volume_replica = self.get_volume_replica(service)
         for abandoned in volume_replica.directory.glob(f"{ABANDONED_PREFIX}*"):
             await volume_replica.run(partial(self._delete_in_background, abandoned))
+        await self._make_room_for_plain_files(volume_replica)
         warm_cache = None if trial and trial.has_files else self._warm_caches.get(service)
         volume_replica.cached_version = await warm_cache.promote(on_progress) if warm_cache else None
         if volume_replica.cached_version is None:
@@ -637,6 +610,16 @@ class VolumeManager:
         await write_size_limit(volume_replica)
         await write_capture_memory(volume_replica, volume_replica.head.totals)
         return volume_replica.directory / LIVE_DIRECTORY
+
+    async def _make_room_for_plain_files(self, volume_replica: VolumeReplica) -> None:
+        if self.budget.usage.free_bytes >= 0 and self.budget.can_run(volume_replica.service):
+            return
+        space = await self.budget.measure_usage()
+        if not self.budget.can_run(volume_replica.service):
+            await self._accounts[volume_replica.service].survey()
+        if not self.budget.can_run(volume_replica.service):
+            raise NoRoomError(is_disk_short=space.is_disk_short)
+        await self.budget.restore_headroom()
 
     def attach(
         self,
@@ -686,6 +669,7 @@ class VolumeManager:
         """
         if ingest := self._ingests.get(replica):
             await ingest.end()
+            self._accounts[ingest.volume_replica.service].note_live_directory()
 
     async def _restart_to_repair(self, service: ServiceId) -> None:
         async with self._suspension_locks[service]:
@@ -779,7 +763,11 @@ class VolumeManager:
         arrived yet.
         """
         ingest = self.get_running_ingest(service)
-        return ingest.capture_status if ingest else None
+        status = ingest.capture_status if ingest else None
+        if ingest and status and ingest.lacks_room:
+            error = f"Only GET, HEAD and DELETE requests reach the service, because {NO_ROOM}."
+            return CaptureStatus(status.mode, status.reason, error, "unsaved_writes")
+        return status
 
     # -- user operations ------------------------------------------------------------------------------------
 
@@ -790,49 +778,19 @@ class VolumeManager:
                 await volume_replica.open(create=False)
         return volume_replica
 
-    async def drop_branch(self, service: ServiceId, name: str) -> None:
-        """Delete a branch (a saved, diverged state) of the service's volume from this node.
-
-        Raises `CollaError` (`no_such_branch`) if it is not here.
-        """
-        volume_replica = await self._open_existing(service)
-        _find_branch(volume_replica, name)
-        await volume_replica.drop_branches(lambda branch: branch.name == name)
-
     @contextlib.asynccontextmanager
-    async def read_snapshot(self, service: ServiceId, digest: bytes) -> AsyncIterator[ReadView]:
-        """Provide a read-only view of the snapshot with this digest, which stays readable if it is pruned.
-
-        Raises:
-            CollaError: `not_found` if this node's volume replica does not retain it.
-        """
-        volume_replica = await self._open_existing(service)
-        if (version := self._snapshots[service].find(digest)) is None:
-            hint = "Run `colla snapshot ls` to see where each snapshot is stored."
-            raise CollaError("not_found", "The node does not store this snapshot.", hint)
-        with volume_replica.pinned(version):
-            yield ReadView(volume_replica, version)
-
-    @contextlib.asynccontextmanager
-    async def read_view(self, service: ServiceId, branch: str = "") -> AsyncIterator[ReadView]:
+    async def read_view(self, service: ServiceId) -> AsyncIterator[ReadView]:
         """Provide a read-only view of the local copy of a volume that is stable while the context is open.
 
-        Without `branch`, the view shows the newest local state, after waiting up to three seconds for a
-        quorum to store it. If that does not happen and this node is primary, it shows the newest state that a
-        quorum has stored instead.
-
-        Args:
-            branch: The name of an old state that was saved after a divergence or before a restore, to read
-                that state.
+        The view shows the newest local state, after waiting up to three seconds for a quorum to store it. If
+        that does not happen and this node is primary, it shows the newest state that a quorum has stored.
 
         Raises:
-            CollaError: `no_data` if this node does not store the volume, or `no_such_branch`.
+            CollaError: `no_data` if this node does not store the volume.
         """
         volume_replica = await self._open_existing(service)
-        with volume_replica.pinned(
-            _find_branch(volume_replica, branch) if branch else volume_replica.head
-        ) as version:
-            is_committed = branch or await volume_replica.wait_until(
+        with volume_replica.pinned(volume_replica.head) as version:
+            is_committed = await volume_replica.wait_until(
                 lambda: (
                     volume_replica.role is StorageRole.FENCED
                     or volume_replica.committed.number >= version.number
@@ -849,34 +807,62 @@ class VolumeManager:
             ) as chosen:
                 yield ReadView(volume_replica, chosen)
 
-    async def replace(self, service: ServiceId, full_tree: AsyncIterable[FileChange], reason: str) -> str:
+    async def replace(
+        self, service: ServiceId, full_tree: AsyncIterable[FileChange], size_bytes: int = 0
+    ) -> str:
         """Restore a volume: replace all of its contents with `full_tree`, and wait for a quorum.
 
         This node must be the volume's primary. The new contents are first read and validated, and only then
-        is the service suspended. The previous contents are saved under a name (a branch), so that the restore
-        can be undone.
+        is the service suspended. The previous contents become a snapshot, so that the restore can be undone.
 
         Args:
             full_tree: The complete new contents. Any exception that it raises is propagated.
-            reason: The description to store with the previous contents.
+            size_bytes: Their expected size. If there is no room for that, they are not even read.
 
         Returns:
-            The name of that branch, or "" if the volume had never been written.
+            The ID of that snapshot, or "" if the volume had never been written.
 
         Raises:
-            CollaError: The data is invalid or too large, the disk fails, or this node is no longer primary.
+            CollaError: The data is invalid or too large, there is no room (`disk_full`), the disk fails, or
+                this node is no longer primary.
         """
         volume_replica = await self._open_existing(service)
+        await restore.check_room_for_tree(volume_replica, size_bytes)
+        # The program starts only after the staged copy is gone, because its files may need that space.
+        async with contextlib.AsyncExitStack() as suspension, self._open_staging(volume_replica) as staged:
+            version = await restore.stage_tree(volume_replica, staged, full_tree)
+            await suspension.enter_async_context(self.suspend_program(service))
+            return await run_fenceable(volume_replica, self._write_version(service, staged, version))
+
+    async def restore_version(self, service: ServiceId, version: VolumeVersion) -> str:
+        """Like `replace`, for a version that this node retains now. No copy of it is made."""
+        volume_replica = self.get_volume_replica(service)
+        store = volume_replica.store
+        with self.read_version(service, version):
+            restore.check_size_limit(volume_replica, version.totals.size_bytes)
+            await restore.check_room_for_version(volume_replica, version)
+            async with self.suspend_program(service):
+                return await run_fenceable(volume_replica, self._write_version(service, store, version))
+
+    @contextlib.asynccontextmanager
+    async def _open_staging(self, volume_replica: VolumeReplica) -> AsyncIterator[VolumeStore]:
         directory = self._directory / _temporary_name()
         staged = await volume_replica.run(partial(VolumeStore, directory / "staged.db"))
+        volume_replica.staged_restores.append(staged)
         try:
-            version = await _stage(volume_replica, staged, full_tree)
-            async with self.suspend_program(service):
-                self.get_restore_points(service).take("restore")
-                return await run_fenceable(volume_replica, _replace(volume_replica, staged, version, reason))
+            yield staged
         finally:
-            await volume_replica.run(staged.close)
-            await _delete(directory)
+            try:
+                await volume_replica.run(staged.close)
+                await _delete(directory)
+            finally:
+                volume_replica.staged_restores.remove(staged)
+
+    async def _write_version(self, service: ServiceId, source: VolumeStore, version: VolumeVersion) -> str:
+        history = self.get_history(service)
+        if history.volume_replica.role is not StorageRole.PRIMARY:
+            raise _fenced_error()
+        return await restore.write_version(history, source, version, self.on_snapshot_taken)
 
 
 def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
@@ -961,74 +947,14 @@ async def run_fenceable(
     return result
 
 
-async def _stage(
-    volume_replica: VolumeReplica, staged: VolumeStore, full_tree: AsyncIterable[FileChange]
-) -> VolumeVersion:
-    batch: list[FileChange] = []
-    bytes_max = volume_replica.context.bytes_max(volume_replica.service)
-    batch_bytes = 0
-
-    async def flush() -> None:
-        await volume_replica.run(partial(staged.write, batch, volume_replica.capacity_bytes))
-        if 0 < add_reserve(bytes_max) < staged.open_version.totals.size_bytes:
-            hint = "Raise the limit with `colla volume set SERVICE --size SIZE`."
-            raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
-
-    try:
-        async for change in full_tree:
-            frame = protocol.encode(change)
-            protocol.decode(frame[protocol.LENGTH.size :])
-            batch.append(change)
-            if (batch_bytes := batch_bytes + len(frame)) >= wire.PART_BYTES:
-                await flush()
-                batch = []
-                batch_bytes = 0
-        await flush()
-    except MalformedMessageError as error:
-        raise CollaError(
-            "bad_volume_data",
-            f"The data cannot be stored in the volume: {error}.",
-            "Nothing was changed. Restore from another snapshot or archive.",
-        ) from error
-    return await volume_replica.run(partial(staged.commit, NO_POSITION))
-
-
-async def _replace(
-    volume_replica: VolumeReplica, staged: VolumeStore, version: VolumeVersion, reason: str
-) -> str:
-    if volume_replica.role is not StorageRole.PRIMARY:
-        raise _fenced_error()
-    volume_replica.generation += 1
-    await volume_replica.run(partial(revoke_stat_cache, volume_replica.directory))
-    await volume_replica.run(volume_replica.store.discard)
-    await volume_replica.refresh_and_sync()
-    current = await volume_replica.build_inventory(volume_replica.head, invalidate_corrupt=True)
-    wanted = await volume_replica.build_inventory(version, invalidate_corrupt=False, store=staged)
-    async for batch in volume_replica.read(version, diff_inventories(current, wanted), staged):
-        await volume_replica.write(partial(volume_replica.store.write, batch))
-    name = await volume_replica.save_branch(reason) if volume_replica.head.position.number else ""
-    position = VolumePosition(volume_replica.ballot, volume_replica.head.position.number + 1)
-    volume_replica.advance(await volume_replica.run(partial(volume_replica.store.commit, position)))
-    await wait_at_gate(
-        volume_replica, volume_replica.generation, lambda: volume_replica.gate.confirmed >= position.number
-    )
-    volume_replica.context.post(WriteAcknowledged(volume_replica.service))
-    return name
-
-
-def _find_branch(volume_replica: VolumeReplica, name: str) -> VolumeVersion:
-    for branch, version in volume_replica.branches:
-        if branch.name == name:
-            return version
-    raise CollaError(
-        "no_such_branch",
-        f"This node has no branch named {name!r}.",
-        "Run `colla volume inspect` to list the branches.",
-    )
-
-
 def _temporary_name() -> str:
     return TEMPORARY_PREFIX + secrets.token_hex(8)
+
+
+def _move_aside(directory: Path) -> Path | None:
+    # Rename it within its parent. Moving it elsewhere requires write permission on the directory itself,
+    # which directories owned by containers do not grant.
+    return directory.rename(directory.with_name(_temporary_name())) if directory.exists() else None
 
 
 def _fenced_error() -> CollaError:

@@ -2,7 +2,7 @@
 
 Nothing is overwritten. Each entry and each page is a row with the version that created it (`born`) and
 possibly the version that replaced it (`died`), so versions share unchanged pages and a state is identified by
-a number. The replication log is the newest versions, and a branch is a named version. Changes of any size
+a number. The replication log is the newest versions, and a snapshot is a retained one. Changes of any size
 accumulate in the *open* version, which stays invisible until one small write commits it. Rows that no
 retained version can see are garbage collected. File names, links, modes and owners are only database values
 here.
@@ -15,9 +15,6 @@ A 64 KiB block that is written whole is one row that names a shared chunk (see `
 changes later, it is split into one row per page, so a database keeps its small deltas. The form is each
 node's own choice, because the digest depends only on the pages.
 
-Snapshots and restore points are retained versions too. A snapshot that arrives after the head has passed it
-is written by `BackfillStore`, under a negative version number.
-
 All methods block and must be called from one thread, except `sync`.
 
 Invariants:
@@ -26,8 +23,8 @@ Invariants:
 - In any version, no two entries have the same number.
 - All-zero pages have no row of their own.
 - In any version, a block has either one chunk row, under the number of its first page, or page rows.
-- Every read verifies a page against its hash, and every listing verifies the rows against the version's
-  digest.
+- Every read verifies a page against its hash, and every full listing verifies the rows against the
+  version's digest.
 """
 
 from __future__ import annotations
@@ -39,9 +36,10 @@ import os
 import shutil
 import sqlite3
 import time
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import groupby, pairwise
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, groupby, pairwise
 from pathlib import Path
 from types import NoneType
 from typing import Any, TypeGuard, TypeVar
@@ -49,7 +47,6 @@ from typing import Any, TypeGuard, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.volumes import RestorePointReason
 from colla.capture.protocol import (
     BLOCK_BYTES,
     DENSE_BYTES,
@@ -77,13 +74,9 @@ from colla.capture.protocol import (
     locate_hash,
     measure_listed_bytes,
 )
-from colla.core.objects.names import ObjectNameBody
-from colla.model.encrypted_variables import as_secret
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version
-from colla.model.ids import MemberId
-from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
-from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
+from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes import chunks
 from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
@@ -108,8 +101,6 @@ ENTRY_PAGE = -1
 ZERO_PAGE_HASH = hash_page(b"")
 STAGED_S = 86400
 """How long a staged chunk is kept if no version comes to need it."""
-STAGING_RESERVE_BYTES = 16 << 20
-"""Contributed disk space that staged chunks leave free for writes."""
 COPY_CHECK_ROWS = 64
 """After how many rows of one copied file the free space is checked."""
 RENAMED_ENTRIES_MAX = 2 * ENTRIES_MAX
@@ -117,10 +108,7 @@ RENAMED_ENTRIES_MAX = 2 * ENTRIES_MAX
 NO_FILE = 0
 """A number that no entry has."""
 
-BACKFILL_ORIGIN = -(1 << 40)
-"""The number of the empty tree from which the versions of `BackfillStore` count upward."""
-
-_HEAD_RECORD, _BACKFILL_RECORD, _SNAPSHOTS_RECORD, _RESTORE_POINTS_RECORD, _CLOCK_RECORD = range(5)
+_HEAD_RECORD, _HISTORY_RECORD, _CLOCK_RECORD = range(3)
 """The rows of the table `metadata`. They are separate, so that a commit rewrites no snapshot list."""
 _PRAGMAS = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF;
@@ -151,6 +139,24 @@ _OF_PATH = "owner IN (SELECT number FROM items WHERE owner = ?)"
 _IN_RANGE = "owner >= ?2 AND owner < ?3"
 _FIRST_PATH = b""
 """SQLite sorts this after all numbers and before all paths."""
+_ROW_BYTES = "40 + 3 * length(owner) + length(value)"
+_CONTENT_BYTES = "(SELECT length(data) + min(length(data) / 8, 512) FROM contents WHERE id = content)"
+"""The sizes of a row with its indexes, and of a page or chunk, with about what SQLite adds to them."""
+_OLD = "items INDEXED BY deaths WHERE died <= ?"
+_OLD_ROWS_QUERY = (
+    f"SELECT born, died, total({_ROW_BYTES}) + total({_CONTENT_BYTES}) FROM {_OLD} GROUP BY 2, 1"
+)
+_OLD_CHUNKS_QUERY = f"""
+SELECT lifetimes, total(length(page_hashes) + {_CONTENT_BYTES})
+FROM (
+    SELECT substr(value, 1, {HASH_BYTES}) AS name, count(*) AS uses,
+        group_concat(DISTINCT born || ' ' || died) AS lifetimes
+    FROM {_OLD} AND page >= 0 AND length(value) = {CHUNK_ROW_BYTES} GROUP BY name
+) CROSS JOIN chunks ON hash = name AND refs = uses GROUP BY lifetimes
+"""
+
+OldContent = Mapping[frozenset[int], int]
+"""Maps sets of version numbers to the bytes that exactly those versions have, and the head does not."""
 
 
 class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
@@ -196,87 +202,13 @@ class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         head: The newest version.
         uncommitted: The totals of `head` plus the pending changes, or None if there are no such changes.
-        branches: The named states that are preserved after a divergence or restore, with their versions.
     """
 
     head: VolumeVersion = EMPTY_VERSION
     uncommitted: VolumeTotals | None = None
-    branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
 
 
-class SnapshotVersions(msgspec.Struct, frozen=True, array_like=True):
-    """The versions that a volume's store retains as snapshots, ordered by position."""
-
-    versions: tuple[VolumeVersion, ...] = ()
-
-
-class KeyValueState(msgspec.Struct, frozen=True, array_like=True):
-    """The key-value store that a service uses through the workload API, without the values themselves.
-
-    Attributes:
-        entries: The keys with the objects of their values. The paths lack the service's directory.
-        service_key_ids: The service keys that encrypt them.
-        omitted_count: How many further keys exceeded the limit of a restore point.
-    """
-
-    entries: tuple[ObjectNameBody, ...] = ()
-    service_key_ids: tuple[bytes, ...] = ()
-    omitted_count: int = 0
-
-
-class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True):
-    """What it takes to run a service again, apart from its volume and the object with its files.
-
-    Attributes:
-        keys: The key for each of `key_ids` that is known. It is sealed for the node that holds this value.
-    """
-
-    specification: SignedSpecification
-    owner: MemberId
-    origins: SettingOrigins
-    secrets: tuple[EncryptedSecret, ...]
-    keys: dict[bytes, bytes]
-    replicas: int = 1
-    delegates: tuple[MemberId, ...] = ()
-    key_values: KeyValueState = KeyValueState()
-
-    @property
-    def key_ids(self) -> list[bytes]:
-        """The IDs of the keys that decrypt `encrypted_values` and `key_values`."""
-        return [*(secret.id for secret in self.encrypted_values), *self.key_values.service_key_ids]
-
-    @property
-    def encrypted_values(self) -> list[EncryptedSecret]:
-        """The secrets, and the values of the variables in the same form."""
-        return [*self.secrets, *map(as_secret, self.specification.encrypted_variables)]
-
-
-class RestorePoint(msgspec.Struct, frozen=True, array_like=True):
-    """A version of a volume that this node retains by its own decision.
-
-    Attributes:
-        is_protected: Whether it stays even if a write needs its space.
-        at_s: When it was taken (Unix time). This never decides when it expires.
-        clock_s: The same moment by the volume's own clock; see `restore_points/policy.py`.
-    """
-
-    id: str
-    reason: RestorePointReason
-    is_protected: bool
-    at_s: float
-    clock_s: float
-    version: VolumeVersion
-    definition: ServiceDefinition
-
-
-class RestorePointList(msgspec.Struct, frozen=True, array_like=True):
-    """A volume's restore points, oldest first, and the definition that the next one will get."""
-
-    points: tuple[RestorePoint, ...] = ()
-    definition: ServiceDefinition | None = None
-
-
-RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions, RestorePointList, float)
+RecordT = TypeVar("RecordT", bound=msgspec.Struct | float)
 
 
 class PageSpan(msgspec.Struct, frozen=True, array_like=True):
@@ -344,6 +276,19 @@ class CorruptStoreError(CollaError):
         )
 
 
+class NoRoomError(CollaError):
+    """This node has refused a write that needs at least `needed_bytes` on disk. Nothing has failed."""
+
+    def __init__(self, needed_bytes: int = 0, *, is_disk_short: bool = False) -> None:
+        if is_disk_short:
+            super().__init__("disk_full", disk_full_error().message, disk_full_error().hint)
+        else:
+            hint = "The node's owner can raise the limit with `colla node contribute --disk +SIZE`."
+            super().__init__("disk_full", "The disk space that this node contributes is used up.", hint)
+        self.needed_bytes = needed_bytes
+        self.is_disk_short = is_disk_short
+
+
 class VolumeStore:
     """The SQLite file that holds this node's copy of a volume, as several numbered versions of its file tree.
 
@@ -351,17 +296,11 @@ class VolumeStore:
     and OS errors, so call them inside `translate_store_errors`.
 
     Attributes:
-        snapshots: The versions that are retained as snapshots, oldest first.
-        restore_points: The stored restore points. `clock_s` is the volume's clock when they were last stored.
-        backfill: The writer for snapshots that this store does not have as versions of its own.
+        clock_s: The volume's clock when its history was last stored.
         renamed_entries: How many entries the last call of `write` has moved.
+        used_bytes: The disk space of the content.
+        overhead_bytes: The further space that `shrink` can free.
     """
-
-    _record = _HEAD_RECORD
-    _origin = 0
-    _never: int | None = None
-    """The value of `died` in the rows of the open version."""
-    _current = "died IS NULL"
 
     def __init__(self, path: Path) -> None:
         """Open or create the file at `path` and sync its contents to disk."""
@@ -376,20 +315,17 @@ class VolumeStore:
             check_format_version(path, self._query_value("PRAGMA user_version"), STORE_VERSION)
             self.chunks = ChunkTable(self._db)
             self._load_metadata()
-            self.snapshots = self._load_record(_SNAPSHOTS_RECORD, SnapshotVersions()).versions
-            self.restore_points = self._load_record(_RESTORE_POINTS_RECORD, RestorePointList())
             self.clock_s = self._load_record(_CLOCK_RECORD, 0.0)
-            self.backfill = BackfillStore(self)
             self._wal_fd = open_descriptor(f"{path}-wal", os.O_RDWR)
             stack.callback(os.close, self._wal_fd)
             self.sync()
             for directory in path.parents[:3]:
                 sync_directory(directory)
-            self.used_bytes = self._used_bytes()
+            self._measure_files()
             self._closing = stack.pop_all()
 
     def _load_metadata(self) -> None:
-        self.metadata = self._load_record(self._record, StoreMetadata(VolumeVersion(self._origin)))
+        self.metadata = self._load_record(_HEAD_RECORD, StoreMetadata())
         self._collected: dict[int, int] = {}
         """Maps each retained version to the version up to which the garbage after it has been collected."""
         self._sum = self._size = self._entries = self._listed = 0
@@ -448,6 +384,11 @@ class VolumeStore:
             * PAGE_BYTES
         )
 
+    def _measure_files(self) -> None:
+        free_pages = int(self._query_value("PRAGMA freelist_count"))
+        self.used_bytes = (int(self._query_value("PRAGMA page_count")) - free_pages) * PAGE_BYTES
+        self.overhead_bytes = free_pages * PAGE_BYTES + os.fstat(self._wal_fd).st_size
+
     # -- writing --------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
@@ -461,13 +402,13 @@ class VolumeStore:
         try:
             yield
             if self.metadata != before:
-                self._save_record(self._record, self.metadata)
+                self._save_record(_HEAD_RECORD, self.metadata)
             self._db.execute("COMMIT")
         except BaseException:
             self.metadata = before
             self._db.rollback()
             raise
-        self.used_bytes = self._used_bytes()
+        self._measure_files()
 
     def write(
         self,
@@ -485,7 +426,7 @@ class VolumeStore:
         Raises:
             MalformedMessageError: A change does not fit the tree, for example because its parent directory is
                 missing, or the volume has too many files.
-            CollaError: `disk_full` if the database would outgrow `capacity_bytes` or the disk is nearly full.
+            NoRoomError: The database would outgrow `capacity_bytes`, or the disk is nearly full.
         """
         totals = self.open_version.totals
         self._changed = False
@@ -523,7 +464,7 @@ class VolumeStore:
             staged_bytes_max: The limit on all chunks without a reference. The oldest ones make room.
 
         Raises:
-            CollaError: `disk_full` if the chunks would leave too little space for writes.
+            NoRoomError: The database would outgrow `capacity_bytes`, or the disk is nearly full.
         """
         with self.transaction():
             for chunk in staged:
@@ -534,18 +475,18 @@ class VolumeStore:
                 self._staged_since_count = 0
                 excess = (self.chunks.measure_unreferenced_bytes() - staged_bytes_max) // BLOCK_BYTES
                 self.chunks.delete_unreferenced(math.inf, max(0, excess))
-            self._check_capacity(capacity_bytes - STAGING_RESERVE_BYTES)
+            self._check_capacity(capacity_bytes)
 
     def _check_listing(self) -> None:
         if self._entries > ENTRIES_MAX or self._listed > INVENTORY_BYTES_MAX:
             raise MalformedMessageError("the volume has too many files")
 
     def _check_capacity(self, capacity_bytes: int) -> None:
-        if self._used_bytes() > capacity_bytes:
-            hint = "The node's owner can raise the limit with `colla node contribute --disk +SIZE`."
-            raise CollaError("disk_full", "The disk space that this node contributes is used up.", hint)
+        used_bytes = self._used_bytes()
+        if used_bytes > capacity_bytes:
+            raise NoRoomError(used_bytes - self.used_bytes)
         if shutil.disk_usage(self.path).free < RESERVE_BYTES:
-            raise disk_full_error()
+            raise NoRoomError(used_bytes - self.used_bytes, is_disk_short=True)
 
     def commit(self, position: VolumePosition) -> VolumeVersion:
         """Turn the changes made by `write` into the volume's newest version, and return that version.
@@ -567,54 +508,51 @@ class VolumeStore:
         if self.metadata.uncommitted is not None:
             with self.transaction():
                 self._db.execute("DELETE FROM items WHERE born = ?", (self.open_version.number,))
-                self._db.execute(
-                    "UPDATE items SET died = ? WHERE died = ?", (self._never, self.open_version.number)
-                )
+                self._db.execute("UPDATE items SET died = NULL WHERE died = ?", (self.open_version.number,))
                 self.chunks.delete_unreferenced(0)
                 self.metadata = replace(self.metadata, uncommitted=None)
 
     def clear(self) -> VolumeVersion:
         """Discard uncommitted changes, make an empty file tree the volume's newest version, and return it.
 
-        Older versions that were saved under a name (branches) stay readable.
+        Older versions stay readable.
         """
         with self.transaction():
             self.discard()
-            self._db.execute(f"UPDATE items SET died = ? WHERE {self._current}", (self.open_version.number,))
+            self._db.execute("UPDATE items SET died = ? WHERE died IS NULL", (self.open_version.number,))
             self.metadata = replace(self.metadata, head=VolumeVersion(self.open_version.number))
         return self.metadata.head
 
-    def set_branches(self, branches: Iterable[tuple[VolumeBranch, VolumeVersion]]) -> None:
-        """Replace the stored list of branches: named versions that are protected from garbage collection."""
-        with self.transaction():
-            self.metadata = replace(self.metadata, branches=tuple(branches))
+    def load_history(self, default: RecordT) -> RecordT:
+        """Return what `set_history` has stored, with the type of `default`, or else `default` itself."""
+        return self._load_record(_HISTORY_RECORD, default)
 
-    def set_snapshots(self, versions: Iterable[VolumeVersion]) -> None:
-        """Replace the list of snapshots. They must still be readable, and are protected from collection."""
-        ordered = tuple(sorted(versions, key=lambda version: version.position))
+    def set_history(self, record: msgspec.Struct | None, clock_s: float) -> None:
+        """Store the volume's clock, and its list of snapshots unless `record` is None."""
         with self.transaction():
-            self._save_record(_SNAPSHOTS_RECORD, SnapshotVersions(ordered))
-        self.snapshots = ordered
-
-    def set_restore_points(self, restore_points: RestorePointList, clock_s: float) -> None:
-        """Replace the restore points, whose versions must still be readable, and the volume's clock."""
-        with self.transaction():
-            if restore_points is not self.restore_points:
-                self._save_record(_RESTORE_POINTS_RECORD, restore_points)
+            if record is not None:
+                self._save_record(_HISTORY_RECORD, record)
             self._save_record(_CLOCK_RECORD, clock_s)
-        self.restore_points = restore_points
         self.clock_s = clock_s
 
-    def measure_old_bytes(self) -> int:
-        """Return how much file content the head does not need. This reads all rows of other versions."""
-        chunk_rows = f"page >= 0 AND length(value) = {CHUNK_ROW_BYTES}"
-        old_rows = "items INDEXED BY deaths WHERE died IS NOT NULL"
-        query = (
-            f"SELECT (SELECT total(length(data)) FROM contents WHERE id IN (SELECT content FROM {old_rows} "
-            f"UNION ALL SELECT content FROM chunks JOIN (SELECT substr(value, 1, {HASH_BYTES}) AS name, "
-            f"count(*) AS uses FROM {old_rows} AND {chunk_rows} GROUP BY 1) ON hash = name AND refs = uses))"
-        )
-        return int(self._query_value(query))
+    def measure_old_content(self, numbers: Collection[int]) -> OldContent:
+        """Estimate the disk space of what the head lacks, by the versions among `numbers` that have it.
+
+        This takes time in proportion to the rows that the head lacks.
+        """
+        ordered = sorted(numbers)
+        sizes: Counter[frozenset[int]] = Counter()
+
+        def list_holders(born: int, died: int) -> list[int]:
+            return ordered[bisect_left(ordered, born) : bisect_left(ordered, died)]
+
+        head = (self.metadata.head.number,)
+        for born, died, size_bytes in self._db.execute(_OLD_ROWS_QUERY, head):
+            sizes[frozenset(list_holders(born, died))] += int(size_bytes)
+        for lifetimes, size_bytes in self._db.execute(_OLD_CHUNKS_QUERY, head):
+            holders = (list_holders(*map(int, lifetime.split())) for lifetime in lifetimes.split(","))
+            sizes[frozenset(chain.from_iterable(holders))] += int(size_bytes)
+        return sizes
 
     def _write_entry(self, entry: FileEntry) -> None:
         path = entry.path
@@ -661,7 +599,7 @@ class VolumeStore:
             raise MalformedMessageError("a directory cannot move into itself")
         self._check_parent(rename.path)
         self._changed = True
-        rows = f"FROM items WHERE {_IN_RANGE} AND {self._current}"
+        rows = f"FROM items WHERE {_IN_RANGE} AND died IS NULL"
         for bounds in _list_subtree_ranges(rename.source):
             for old, value in self._db.execute(f"SELECT owner, value {rows}", (version, *bounds)):
                 new = rename.path + old[len(rename.source) :]
@@ -781,8 +719,8 @@ class VolumeStore:
         version = self.metadata.head.number + 1
         self._update_totals(number, start, value, 1)
         self._db.execute(
-            "INSERT INTO items VALUES (?, ?, ?, ?, ?, NULL, NULL)",
-            (number, start, version, self._never, value),
+            "INSERT INTO items VALUES (?, ?, ?, NULL, ?, NULL, NULL)",
+            (number, start, version, value),
         )
 
     def _split_chunk(self, number: int, start: int) -> None:
@@ -795,9 +733,7 @@ class VolumeStore:
 
     def _get_page_hashes(self, number: int, start: int) -> dict[int, bytes]:
         """Return the hashes of a block's pages in the open version, by page number, without zero pages."""
-        query = (
-            f"SELECT page, value FROM items WHERE owner = ? AND page >= ? AND page < ? AND {self._current}"
-        )
+        query = "SELECT page, value FROM items WHERE owner = ? AND page >= ? AND page < ? AND died IS NULL"
         rows = dict(self._db.execute(query, (number, start, start + BLOCK_PAGES)))
         if not _is_chunk_row(value := rows.get(start), start):
             return rows
@@ -820,19 +756,19 @@ class VolumeStore:
             self._update_totals(owner, page, value, 1)
             content = execute("INSERT INTO contents VALUES (NULL, ?)", (data,)).lastrowid if data else None
             execute(
-                "INSERT INTO items VALUES (?, ?, ?, ?, ?, ?, ?)",
-                (owner, page, version, self._never, value, content, number),
+                "INSERT INTO items VALUES (?, ?, ?, NULL, ?, ?, ?)",
+                (owner, page, version, value, content, number),
             )
 
     def _remove(self, path: bytes) -> None:
-        pages = f"owner IN (SELECT number FROM items WHERE {_IN_RANGE} AND {self._current})"
+        pages = f"owner IN (SELECT number FROM items WHERE {_IN_RANGE} AND died IS NULL)"
         for bounds in _list_subtree_ranges(path):
             self._end_rows(pages, *bounds)
             self._end_rows(_IN_RANGE, *bounds)
 
     def _end_rows(self, where: str, *values: object) -> None:
         """Remove the matching rows from the open version and its totals. `values` begin at `?2`."""
-        query = f"SELECT owner, page, value FROM items WHERE {where} AND {self._current}"
+        query = f"SELECT owner, page, value FROM items WHERE {where} AND died IS NULL"
         found = False
         for owner, page, value in self._db.execute(query, (None, *values)):
             found = True
@@ -844,7 +780,7 @@ class VolumeStore:
         values = (self.metadata.head.number + 1, *values)
         # The unary plus stops SQLite from scanning all rows of the open version through an index.
         self._db.execute(f"DELETE FROM items WHERE {where} AND +born = ?1", values)
-        self._db.execute(f"UPDATE items SET died = ?1 WHERE {where} AND {self._current}", values)
+        self._db.execute(f"UPDATE items SET died = ?1 WHERE {where} AND died IS NULL", values)
 
     def _update_totals(self, owner: bytes | int, page: int, value: bytes, sign: int) -> None:
         self._changed = True
@@ -868,21 +804,13 @@ class VolumeStore:
         """Do one step of freeing the disk space of old versions, and return whether to call this again.
 
         A step deletes data that only unneeded versions contain, or shrinks the file. These versions are kept:
-        those whose numbers are in `wanted`, all that are newer than the newest of them, and those saved under
-        a name (branches), as snapshots or as restore points. Staged chunks are kept until they expire, unless
-        `including_staged` is set. For the versions of `backfill`, only the negative numbers in `wanted`
-        count.
+        those whose numbers are in `wanted`, and all that are newer than the newest of them. Staged chunks are
+        kept until they expire, unless `including_staged` is set.
         """
-        saved = (
-            *self.snapshots,
-            *(version for _, version in self.metadata.branches),
-            *(point.version for point in self.restore_points.points),
-        )
-        retained = sorted({BACKFILL_ORIGIN, 0, *wanted, *(version.number for version in saved)})
-        newest_backfilled = max((number for number in wanted if number < 0), default=BACKFILL_ORIGIN)
+        retained = sorted({0, *wanted})
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}
         for low, high in pairwise(retained):
-            if self._collected[low] < high <= (newest_backfilled if low < 0 else max(wanted)):
+            if self._collected[low] < high:
                 rows = self._db.execute(
                     "SELECT owner, page, born FROM items INDEXED BY deaths WHERE died > ? AND died <= ? AND "
                     "born > ? LIMIT ?",
@@ -899,7 +827,16 @@ class VolumeStore:
         if self._query_value("PRAGMA freelist_count") < 2 * SLACK_PAGES:
             return False
         self._db.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES}); PRAGMA wal_checkpoint")
+        self._measure_files()
         return True
+
+    def shrink(self) -> None:
+        """Return the free pages and the write-ahead log to the file system."""
+        # Pages move through the log, so small steps need little space themselves.
+        for _ in range(0, self._query_value("PRAGMA freelist_count"), SLACK_PAGES):
+            self._db.executescript(f"PRAGMA wal_checkpoint; PRAGMA incremental_vacuum({SLACK_PAGES})")
+        self._db.executescript("PRAGMA wal_checkpoint(TRUNCATE)")
+        self._measure_files()
 
     # -- reading --------------------------------------------------------------------------------------------
 
@@ -934,6 +871,24 @@ class VolumeStore:
         query = f"SELECT owner, value FROM items WHERE {where} ORDER BY owner LIMIT ?4"
         rows = self._db.execute(query, (version, after, ENTRY_PAGE, BATCH_ROWS))
         return [_decode_entry(path, value) for path, value in rows]
+
+    def list_directory(self, version: int, path: bytes, after: bytes, count_max: int) -> list[FileEntry]:
+        """Return the first entries directly in `path` whose names sort after `after`, by a skip scan."""
+        prefix = path + b"/" if path else b""
+        start = prefix + after + b"\0"
+        query = "SELECT owner FROM items WHERE owner >= ? ORDER BY owner LIMIT 1"
+        entries: list[FileEntry] = []
+        while len(entries) < count_max:
+            found = self._query_value(query, start)
+            if found is None or not found.startswith(prefix):
+                break
+            if found < start:
+                raise CorruptStoreError("its rows are out of order")
+            name, slash, _ = found.removeprefix(prefix).partition(b"/")
+            start = prefix + name + (b"0" if slash else b"\0")  # "0" comes after "/".
+            if not slash and (entry := self.get_entry(version, found)):
+                entries.append(entry)
+        return entries
 
     def get_chunk_name(self, version: int, path: bytes, first: int) -> bytes:
         """Return the hash of the chunk that starts at page `first` of a file, or `b""` if there is none."""
@@ -1064,7 +1019,7 @@ class VolumeStore:
 
         No query stays open between batches. `where` must use all of `values`, and must not use an index.
         """
-        after = (first, ENTRY_PAGE, BACKFILL_ORIGIN)
+        after = (first, ENTRY_PAGE, 0)
         types = (
             (bytes, int, int, bytes, int) if isinstance(first, bytes) else (int, int, int, bytes, NoneType)
         )
@@ -1162,6 +1117,15 @@ class VolumeStore:
                 rows = self._scan_changed_pages(0, version, number)
                 yield from _list_spans(entry, self._list_changed_pages(0, number, rows), b"")
 
+    def plan_subtree(self, version: int, top: bytes) -> Iterator[PlannedChange]:
+        """Yield the part of `plan_contents` that is `top` or below it. Raises `CorruptStoreError`."""
+        where = f"+page = {ENTRY_PAGE} AND +{_VISIBLE} AND owner < ?2"
+        for first, end in _list_subtree_ranges(top):
+            for path, _, value, number in self._scan(first, where, version, end):
+                yield (entry := _decode_entry(path, value))
+                rows = _verify_page_sum(self._scan_changed_pages(0, version, number), _get_page_sum(value))
+                yield from _list_spans(entry, self._list_changed_pages(0, number, rows), b"")
+
     def plan_changes(
         self, base: int, version: int, on_patch: Callable[[bytes, int], None] = lambda path, size: None
     ) -> Iterator[PlannedChange | PathRename]:
@@ -1253,37 +1217,6 @@ class VolumeStore:
         return self._query_value(query, base, self._row(version, number, 0)[1]) or b""
 
 
-class BackfillStore(VolumeStore):
-    """A second sequence of versions in a store's file, for snapshots that arrive after the head passed them.
-
-    Its version numbers are negative, and the rows of its head die at version 0. Neither sequence therefore
-    sees the other's rows, and both can have an open version at once. They share the chunks. Only the writing
-    methods are meant to be called here: the main store reads and collects the versions of both.
-    """
-
-    _record = _BACKFILL_RECORD
-    _origin = BACKFILL_ORIGIN
-    _never = 0
-    _current = "+died = 0"  # The unary plus makes SQLite search by owner.
-
-    def __init__(self, main: VolumeStore) -> None:
-        self._main = main
-        self._db = main._db
-        self.path = main.path
-        self.chunks = main.chunks
-        self.corrupt_pages = main.corrupt_pages
-        self.used_bytes = 0
-        self._load_metadata()
-
-    @contextlib.contextmanager
-    def transaction(self) -> Iterator[None]:
-        """Make all writes inside the context atomic, and count their disk space for the main store."""
-        self.used_bytes = self._main.used_bytes
-        with super().transaction():
-            yield
-        self._main.used_bytes = self.used_bytes
-
-
 def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iterator[PlannedChange]:
     """Compare two listings of files and hashes, and yield the changes that turn `existing` into `wanted`.
 
@@ -1342,6 +1275,16 @@ def _decode_entry(path: bytes, value: bytes) -> FileEntry:
 def _get_page_sum(value: bytes) -> int:
     """Return the sum of the hashes of a file's pages, given the value of its entry's row."""
     return int.from_bytes(value[:DIGEST_BYTES])
+
+
+def _verify_page_sum(rows: Iterable[tuple[int, bytes]], expected: int) -> Iterator[tuple[int, bytes]]:
+    """Yield all rows of a file, and then check their sum, because a lost row would read as zeros."""
+    page_sum = 0
+    for page, value in rows:
+        page_sum += _hash_page_row(page, value)
+        yield page, value
+    if _digest(page_sum) != _digest(expected):
+        raise CorruptStoreError("the pages of a file do not match their digest")
 
 
 def _hash_entry_row(path: bytes, value: bytes) -> int:

@@ -16,15 +16,16 @@ import asyncio
 import contextlib
 import enum
 import logging
+import math
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
+from colla.capture.protocol import PAGE_BYTES, FileChange, MalformedMessageError, VolumeInventory
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import (
     CoreEvent,
@@ -36,13 +37,13 @@ from colla.core.contract.events import (
 )
 from colla.core.volumes.invariants import VolumeInvariantError
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ServiceId, short_id
-from colla.model.text import ELSEWHERE
+from colla.model.ids import MemberId, NodeId, ServiceId, short_id
 from colla.model.volume import (
     BRANCHES_REPORTED_MAX,
     NEARLY_FULL,
     NO_VOLUME_BALLOT,
     GateState,
+    SpaceState,
     VolumeBlocker,
     VolumeBranch,
     VolumeContents,
@@ -52,16 +53,19 @@ from colla.model.volume import (
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes import invariants, wire
+from colla.node.volumes.budget import NO_SPACE, NodeBudget, count_available_bytes, count_storable_bytes
 from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
+from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
+from colla.node.volumes.spools import Spool
+from colla.node.volumes.standby_room import QuorumRoom
 from colla.node.volumes.store import (
     EMPTY_VERSION,
     CorruptPageError,
     CorruptStoreError,
+    NoRoomError,
     PageKey,
     PlannedChange,
     RenameT,
-    RestorePoint,
-    ServiceDefinition,
     VolumeStore,
     VolumeVersion,
     translate_store_errors,
@@ -80,7 +84,6 @@ A peer at one of them needs no full comparison, even after a failover.
 """
 RECENT_S = 20.0
 """How long a recent version is retained."""
-BRANCHES_MAX = 256
 MAINTENANCE_INTERVAL_S = 1.0
 EXPIRE_INTERVAL_S = 600.0
 """How often a volume without writes deletes its expired staged chunks."""
@@ -94,6 +97,12 @@ GIVE_WAY_S = 1.0
 """How long a message of low priority waits for writes. The limit lets a move end under constant load."""
 REPAIR_TIMEOUT_S = 5.0
 WARN_AGAIN_BELOW = 0.7
+WRITE_ATTEMPTS_MAX = 32
+FULL_BELOW_BYTES = 1 << 20
+AMPLE_BYTES = 16 << 20
+"""What a standby must have left beside the plain files, so that moving the service to it gains something."""
+GAINED_BYTES_MIN = 256 << 10
+MEASURE_TIMEOUT_S = 2.0
 HALTED = VolumeBlocker("halted")
 
 T = TypeVar("T")
@@ -124,10 +133,12 @@ class VolumeContext:
     contributed_bytes: Callable[[], int]
     """Returns the disk space that all volume replicas on this node may use together."""
     upload: wire.UploadLimiter
-    may_store: Callable[[ServiceId, NodeId], bool]
-    """Returns whether a node is allowed to store a service's volume."""
     describe_service: Callable[[ServiceId], ServiceDefinition | None] = lambda service: None
-    """Returns the definition for a service's restore points, or None if it is unknown or has no volume."""
+    """Returns the definition for a service's snapshots, or None if it is unknown or has no volume."""
+    find_share: Callable[[MemberId], tuple[MemberId, float]] = lambda creator: (creator, math.inf)
+    """Returns the member to whom a creator's volumes are charged, and that member's share in bytes."""
+    can_commit: Callable[[ServiceId, Collection[NodeId]], bool] = lambda service, standbys: True
+    """Returns whether this node, as the primary, needs no other standbys than these for a write."""
 
 
 class StorageRole(enum.Enum):
@@ -148,19 +159,9 @@ class VolumeReplica:
     """
 
     def __init__(
-        self,
-        service: ServiceId,
-        directory: Path,
-        context: VolumeContext,
-        total_used_bytes: Callable[[], int],
-        drop_staged_chunks: Callable[[], Awaitable[None]],
+        self, service: ServiceId, directory: Path, context: VolumeContext, budget: NodeBudget
     ) -> None:
-        """Create the object without touching the disk.
-
-        Args:
-            total_used_bytes: Returns the disk space that all volume replicas on this node use.
-            drop_staged_chunks: Deletes the staged chunks of all of them, which share that space.
-        """
+        """Create the object without touching the disk."""
         self.service = service
         self.directory = directory
         self.context = context
@@ -173,7 +174,10 @@ class VolumeReplica:
         self.violation: VolumeInvariantViolated | None = None
         """The report of a violated invariant, after which it stays fenced and its gate stays closed."""
         self.head = self.synced = self.committed = EMPTY_VERSION
-        self.branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
+        self.history = HistoryRecord()
+        """The snapshots. `VolumeHistory` sets this, which protects their versions from collection at once."""
+        self.synced_history = self.history
+        self._written_history = self.history
         self.generation = 0
         """How many times the volume has changed to a state that no local replica wrote."""
         self.unrepaired = 0
@@ -186,17 +190,16 @@ class VolumeReplica:
         self.write_lock = asyncio.Lock()
         """Held by the one task that may use the store's open version."""
         self.pins: Counter[int] = Counter()
-        self.prune_for_space: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
-        """Deletes an old state on this node when a write does not fit, and returns whether there was one."""
-        self.prune_restore_point: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
-        """Deletes an unprotected restore point of this volume, and returns whether there was one."""
-        self.note_refused_write: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
-        """Notes that a write did not fit, and returns whether protected restore points take space."""
-        self.list_restore_points: Callable[[], Sequence[RestorePoint]] = tuple
         self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
         """Is called with each committed version, while `head` is still the one before."""
-        self._total_used_bytes = total_used_bytes
-        self._drop_staged_chunks = drop_staged_chunks
+        self.budget = budget
+        self.quorum_room = QuorumRoom(partial(context.can_commit, service))
+        self._refused_at_bytes: int | None = None
+        """What the store could still take when it refused its latest batch, or None if that was stored."""
+        self.spools: list[Spool] = []
+        self.staged_restores: list[VolumeStore] = []
+        self.staged_s = -math.inf
+        """When chunks were last staged, in seconds of `time.monotonic()`."""
         self._store: VolumeStore | None = None
         self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
@@ -204,7 +207,7 @@ class VolumeReplica:
         self._sync_thread = WatchedThread("volume-sync")
         self._maintenance = BackgroundTasks()
         self._open_lock = asyncio.Lock()
-        self._branch_lock = asyncio.Lock()
+        self._history_lock = asyncio.Lock()
         self._corrupt = self._warned = False
 
     # -- waiting --------------------------------------------------------------------------------------------
@@ -266,21 +269,24 @@ class VolumeReplica:
         return store.used_bytes if (store := self._store) else 0
 
     @property
-    def capacity_bytes(self) -> int:
-        """The size limit of this volume's database: the node's budget for volumes, less what others use."""
-        return self.context.contributed_bytes() - self._total_used_bytes() + self.disk_bytes
-
-    @property
     def contents(self) -> VolumeContents:
         """A summary of this copy of the volume, which the node uses in elections and status reports.
 
         It gives the last batch of writes that is flushed to disk, the sizes of the data and of the database,
-        and the most recent named states that were saved after a divergence or before a restore.
+        and the most recent branches that are on disk.
         """
-        reported = tuple(branch for branch, _ in self.branches[-BRANCHES_REPORTED_MAX:])
+        reported = self.branches[-BRANCHES_REPORTED_MAX:]
         synced = self.synced
+        space = self.budget.usage.volumes.get(self.service, NO_SPACE)
         return VolumeContents(
-            synced.position, synced.totals.size_bytes, self.disk_bytes, synced.written_ms, reported
+            synced.position,
+            synced.totals.size_bytes,
+            self.disk_bytes,
+            synced.written_ms,
+            reported,
+            reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
+            plain_bytes=space.plain_bytes,
+            space=self._classify_space(),
         )
 
     async def run(self, work: Callable[[], T]) -> T:
@@ -309,7 +315,7 @@ class VolumeReplica:
                 if not self._corrupt:
                     self._corrupt = True
                     self.fence()
-                    self._reset_versions(EMPTY_VERSION, ())
+                    self._reset_versions(EMPTY_VERSION)
                     self.generation += 1
                     self.context.post(VolumeReplicaFailed(self.service, error.message, corrupted=True))
                 raise
@@ -358,7 +364,7 @@ class VolumeReplica:
                         )
                 self._corrupt = False
             if create or path_exists(self.directory / STORE_FILE):
-                self._store = VolumeStore(self.directory / STORE_FILE)
+                self._store = self._open_store()
 
         async with self._open_lock:
             if self.exists and len(self._maintenance):
@@ -369,7 +375,7 @@ class VolumeReplica:
             except CorruptStoreError:
                 await self.run(open_store)
             if self.exists:
-                self._reset_versions(self.store.metadata.head, self.store.metadata.branches)
+                self._reset_versions(self.store.metadata.head)
                 for work in (
                     self._sync_loop,
                     self._maintenance_loop,
@@ -378,12 +384,21 @@ class VolumeReplica:
                 ):
                     self._maintenance.spawn_restarting(work)
 
-    def _reset_versions(
-        self, head: VolumeVersion, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]
-    ) -> None:
+    def _open_store(self) -> VolumeStore:
+        """Open the store and read its history, which must be known before anything can collect garbage."""
+        store = VolumeStore(self.directory / STORE_FILE)
+        try:
+            self.history = store.load_history(HistoryRecord())
+        except BaseException:
+            store.close()
+            raise
+        self.synced_history = self.history
+        self._written_history = self.history
+        return store
+
+    def _reset_versions(self, head: VolumeVersion) -> None:
         self.head = self.synced = head
         self.committed = EMPTY_VERSION
-        self.branches = branches
         self._recent.clear()
 
     async def close(self) -> None:
@@ -398,7 +413,7 @@ class VolumeReplica:
         await self._maintenance.cancel_and_wait()
         await self._run_on(self._sync_thread, lambda: None)
         await self.run(close_store)
-        self._reset_versions(EMPTY_VERSION, ())
+        self._reset_versions(EMPTY_VERSION)
 
     # -- fencing --------------------------------------------------------------------------------------------
 
@@ -411,6 +426,7 @@ class VolumeReplica:
         self.role = StorageRole.FENCED
         self.ballot = NO_VOLUME_BALLOT
         self.authorized_peers = ()
+        self._refused_at_bytes = None
         self.fenceable_tasks.cancel()
         self.notify_waiters()
 
@@ -448,8 +464,10 @@ class VolumeReplica:
         """Handle the error that ended a replication or change capture connection.
 
         After a disk error, this stops all writes and replication, reports the failure and discards
-        uncommitted changes. Other errors are ignored.
+        uncommitted changes. Other errors are ignored, and so is a lack of room.
         """
+        if isinstance(error, NoRoomError):
+            return
         if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
             if self.role is not StorageRole.FENCED:
                 self.context.post(VolumeReplicaFailed(self.service, str(error)))
@@ -501,7 +519,8 @@ class VolumeReplica:
                 self.context.post(SegmentStored(self.service, self.context.node, head.position))
             self.notify_waiters()
 
-    def _retained_versions(self) -> Iterator[VolumeVersion]:
+    def list_recent_versions(self) -> Iterator[VolumeVersion]:
+        """Yield the readable versions at the end of the log, newest first."""
         yield self.head
         yield from (version for _, version in reversed(self._recent))
         yield self.committed
@@ -512,7 +531,7 @@ class VolumeReplica:
         `committed` becomes the newest locally retained version of the same term that is not beyond
         `position`. It never moves backward, and it stays unchanged if there is no such version.
         """
-        for version in self._retained_versions():
+        for version in self.list_recent_versions():
             if version.position.ballot == position.ballot and version.position.number <= position.number:
                 self.committed = version if version.number >= self.committed.number else self.committed
                 break
@@ -528,7 +547,7 @@ class VolumeReplica:
         return next(
             (
                 version
-                for version in (EMPTY_VERSION, *self._retained_versions(), *pinned)
+                for version in (EMPTY_VERSION, *self.list_recent_versions(), *pinned)
                 if version.totals.digest == digest
             ),
             None,
@@ -585,74 +604,91 @@ class VolumeReplica:
             yield await self.run(lambda: source.load_changes(version.number, batches.current()))
             batches.advance()
 
-    # -- branches -------------------------------------------------------------------------------------------
-
-    async def save_branch(self, reason: str, acknowledged_writes: int = 0, until_ms: int = 0) -> str:
-        """Save the volume's newest state under a name (a branch), so that it survives being overwritten.
-
-        This is done before a restore, and before writes that diverged from the primary's are discarded. If
-        the state is already saved, nothing changes. At the limit of 256 branches, the oldest one that has an
-        expiry is deleted.
-
-        Args:
-            reason: Why the state is saved, for display.
-            acknowledged_writes: How many writes in the branch were acknowledged to clients.
-            until_ms: The Unix time in milliseconds at which the branch expires, or 0 for never.
-
-        Returns:
-            The branch's name, which is the same on every node that has this state.
-
-        Raises:
-            CollaError: `too_many` if the limit is reached and no branch has an expiry.
-        """
-        async with self._branch_lock:
-            with self.pinned(self.head) as head:
-                for branch, _ in self.branches:
-                    if branch.position == head.position:
-                        return branch.name
-                remaining = list(self.branches)
-                if len(remaining) >= BRANCHES_MAX:
-                    expiring = next((saved for saved in remaining if saved[0].until_ms), None)
-                    if expiring is None:
-                        hint = "List them with `colla snapshot ls` and delete some with `colla snapshot rm`."
-                        raise CollaError(
-                            "too_many",
-                            f"This node already stores {len(remaining)} branches of the volume, which "
-                            "is the limit.",
-                            hint,
-                        )
-                    remaining.remove(expiring)
-                position = head.position
-                name = f"branch-{position.ballot.term}-{position.number}-{head.totals.digest[:2].hex()}"
-                created_ms = int(time.time() * 1000)
-                size_bytes = head.totals.size_bytes
-                branch = VolumeBranch(
-                    name, head.position, created_ms, reason[:600], acknowledged_writes, size_bytes, until_ms
-                )
-                await self._store_branches((*remaining, (branch, head)))
-                return name
-
-    async def drop_branches(self, predicate: Callable[[VolumeBranch], bool]) -> None:
-        """Delete the branches (saved, diverged states of the volume) for which `predicate` is true."""
-        async with self._branch_lock:
-            remaining = tuple(saved for saved in self.branches if not predicate(saved[0]))
-            if remaining != self.branches:
-                await self._store_branches(remaining)
-
-    async def _store_branches(self, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]) -> None:
-        await self.run(lambda: self.store.set_branches(branches))
-        self.branches = branches
-        await self.sync_store()
-        self.context.post(VolumeContentsChanged(self.service, self.contents))
-
-    async def sync_store(self) -> None:
-        """Flush everything that has been written to the store to disk, even if the head has not changed."""
-        await self._run_on(self._sync_thread, self.store.sync)
+    # -- snapshots -----------------------------------------------------------------------------------------
 
     @property
-    def snapshots(self) -> tuple[VolumeVersion, ...]:
-        """The versions that this volume replica retains as snapshots, oldest first."""
-        return self.store.snapshots if self.exists else ()
+    def branches(self) -> tuple[VolumeBranch, ...]:
+        """The branches that are durably stored, oldest first."""
+        entries = self.synced_history.entries if self.exists else ()
+        return tuple(entry.branch for entry in entries if entry.branch)
+
+    async def save_history(self, clock_s: float) -> None:
+        """Durably store `history` and the volume's clock, and tell the core if the branches have changed."""
+
+        def write() -> HistoryRecord:
+            history = self.history
+            self.store.set_history(None if history is self._written_history else history, clock_s)
+            self._written_history = history
+            return history
+
+        async with self._history_lock:
+            branches = self.branches
+            written = await self.run(write)
+            await self._run_on(self._sync_thread, self.store.sync)
+            if written is self._written_history:  # The store may have been reopened meanwhile.
+                self.synced_history = written
+            if branches != self.branches:
+                self.context.post(VolumeContentsChanged(self.service, self.contents))
+
+    # -- room -----------------------------------------------------------------------------------------------
+
+    def get_quorum_room(self) -> float:
+        """Return the `Room.write_bytes` of the standbys that a commit needs."""
+        return self.quorum_room.get_write_bytes()
+
+    @property
+    def is_quorum_full(self) -> bool:
+        """Whether this primary's latest writes cannot be committed, because standbys have refused them."""
+        is_pending = self.gate.confirmed < self.head.position.number
+        return is_pending and self.quorum_room.is_refusing(self.authorized_peers)
+
+    async def measure_room(self) -> None:
+        """Find out what the latest writes have freed, here and on the standbys that answer in time."""
+        number = self.head.position.number
+        with contextlib.suppress(TimeoutError):  # The earlier figures then stay in force.
+            async with asyncio.timeout(MEASURE_TIMEOUT_S):
+                await self.wait_until(lambda: self.gate.confirmed >= number or self.is_quorum_full)
+                self.quorum_room.measurement += 1
+                self.notify_waiters()
+                await self.wait_until(partial(self.quorum_room.is_measured, self.quorum_room.measurement))
+        await self.budget.measure_usage()
+
+    async def refuse_batch(self) -> None:
+        """Discard the stored part of a batch that does not fit. The caller holds `write_lock`."""
+        await self.run(self.store.discard)
+        space = await self.budget.measure_usage()
+        if not self.has_refused:
+            log.warning("volume of %s: no room for the latest writes", short_id(self.service))
+        self._refused_at_bytes = count_storable_bytes(space, self.service)
+        self.notify_waiters()
+
+    def end_refusal(self) -> None:
+        """Note that the store has all writes again."""
+        if self.has_refused:
+            log.info("volume of %s: writes are stored again", short_id(self.service))
+        self._refused_at_bytes = None
+
+    @property
+    def has_refused(self) -> bool:
+        """Whether the latest batch did not fit."""
+        return self._refused_at_bytes is not None
+
+    @property
+    def has_gained_room(self) -> bool:
+        """Whether there is notably more room than when that batch was refused."""
+        storable_bytes = count_storable_bytes(self.budget.usage, self.service)
+        return storable_bytes >= (self._refused_at_bytes or 0) + GAINED_BYTES_MIN
+
+    def _classify_space(self) -> SpaceState:
+        if self.budget.get_room(self.service).write_bytes < FULL_BELOW_BYTES:
+            return "full"
+        if self.role is StorageRole.PRIMARY:
+            return "ample"  # A batch that is too large for it may be too large for any other node.
+        if self.has_refused:
+            return "full"
+        plain_bytes = self.head.totals.size_bytes + self.head.totals.entries * PAGE_BYTES
+        left_bytes = count_available_bytes(self.budget.usage, self.service) - plain_bytes
+        return "ample" if left_bytes >= AMPLE_BYTES else "standby_only"
 
     # -- maintenance ----------------------------------------------------------------------------------------
 
@@ -673,7 +709,6 @@ class VolumeReplica:
         collected_s = time.monotonic()
         while self.exists:
             try:
-                await self.drop_branches(lambda branch: 0 < branch.until_ms <= time.time() * 1000)
                 while self._recent and self._recent[0][0] < time.monotonic() - RECENT_S:
                     self._recent.popleft()
                 if collected != self._versions_in_use() or time.monotonic() - collected_s > EXPIRE_INTERVAL_S:
@@ -688,54 +723,73 @@ class VolumeReplica:
             self._warn_if_nearly_full()
             await asyncio.sleep(MAINTENANCE_INTERVAL_S)
 
-    def _versions_in_use(self) -> set[int]:
+    @property
+    def held_versions(self) -> set[int]:
+        """The numbers of the versions that stay even if a write needs their space, apart from snapshots."""
         self.pins = +self.pins
+        # Higher ones belong to an earlier file.
+        pinned = (number for number in self.pins if number <= self.head.number)
+        return {self.head.number, self.committed.number, *pinned}
+
+    def _versions_in_use(self) -> set[int]:
         return {
-            # Higher ones belong to an earlier file.
-            *(number for number in self.pins if number <= self.head.number),
-            *(version.number for version in self._retained_versions()),
-            *(version.number for _, version in self.branches),
-            *(snapshot.number for snapshot in self.snapshots),
-            *(point.version.number for point in self.list_restore_points()),
-            self.store.backfill.metadata.head.number,
+            *self.held_versions,
+            *(version.number for version in self.list_recent_versions()),
+            *(entry.version.number for entry in (*self.history.entries, *self._written_history.entries)),
         }
 
     async def collect_garbage(self, *, including_staged: bool = False) -> None:
         """Free the disk space of versions that are no longer in use, and optionally of all staged chunks."""
         wanted = self._versions_in_use()
-        while await self.run(lambda: self.store.collect_garbage(wanted, including_staged=including_staged)):
+        newest = max(wanted)
+
+        def collect() -> bool:
+            # A list that was being written just now may name a version that `history` has already lost.
+            written = {min(entry.version.number, newest) for entry in self._written_history.entries}
+            return self.store.collect_garbage(wanted | written, including_staged=including_staged)
+
+        while await self.run(collect):
             pass
+
+    async def drop_recent_versions(self) -> None:
+        """Collect garbage, including the versions that are only kept for peers that lag behind."""
+        self._recent.clear()
+        await self.collect_garbage()
 
     async def write(self, work: Callable[[int], T]) -> T:
         """Run `work`, which writes to the volume's database, on the database thread and return its result.
 
-        `work` is passed the size in bytes that the file may grow to. If it fails with `disk_full`, the recent
-        versions that are kept for lagging peers and the staged chunks of all volumes on this node are
-        deleted, and it is run once more.
-        After that, the node's snapshots and unprotected restore points are deleted until it fits.
+        `work` is passed the size in bytes that the file may grow to. If that is too little, caches and
+        unprotected history give way, and it is run again.
+
+        Raises:
+            NoRoomError: The node's budget has no room for it, and the store is unchanged.
         """
-        capacity_bytes = self.capacity_bytes
-        try:
-            return await self.run(lambda: work(capacity_bytes))
-        except CollaError as error:
-            if error.code != "disk_full":
-                raise
-        self._recent.clear()
-        await self.collect_garbage()
-        await self._drop_staged_chunks()
-        while True:
+        for attempt in range(WRITE_ATTEMPTS_MAX):
             try:
-                return await self.run(partial(work, self.capacity_bytes))
+                growth_bytes = await self.budget.prepare_write(self.service)
+                return await self.run(partial(work, self.disk_bytes + growth_bytes))
+            except NoRoomError as error:
+                needed_bytes = error.needed_bytes
+                if error.is_disk_short:
+                    await self.budget.restore_headroom()
             except CollaError as error:
                 if error.code != "disk_full":
                     raise
-                if await self.prune_for_space():
-                    continue
-                if not await self.note_refused_write():
-                    raise
-                text = f"{error.message} Protected restore points take part of it."
-                hint = f"{error.hint} Run `colla df`{ELSEWHERE}on that node to see them."
-                raise CollaError(error.code, text, hint) from None
+                raise NoRoomError(is_disk_short=True) from error  # Another program has filled the disk.
+            if attempt:
+                # A copy of a file stops as soon as it lacks space, so its whole need is unknown.
+                storable_bytes = count_storable_bytes(self.budget.usage, self.service)
+                needed_bytes = max(needed_bytes, min(2 * needed_bytes, storable_bytes))
+            if not await self.budget.free_space(self.service, needed_bytes, uses_reserve=True):
+                break
+        raise NoRoomError(needed_bytes, is_disk_short=self.budget.usage.is_disk_short)
+
+    async def has_room(self, content_bytes: int) -> bool:
+        """Return whether this primary and a quorum have room for new content. Nothing gives way yet."""
+        if content_bytes > min(self.budget.get_room(self.service).write_bytes, self.get_quorum_room()):
+            await self.measure_room()
+        return content_bytes <= min(self.budget.get_room(self.service).write_bytes, self.get_quorum_room())
 
     def _warn_if_nearly_full(self) -> None:
         if self.role is StorageRole.PRIMARY and (bytes_max := self.context.bytes_max(self.service)):

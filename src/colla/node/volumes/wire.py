@@ -6,7 +6,8 @@
 2. The receiver sends `ReceiverDigest`, and the sender answers with `TransferStart`. If a comparison is
    needed, the receiver then sends its inventory as `InventoryPart`s.
 3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
-4. The receiver sends `SegmentAck` once a segment is synced.
+4. The receiver sends `SegmentAck` once a segment is synced, and answers each `RoomQuery`. If it has no room
+   for a segment, it closes the stream and says so in its next `ReceiverDigest`.
 
 A segment leads from the receiver's state to any later state. A part's pages are compressed with the pages
 that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing. If that helps
@@ -40,7 +41,6 @@ from colla.model.volume import Count, VolumeBallot, VolumePosition
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
 from colla.node.volumes.store import (
-    DIGEST_BYTES,
     ChunkWrite,
     CorruptPageError,
     PageSpan,
@@ -78,8 +78,6 @@ INLINE_BYTES_MAX = 256 * 1024
 """How much new content a segment carries itself, which saves a small write the round trip of a fetch."""
 CHUNK_WRITE_KIND = b"\xff"
 """The first byte of a `ChunkWrite` in a plan. The other encoded changes start with their capture kind."""
-SNAPSHOTS_MAX = 512
-"""How many snapshots one volume replica retains."""
 CHUNKS_PER_MESSAGE_MAX = PART_BYTES_MAX // protocol.PAGE_BYTES
 
 ChunkNames = Annotated[
@@ -135,10 +133,12 @@ class ReceiverDigest(ReplicationMessage, frozen=True, tag=4):
 
     Attributes:
         inline_first: Whether the first segment must carry all of its content, because a fetch has failed.
+        is_full: Whether the last segment did not fit, and the receiver has gained no room since.
     """
 
     digest: bytes
     inline_first: bool = False
+    is_full: bool = False
 
 
 class TransferStart(ReplicationMessage, frozen=True, tag=5):
@@ -261,34 +261,21 @@ class CascadeNotice(ReplicationMessage, frozen=True, tag=15):
     standbys: Annotated[tuple[Annotated[NodeId, Meta(max_length=32)], ...], Meta(max_length=64)]
 
 
-class SnapshotOffer(ReplicationMessage, frozen=True, tag=20):
-    """The first message of a stream on which a node asks a volume replica to retain a state as a snapshot.
+class RoomQuery(ReplicationMessage, frozen=True, tag=16):
+    """Asks a standby, between two segments, for its room. `must_measure` rules out a cached figure."""
 
-    The receiver answers with `SnapshotList` if it has the state or declines it. Otherwise it first sends
-    `ReceiverDigest` and receives the state as one segment.
-    """
-
-    service: ServiceId
-    position: VolumePosition
-    digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)]
+    must_measure: bool
 
 
-class SnapshotQuery(ReplicationMessage, frozen=True, tag=21):
-    """Asks which snapshots of a volume a node retains."""
+class RoomReply(ReplicationMessage, frozen=True, tag=17):
+    """How much more content a standby has room for, and how much beyond that for the sake of deletions."""
 
-    service: ServiceId
-
-
-class SnapshotList(ReplicationMessage, frozen=True, tag=22):
-    """The digests of the states that a volume replica retains as snapshots."""
-
-    digests: Annotated[
-        tuple[Annotated[bytes, Meta(max_length=DIGEST_BYTES)], ...], Meta(max_length=SNAPSHOTS_MAX)
-    ]
+    write_bytes: Count
+    reserve_bytes: Count
 
 
 StreamRequest = StartReplication | FetchStateRequest | PageRequest | VolumeChunkRequest | StartPrecopy
-"""The messages that may start a stream, apart from those about snapshots."""
+"""The messages that may start a stream."""
 
 _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.Decoder(
     StartReplication
@@ -307,9 +294,8 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | PrecopyNotice
     | PrecopyAck
     | CascadeNotice
-    | SnapshotOffer
-    | SnapshotQuery
-    | SnapshotList
+    | RoomQuery
+    | RoomReply
 )
 _PLAN_DECODER = msgspec.msgpack.Decoder(
     Annotated[list[bytes | PageSpan], Meta(max_length=PART_BYTES_MAX // protocol.PAGE_BYTES)]

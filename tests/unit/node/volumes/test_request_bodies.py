@@ -31,6 +31,7 @@ from colla.capture.protocol import (
 from colla.core.contract.effects import SetOutputGate
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
+from colla.model.ids import ServiceId
 from colla.model.volume import GateState
 from colla.node.volumes import chunk_transfer, ingest, request_bodies, spools
 from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
@@ -144,7 +145,7 @@ async def test_program_gets_a_body_only_after_a_standby_has_its_files(group: Gro
     assert await has_all(b, FILM) and await program.receive_body(FILM[-20:]) == FILM
     a.sent_bytes = 0
     await program.sidecar.commit(*file(b"film", FILM))
-    assert a.sent_bytes < 3000 and not program.ingest.spools[0].size_bytes
+    assert a.sent_bytes < 3000 and not program.ingest.volume_replica.spools[0].size_bytes
     await client.abort()
 
 
@@ -169,7 +170,7 @@ async def test_response_before_the_end_of_the_body_reaches_the_client(group: Gro
     await program.connections[-1].write(OK)
     response = asyncio.ensure_future(client.read(999))
     await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number))
-    assert (await response).startswith(b"HTTP/1.1 200") and not program.ingest.spools
+    assert (await response).startswith(b"HTTP/1.1 200") and not program.ingest.volume_replica.spools
     await client.abort()
 
 
@@ -208,10 +209,12 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
     if limit == "volume":
         a.bytes_max = 1_600_000
     elif limit == "contribution":
-        a.contributed_bytes = a.volume_replica.disk_bytes + 2_000_000
+        a.contributed_bytes = a.volume_replica.disk_bytes + 6_000_000
     else:
-        free_bytes = RESERVE_BYTES + 3_100_000
-        monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free_bytes - measure_spools()))
+        a.contributed_bytes = 12_000_000  # The reserves grow with it.
+        free_bytes = RESERVE_BYTES + 6_000_000
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(total=0, free=free_bytes - measure_spools()))
+        await a.data.budget.measure_usage()
     for address in addresses:
         stalled.append(await program.send(put_from(address), FILM[:-1]))
         assert measure_spools() <= 3_200_000
@@ -225,7 +228,35 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
     for client in stalled:
         await client.abort()
     await eventually(lambda: not measure_spools())
-    assert not program.ingest.spools
+    assert not program.ingest.volume_replica.spools
+
+
+@pytest.mark.parametrize("short", ["primary", "standbys"])
+async def test_upload_is_refused_at_its_head_unless_all_its_copies_fit(group: Group, short: str) -> None:
+    program, a, _ = group
+    if short == "primary":
+        a.contributed_bytes = 3 * len(FILM)
+    else:
+        a.volume_replica.get_quorum_room = lambda: len(FILM) - 1
+    client = await program.send(put(len(FILM)), b"")
+    assert (await client.read(999)).startswith(b"HTTP/1.1 507")
+    await client.abort()
+
+
+async def test_upload_waits_for_the_room_that_an_upload_to_a_neighbor_has(group: Group) -> None:
+    program, a, _ = group
+    a.contributed_bytes = 5 * len(FILM)
+    neighbor = a.data.get_volume_replica(ServiceId(bytes(len(SERVICE))))
+    await neighbor.open(create=True)
+    neighbor.spools.append(spools.Spool("client", Mock(), unanswered_bytes=len(FILM)))
+    client = await program.send(put(len(FILM)), FILM[:-1])
+    ending = asyncio.ensure_future(client.write(FILM[-1:]))
+    await asyncio.wait([ending], timeout=0.5)
+    assert not ending.done()
+    neighbor.spools.clear()
+    await ending
+    assert await program.receive_body(FILM[-20:]) == FILM
+    await client.abort()
 
 
 async def test_client_cannot_evict_the_slower_upload_of_another(group: Group) -> None:
@@ -252,7 +283,7 @@ async def test_second_of_two_uploads_gets_507_only_if_the_first_takes_its_room(
     connection = program.connections[-1]
     assert await program.receive_body(FILM[-20:]) == FILM
     finishing = asyncio.ensure_future(second.write(FILM[-1:]))
-    await eventually(lambda: program.ingest.spools[-1].size_bytes == len(FILM))
+    await eventually(lambda: program.ingest.volume_replica.spools[-1].size_bytes == len(FILM))
     if first_upload == "is aborted":
         await first.abort()
     elif first_upload == "is ignored":
@@ -271,7 +302,7 @@ async def test_second_of_two_uploads_gets_507_only_if_the_first_takes_its_room(
         assert await program.receive_body(FILM[-20:]) == FILM
     for client in (first, second):
         await client.abort()
-    assert not program.ingest.spools
+    assert not program.ingest.volume_replica.spools
 
 
 async def test_body_that_the_program_answers_without_reading_can_be_evicted(group: Group) -> None:
@@ -297,7 +328,7 @@ async def test_upload_fails_once_its_node_is_no_longer_primary(group: Group) -> 
     a.data.perform(SetOutputGate(SERVICE, GateState(lost=True)))
     with pytest.raises(ConnectionResetError):
         await client.write(FILM[500_000:])
-    assert len(program.connections) == 1 and not program.ingest.spools
+    assert len(program.connections) == 1 and not program.ingest.volume_replica.spools
     # A gateway on the same node ignores a failed write and waits for the response.
     with pytest.raises(ConnectionResetError):
         await client.read(999)
@@ -403,7 +434,7 @@ async def test_program_cannot_acknowledge_a_body_that_the_node_cut_short(
     assert not received.ended
     with pytest.raises(ConnectionError):
         await client.read(999)
-    assert not program.ingest.spools
+    assert not program.ingest.volume_replica.spools
 
 
 async def test_half_close_during_a_response_does_not_cut_the_body_short(group: Group) -> None:

@@ -17,7 +17,7 @@ import psutil
 import pytest
 from capture_methods import for_each_method, only_fallback, serve_volume
 from hardware_faults import flip_bit
-from volume_replicas import SERVICE, VolumeHost, file, real_capture, three_hosts
+from volume_replicas import DEFINITION, SERVICE, VolumeHost, file, real_capture, three_hosts
 from waiting import eventually
 
 if sys.platform != "linux":
@@ -290,7 +290,7 @@ def test_holes_are_not_read_and_a_new_hole_is_captured(volume: CapturedDirectory
 
 @pytest.fixture
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[VolumeHost]]:
-    for name, value in {"BYTES_MIN": 100_000, "HEADROOM_BYTES": 0, "REFRESH_INTERVAL_S": 0.02}.items():
+    for name, value in {"BYTES_MIN": 100_000, "REFRESH_INTERVAL_S": 0.02}.items():
         monkeypatch.setattr(warm_cache, name, value)
     monkeypatch.setattr(stat_cache, "sync_file_system", lambda tree: None)
     async with three_hosts(tmp_path) as made:
@@ -350,7 +350,8 @@ async def test_forged_cache_does_not_survive_a_restore(hosts: list[VolumeHost]) 
         for change in (FileEntry(b"data", DIRECTORY, 0o700), *file(b"data/photo", PHOTO)):
             yield change
 
-    await a.data.replace(SERVICE, snapshot(), "a test")
+    a.definition = DEFINITION
+    await a.data.replace(SERVICE, snapshot())
     async with real_capture(a) as (directory, _):
         assert (directory / "photo").read_bytes() == PHOTO
 

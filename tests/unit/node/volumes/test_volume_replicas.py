@@ -14,7 +14,16 @@ from random import randbytes
 import pytest
 from capture_methods import for_each_method
 from hardware_faults import flip_bit
-from volume_replicas import SERVICE, FakeSidecar, VolumeHost, apply_changes, file, real_capture, three_hosts
+from volume_replicas import (
+    DEFINITION,
+    SERVICE,
+    FakeSidecar,
+    VolumeHost,
+    apply_changes,
+    file,
+    real_capture,
+    three_hosts,
+)
 from waiting import eventually
 
 from colla.capture import protocol
@@ -192,6 +201,7 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
     await eventually(lambda: a.acked[a.node].number == 3)
     assert (await c.do(FetchVolumeState, b.node, newest)).contents.position == newest
     await a.do(FenceVolume, b"")
+    a.definition = DEFINITION
     (branch,) = (await a.do(SaveBranch, "it lost", 1, 0)).contents.branches
     await c.become_primary(a, b)
     successor = await c.launch()
@@ -206,6 +216,8 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
     assert a.data.find_gate_blocker(SERVICE, program.replica).code == "overwritten"
     assert await a.tree() == successor.tree
     await a.do(DropVolumeReplica, False)
+    a.boot_offset_s += 100 * 86400
+    await a.data.update_history(SERVICE)
     await a.volume_replica.collect_garbage()
     assert (await restart(a)).position == NO_POSITION and await a.tree(branch.name) == program.tree
     assert (
@@ -318,8 +330,8 @@ async def test_full_volume_replica_reports_keeps_state_and_recovers(group: Group
     else:
         b.contributed_bytes = 900_000
     await program.commit(*file(b"film", randbytes(1_000_000)))
-    (broke,) = await eventually(lambda: b.events_of(VolumeReplicaFailed))
-    assert ("is full" if full == "the disk" else "is used up") in broke.why and not broke.corrupted
+    await eventually(lambda: b.node in a.volume_replica.quorum_room.refused_bytes)
+    assert b.volume_replica.contents.space == "full" and not b.events_of(VolumeReplicaFailed)
     assert await b.tree() == before and b.volume_replica.disk_bytes < 450_000
     b.contributed_bytes = 1 << 30
     await restart(b)
@@ -520,7 +532,7 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
         yield FileEntry(b"..", FILE)
 
     with pytest.raises(CollaError):
-        await a.data.replace(SERVICE, bad(), "no")
+        await a.data.replace(SERVICE, bad())
     assert not a.requests
     digest = b.volume_replica.head.totals.digest
     async with b.data.read_view(SERVICE) as snapshot:
@@ -535,18 +547,18 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
         assert apply_changes({}, [change async for change in snapshot.changes()]) == before
         program.die()
         await a.data.on_replica_ended(program.replica)
-        name = await a.data.replace(SERVICE, snapshot.changes(), "a restore")
+        a.definition = DEFINITION
+        name = await a.data.replace(SERVICE, snapshot.changes())
     await a.wait_replicated_to(b)
     assert (await a.launch()).tree == await b.tree() == before and await a.tree(name) == program.tree
-    await a.data.drop_branch(SERVICE, name)
-    await a.do(SaveBranch, "its time is over", 0, 1)
+    assert not isinstance(await a.do(SaveBranch, "its time is over", 0, 1), VolumeOperationFailed)
     await eventually(lambda: not a.volume_replica.branches)
 
 
 async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in {"BYTES_MIN": 100_000, "HEADROOM_BYTES": 0, "REFRESH_INTERVAL_S": 0.02}.items():
+    for name, value in {"BYTES_MIN": 100_000, "REFRESH_INTERVAL_S": 0.02}.items():
         monkeypatch.setattr(warm_cache, name, value)
 
     def photo(host: VolumeHost) -> Path:
