@@ -71,6 +71,8 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         delete = "rm big && head -c 1000000 /dev/urandom > small"
         assert (await cluster.ask(other, "POST", "/shell", data=delete)).status == 200
 
+        for node in cluster.nodes:  # The volume's own limits must be reached before those of its nodes.
+            await node.run_colla("node", "contribute", "--disk", "4G", prefix=())
         assert (
             "not confirmed"
             not in (await other.run_colla("volume", "set", "wiki", "--size", "100M", prefix=())).text
