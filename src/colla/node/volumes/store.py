@@ -83,7 +83,7 @@ from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
 from colla.node.volumes.tree_diff import EntryRow, EntryUpdate, diff_trees
 from colla.platforms.files import open_descriptor, sync_directory, sync_file
 
-STORE_VERSION = 4
+STORE_VERSION = 5
 """The format version of `store.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
 BATCH_ROWS = 2048
 """Long operations work in batches of this many rows, so that writes can run in between."""
