@@ -92,7 +92,7 @@ VERSION = "9.1"
 PLANTED_FAULT = """
 import asyncio, sys
 if "colla.node" in sys.orig_argv:
-    from colla.node.volumes.ingest import ChangeIngest
+    from colla.node.volumes.ingest.change_ingest import ChangeIngest
     ChangeIngest.wait_for_release = lambda *_, **__: asyncio.sleep(0)
 """
 RESTARTS = ("power cut", "shutdown", "node crash")

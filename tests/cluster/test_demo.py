@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(400)
 PLANTED_FAULT = """
 import asyncio, sys
 if "colla.node" in sys.orig_argv:
-    from colla.node.volumes import replication
-    from colla.node.volumes.ingest import ChangeIngest
+    from colla.node.volumes.replication import segments as replication
+    from colla.node.volumes.ingest.change_ingest import ChangeIngest
 
     ChangeIngest.wait_for_release = lambda *_, **__: asyncio.sleep(0)
     send_segment = replication._send_segment

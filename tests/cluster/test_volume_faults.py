@@ -32,7 +32,7 @@ from wiki_cluster import (
 from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency
 from colla.node.daemon import VOLUMES_DIRECTORY
-from colla.node.volumes.volume_replica import STORE_FILE
+from colla.node.volumes.replica.volume_replica import STORE_FILE
 from demo import wiki as demo_wiki
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(300)]

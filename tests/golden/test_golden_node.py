@@ -21,7 +21,7 @@ from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, HealthCheck, ResourceLimits, VolumeSpec
 from colla.node.daemon import NodeDaemon
 from colla.node.storage.settings import SettingsStore
-from colla.node.volumes.snapshots.tar import VolumeArchive
+from colla.node.volumes.transfer.tar import VolumeArchive
 
 pytestmark = pytest.mark.cluster
 TEN_YEARS_S = 10 * 365 * 24 * 3600.0

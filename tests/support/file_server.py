@@ -15,7 +15,7 @@ from volume_replicas import SERVICE, VolumeHost
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.node.links import LinkError
-from colla.node.volumes.request_bodies import VolumeRequestPolicy
+from colla.node.volumes.uploads.request_bodies import VolumeRequestPolicy
 
 
 class FileServer:

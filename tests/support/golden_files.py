@@ -63,8 +63,10 @@ from colla.node.monitoring.service import MetricsEndpointSettings
 from colla.node.objects import materializer, transfer
 from colla.node.replicas import rpc as replica_rpc
 from colla.node.replicas.release_output import StoredReleaseOutput
-from colla.node.volumes import import_service, store, wire
+from colla.node.volumes.replication import wire
 from colla.node.volumes.snapshots import entries, rpc
+from colla.node.volumes.storage import store
+from colla.node.volumes.transfer import import_service
 from colla.project.app_catalog import AppCatalog
 
 GOLDEN = Path(__file__).parents[1] / "golden"

@@ -28,9 +28,9 @@ CRASHES_ON_IMPORT = (
 HANGS = (("node/daemon.py", "    raise_open_file_limit()\n", "    time.sleep(10**6)\n"),)
 CONVERTS_FORMATS = (
     ("model/formats.py", "if found < supported:", "if False:"),
-    ("node/volumes/store.py", "\nSTORE_VERSION = 5", "\nSTORE_VERSION = 99"),
+    ("node/volumes/storage/store.py", "\nSTORE_VERSION = 5", "\nSTORE_VERSION = 99"),
     (
-        "node/volumes/store.py",
+        "node/volumes/storage/store.py",
         "executescript(_PRAGMAS)",
         'executescript(_PRAGMAS + "PRAGMA user_version = 99")',
     ),

@@ -38,9 +38,9 @@ from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.volume import GateState, VolumeBallot, VolumePosition
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
-from colla.node.volumes.ingest import SidecarSocket
+from colla.node.volumes.ingest.change_ingest import SidecarSocket
+from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.snapshots.entries import ServiceDefinition
-from colla.node.volumes.trial import VolumeTrial
 from colla.tasks import BackgroundTasks
 
 SERVICE = ServiceId(b"s" * 16)

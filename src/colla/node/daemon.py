@@ -110,11 +110,11 @@ from colla.node.storage.group_directory import GroupJoiner, reconcile_founding_r
 from colla.node.storage.record_store import DATABASE, RecordStore
 from colla.node.storage.settings import SettingsStore, apply_platform_defaults, read_node_key
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
-from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.held import HeldSnapshots, ServiceDefinitions
 from colla.node.volumes.snapshots.maintenance import SnapshotMaintenance
 from colla.node.volumes.snapshots.service import SnapshotService
+from colla.node.volumes.transfer.import_service import ImportService
 from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import handle_signal, raise_open_file_limit, release_directory

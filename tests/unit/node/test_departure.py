@@ -21,7 +21,7 @@ from colla.node.api.departure import has_other_copy
 from colla.node.daemon import NodeDaemon
 from colla.node.operations import ApiOperation
 from colla.node.storage.group_directory import create_group
-from colla.node.volumes.volume_replica import STORE_FILE
+from colla.node.volumes.replica.volume_replica import STORE_FILE
 
 ME = NodeId(b"me")
 OTHER = NodeId(b"other")

@@ -24,8 +24,8 @@ from colla.node.storage.group_directory import create_group
 from colla.node.storage.record_store import RecordStore
 from colla.node.storage.settings import read_settings
 from colla.node.storage.sqlite_salvage import WriteAheadLog
-from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
-from colla.node.volumes.store import VolumeStore
+from colla.node.volumes.storage.store import VolumeStore
+from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
 from colla.project.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
 
 OLD = 1

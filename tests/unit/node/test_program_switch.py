@@ -32,8 +32,8 @@ from colla.node.install.upgrades import program_switch, start_check
 from colla.node.install.upgrades.program_switch import choose_program
 from colla.node.storage.group_directory import create_group
 from colla.node.storage.record_store import RecordStore
-from colla.node.volumes.store import VolumeStore
-from colla.node.volumes.volume_replica import STORE_FILE
+from colla.node.volumes.replica.volume_replica import STORE_FILE
+from colla.node.volumes.storage.store import VolumeStore
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import start_detached
 from colla.version import build_version

@@ -25,7 +25,7 @@ from colla.node.monitoring.space_advice import (
     describe_shortage,
     find_shortage,
 )
-from colla.node.volumes.budget import NodeSpace, VolumeSpace, compute_room
+from colla.node.volumes.replica.budget import NodeSpace, VolumeSpace, compute_room
 from colla.node.volumes.snapshots.retention import HistoryState
 from colla.project.deploy_plan import DeployOptions
 from colla.project.redeploy import plan_redeploy

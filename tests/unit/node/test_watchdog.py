@@ -20,7 +20,8 @@ from waiting import eventually
 from colla.capture import protocol
 from colla.core.contract.events import VolumeDiskStallChanged
 from colla.node import watchdog
-from colla.node.volumes import ingest, volume_replica
+from colla.node.volumes.ingest import change_ingest as ingest
+from colla.node.volumes.replica import volume_replica
 from colla.node.watchdog import HUNG_ROUNDS, UNEXAMINED_ROUNDS, wait_for_hang
 from colla.platforms.process_identity import ProcessIdentity
 

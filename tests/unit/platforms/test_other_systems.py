@@ -18,7 +18,7 @@ from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.node.storage import settings
 from colla.node.storage.durable_files import replace_file
-from colla.node.volumes.store import VolumeStore
+from colla.node.volumes.storage.store import VolumeStore
 from colla.platforms import clock, files
 
 F_FULLFSYNC = 51

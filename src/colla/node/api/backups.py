@@ -61,7 +61,7 @@ from colla.node.backups.schedule import BackupTarget
 from colla.node.objects.service import PutOptions
 from colla.node.runner import now
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
-from colla.node.volumes.snapshots.tree_stream import TreeStream
+from colla.node.volumes.transfer.tree_stream import TreeStream
 from colla.tasks import run_all
 
 ID_CHARS_MIN = 8

@@ -37,11 +37,11 @@ from colla.node.objects.service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
 from colla.node.runner import now
 from colla.node.shutdown import ShutdownTimer
+from colla.node.volumes.replica.volume_replica import STORE_FILE
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.client import may_keep
 from colla.node.volumes.snapshots.rpc import SnapshotRef
 from colla.node.volumes.snapshots.timeline import shorten_id
-from colla.node.volumes.volume_replica import STORE_FILE
 
 log = logging.getLogger(__name__)
 

@@ -75,10 +75,10 @@ from colla.node.storage.durable_files import replace_file
 from colla.node.storage.group_directory import GroupJoiner
 from colla.node.storage.settings import SettingsStore
 from colla.node.volumes import VolumeManager
-from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.held import HeldSnapshots
 from colla.node.volumes.snapshots.service import SnapshotService
+from colla.node.volumes.transfer.import_service import ImportService
 from colla.platforms.local_http import LocalSocketSite
 from colla.tasks import NamedLocks, TaskFailureLog, TaskScope, describe_error, format_traceback
 

@@ -74,7 +74,7 @@ async def _list_files(call: ApiCall[SnapshotFilesQuery]) -> SnapshotFilesRespons
 )
 async def _export(call: ApiCall[SnapshotExportRequest]) -> VolumeExportResponse:
     """Export a snapshot, or one file or directory of it, to an unencrypted file on this node."""
-    from colla.node.volumes.snapshots.tar import write_archive, write_subtree
+    from colla.node.volumes.transfer.tar import write_archive, write_subtree
 
     target = parse_absolute_path(call.body.target)
     node, request = await locate_snapshot(call, call.body.service_id, call.path["id"], call.body.node)

@@ -21,9 +21,9 @@ from colla.model.volume import VolumeStatus
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.api.volumes import wait_for_primary
-from colla.node.volumes.directory_import import DirectoryImport
-from colla.node.volumes.import_service import ImportCall, ImportCaller
 from colla.node.volumes.snapshots.rpc import authorize_request
+from colla.node.volumes.transfer.directory_import import DirectoryImport
+from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
 from colla.platforms import require_linux
 
 STANDBY_STALL_S: Final = 60.0
@@ -90,7 +90,7 @@ async def import_initial_data(
     call: ApiContext, service: Service, body: InitialImportRequest
 ) -> AsyncIterator[DirectoryImportProgress]:
     """Perform an initial import and record that it is complete. Raises `CollaError`."""
-    from colla.node.volumes.initial_import import InitialImport
+    from colla.node.volumes.transfer.initial_import import InitialImport
 
     authorize_request(call.core, service, call.core.identity.node)
     volume = service.specification.volume

@@ -68,7 +68,7 @@ from colla.node.volumes.snapshots.rpc import (
     authorize_request,
 )
 from colla.node.volumes.snapshots.timeline import shorten_id
-from colla.node.volumes.snapshots.tree_stream import TreeStream
+from colla.node.volumes.transfer.tree_stream import TreeStream
 from colla.tasks import run_all
 
 PRIMARY_WAIT_S: Final = 60.0
@@ -336,7 +336,7 @@ async def _replace_contents(
 @routes.post("services/{name}/volume/import", "bad_archive", "too_large", *RESTORE_ERRORS)
 async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreResponse:
     """Restore a volume and its secrets from a local tar archive. The current contents are preserved."""
-    from colla.node.volumes.snapshots.tar import VolumeArchive
+    from colla.node.volumes.transfer.tar import VolumeArchive
 
     service = resolve_owned_service(call)
     volume = _require_volume(service)
@@ -582,7 +582,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
 )
 async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResponse:
     """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
-    from colla.node.volumes.snapshots.tar import write_archive
+    from colla.node.volumes.transfer.tar import write_archive
 
     service = resolve_owned_service(call)
     target = parse_absolute_path(call.body.path)

@@ -47,7 +47,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
 from colla.node.storage.durable_files import replace_file, translate_disk_errors, write_all
-from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
+from colla.node.volumes.transfer.tree_stream import BATCH_BYTES
 from colla.platforms import require_linux
 from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import spawn_awaited

@@ -23,6 +23,7 @@ from colla.model.volume import NO_POSITION, VolumePosition, VolumeStatus
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.runner import CoreClient
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.rpc import (
     CHUNK_BYTES_MAX,
     IDLE_TIMEOUT_S,
@@ -31,9 +32,8 @@ from colla.node.volumes.snapshots.rpc import (
     VolumeRequest,
     authorize_request,
 )
-from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
-from colla.node.volumes.store import diff_inventories
-from colla.node.volumes.volume_replica import StorageRole
+from colla.node.volumes.storage.store import diff_inventories
+from colla.node.volumes.transfer.tree_stream import BATCH_BYTES
 
 PRIMARY_WAIT_S = 60.0
 PRIMARY_POLL_S = 0.2

@@ -29,9 +29,9 @@ from colla.node.objects.service import GetOptions
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.snapshots.files import parse_path
 from colla.node.volumes.snapshots.rpc import SnapshotRef
-from colla.node.volumes.snapshots.tar import stream_archive
-from colla.node.volumes.snapshots.tree_stream import fill_holes
-from colla.node.volumes.snapshots.zip import stream_zip
+from colla.node.volumes.transfer.tar import stream_archive
+from colla.node.volumes.transfer.tree_stream import fill_holes
+from colla.node.volumes.transfer.zip import stream_zip
 
 PIECE_BYTES: Final = 1 << 20
 DOWNLOAD_HEADERS: Final = {

@@ -82,7 +82,7 @@ from colla.node.ingress.tunnel_monitor import TunnelMonitor
 from colla.node.links import LinkError, Links
 from colla.node.runner import CoreClient, now
 from colla.node.volumes import VolumeManager
-from colla.node.volumes.request_bodies import VolumeRequestPolicy
+from colla.node.volumes.uploads.request_bodies import VolumeRequestPolicy
 from colla.platforms import get_user_id, get_user_name
 from colla.tasks import spawn_awaited
 

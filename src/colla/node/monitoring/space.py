@@ -30,8 +30,8 @@ from colla.node.monitoring.space_advice import NodeFacts, SpaceAdvice, SpaceShor
 from colla.node.runner import now
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.account import estimate_plain_bytes
-from colla.node.volumes.budget import NO_SPACE, VolumeSpace
 from colla.node.volumes.manager import VolumeManager
+from colla.node.volumes.replica.budget import NO_SPACE, VolumeSpace
 from colla.node.volumes.snapshots.held import HeldSnapshots, measure_usage
 from colla.node.volumes.snapshots.history import SnapshotHistory
 from colla.node.volumes.snapshots.retention import HistoryState

@@ -19,7 +19,7 @@ from colla.model.findings import Finding, Fix
 from colla.model.ids import RANDOM_ID_BYTES, ServiceId
 from colla.model.text import format_size, format_size_argument
 from colla.model.volume import Count
-from colla.node.volumes.budget import NodeSpace, VolumeSpace, count_available_bytes
+from colla.node.volumes.replica.budget import NodeSpace, VolumeSpace, count_available_bytes
 from colla.node.volumes.snapshots import retention
 
 WARNING_SHARE: Final = 0.75

@@ -65,8 +65,8 @@ from colla.node.objects import ObjectStore
 from colla.node.replicas.failures import PROGRAM_FAULTS, classify_exit, classify_launch_error, log_crashes
 from colla.node.replicas.hangs import HUNG_REASON, kill_hung_servers, wait_for_hung_replica
 from colla.node.volumes import VolumeManager
-from colla.node.volumes.ingest import ChangeIngest
-from colla.node.volumes.trial import VolumeTrial
+from colla.node.volumes.ingest.change_ingest import ChangeIngest
+from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.tasks import TaskScope, report_failure, spawn_restarting
 
 log = logging.getLogger(__name__)

@@ -47,9 +47,9 @@ from colla.node.replicas.failures import classify_exit
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.release_output import ReleaseOutput, ReleaseOutputStore
 from colla.node.volumes import VolumeManager
-from colla.node.volumes.ingest import wait_at_gate
+from colla.node.volumes.ingest.change_ingest import wait_at_gate
+from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.snapshots.service import SnapshotService
-from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.tasks import BackgroundTasks, TaskScope
 
 log = logging.getLogger(__name__)

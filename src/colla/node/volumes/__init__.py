@@ -26,7 +26,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 """
 
 from colla.node.volumes.manager import ReadView, VolumeManager
-from colla.node.volumes.volume_replica import VolumeContext
-from colla.node.volumes.wire import VOLUME_STREAM, UploadLimiter
+from colla.node.volumes.replica.volume_replica import VolumeContext
+from colla.node.volumes.replication.wire import VOLUME_STREAM, UploadLimiter
 
 __all__ = ["VOLUME_STREAM", "ReadView", "UploadLimiter", "VolumeContext", "VolumeManager"]

@@ -18,11 +18,11 @@ from pathlib import Path
 from colla.capture.protocol import PAGE_BYTES
 from colla.environments.runtime import ABANDONED_PREFIX, measure_disk_usage
 from colla.model.ids import MemberId
-from colla.node.volumes.budget import NO_SPACE, VolumeSpace
+from colla.node.volumes.replica.budget import NO_SPACE, VolumeSpace
+from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE, StorageRole
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.retention import is_removed
-from colla.node.volumes.store import VolumeTotals
-from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, StorageRole
+from colla.node.volumes.storage.store import VolumeTotals
 from colla.node.volumes.warm_cache import LIVE_DIRECTORY, WarmCache
 
 SALVAGED_DIRECTORY = "damaged"

@@ -36,9 +36,13 @@ from colla.capture.protocol import (
 from colla.core.contract.effects import LocalEvent
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
-from colla.node.volumes.scrub_schedule import LIVE_SCRUB_MARKER, SCRUB_INTERVAL_S, compute_scrub_delay_s
-from colla.node.volumes.store import BLOCK_PAGES
-from colla.node.volumes.volume_replica import VERIFY_AFTER_S, VolumeReplica, pace_scrub
+from colla.node.volumes.replica.volume_replica import VERIFY_AFTER_S, VolumeReplica, pace_scrub
+from colla.node.volumes.storage.scrub_schedule import (
+    LIVE_SCRUB_MARKER,
+    SCRUB_INTERVAL_S,
+    compute_scrub_delay_s,
+)
+from colla.node.volumes.storage.store import BLOCK_PAGES
 
 log = logging.getLogger(__name__)
 

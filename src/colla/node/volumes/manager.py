@@ -48,18 +48,13 @@ from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosition
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
-from colla.node.volumes import replication, restore, wire
 from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
-from colla.node.volumes.budget import NodeBudget
-from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.ingest.size_limit import write_capture_memory, write_size_limit
+from colla.node.volumes.ingest.trial import MARKER_PATH, VolumeTrial
 from colla.node.volumes.live_scrub import LiveScrub
-from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
-from colla.node.volumes.snapshots.entries import SnapshotEntry
-from colla.node.volumes.snapshots.history import VolumeHistory, release_history
-from colla.node.volumes.store import NoRoomError, VolumeStore, VolumeVersion
-from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
-from colla.node.volumes.volume_replica import (
+from colla.node.volumes.replica.budget import NodeBudget
+from colla.node.volumes.replica.volume_replica import (
     CORRUPT_STORE_FILE,
     HALTED,
     SESSION_ERRORS,
@@ -68,6 +63,13 @@ from colla.node.volumes.volume_replica import (
     VolumeContext,
     VolumeReplica,
 )
+from colla.node.volumes.replication import segments as replication
+from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.snapshots import restore
+from colla.node.volumes.snapshots.entries import SnapshotEntry
+from colla.node.volumes.snapshots.history import VolumeHistory, release_history
+from colla.node.volumes.storage.store import NoRoomError, VolumeStore, VolumeVersion
 from colla.node.volumes.warm_cache import (
     LIVE_DIRECTORY,
     WarmCache,

@@ -20,10 +20,10 @@ from colla.capture.protocol import STAT_CACHE, WARM_MARKER, PathRename, VolumeIn
 from colla.core.contract.effects import LocalEvent
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
-from colla.node.volumes.progress_meter import ProgressMeter
-from colla.node.volumes.scrub_schedule import LIVE_SCRUB_MARKER, compute_scrub_delay_s
-from colla.node.volumes.store import PlannedChange, VolumeStore, VolumeVersion, diff_inventories
-from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.replica.progress_meter import ProgressMeter
+from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.storage.scrub_schedule import LIVE_SCRUB_MARKER, compute_scrub_delay_s
+from colla.node.volumes.storage.store import PlannedChange, VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.warm_tree import WarmTree
 from colla.platforms import get_user_id
 

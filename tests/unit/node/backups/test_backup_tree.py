@@ -31,7 +31,7 @@ from colla.node.backups.backup_tree import ENTRIES, PROGRAM, VOLUME, BackupTree
 from colla.node.backups.restic import ResticRepository, ResticSummary, check_target
 from colla.node.backups.schedule import BackupTarget
 from colla.node.backups.verification import ALL_DATA, verify_repository
-from colla.node.volumes.store import VolumeStore, diff_inventories
+from colla.node.volumes.storage.store import VolumeStore, diff_inventories
 
 needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
 SERVICE = ServiceId(bytes(16))

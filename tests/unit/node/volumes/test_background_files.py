@@ -17,7 +17,7 @@ from waiting import eventually
 from colla.capture import background_files
 from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
 from colla.capture.protocol import CapturedChange, CaptureMessage, PageWrite, PrecopyData
-from colla.node.volumes import chunk_transfer
+from colla.node.volumes.replication import chunk_transfer
 
 pytestmark = for_each_method
 VIDEO = randbytes(3_000_000)

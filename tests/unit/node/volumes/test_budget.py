@@ -22,8 +22,8 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import VolumeBallot, VolumePosition, compute_fitting_size
 from colla.node.volumes import warm_cache
-from colla.node.volumes.budget import NodeSpace, VolumeSpace, compute_room, count_storable_bytes
-from colla.node.volumes.store import RESERVE_BYTES
+from colla.node.volumes.replica.budget import NodeSpace, VolumeSpace, compute_room, count_storable_bytes
+from colla.node.volumes.storage.store import RESERVE_BYTES
 
 pytestmark = pytest.mark.extended
 

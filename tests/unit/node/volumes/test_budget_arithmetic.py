@@ -6,7 +6,7 @@ import pytest
 
 from colla.model.ids import MemberId, ServiceId
 from colla.model.volume import compute_fitting_size
-from colla.node.volumes.budget import STORE_COST, NodeSpace, Room, VolumeSpace, compute_room
+from colla.node.volumes.replica.budget import STORE_COST, NodeSpace, Room, VolumeSpace, compute_room
 
 MIB = 1 << 20
 ANNA = MemberId(b"anna")

@@ -17,8 +17,8 @@ from colla.capture.protocol import BLOCK_BYTES, PathDeletion, hash_block
 from colla.core.contract.effects import DropVolumeReplica, FenceVolume, FetchVolumeState, ReplicateToStandbys
 from colla.model.ids import ServiceId
 from colla.node.links import LinkError
-from colla.node.volumes import chunk_transfer, wire
-from colla.node.volumes.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication import chunk_transfer, wire
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 
 pytestmark = pytest.mark.extended
 
@@ -277,7 +277,7 @@ async def test_transfer_of_low_priority_gives_way_to_writes(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, c, program = group
-    monkeypatch.setattr("colla.node.volumes.volume_replica.GIVE_WAY_S", 600.0)
+    monkeypatch.setattr("colla.node.volumes.replica.volume_replica.GIVE_WAY_S", 600.0)
     a.data.perform(ReplicateToStandbys(SERVICE, a.volume_replica.ballot, (b.node, c.node), c.node))
     is_committed: list[bool] = []
 

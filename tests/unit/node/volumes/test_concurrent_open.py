@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from colla.node.volumes.store import _HEAD_RECORD, VolumeStore
+from colla.node.volumes.storage.store import _HEAD_RECORD, VolumeStore
 
 # msgspec calls into Python for each nested struct that it analyzes. The second thread runs at that moment.
 PROGRAM = """
 import sys, threading
 from pathlib import Path
-from colla.node.volumes.store import VolumeStore, VolumeVersion
+from colla.node.volumes.storage.store import VolumeStore, VolumeVersion
 
 second = threading.Thread(target=VolumeStore, args=[Path(sys.argv[2])])
 

@@ -14,8 +14,8 @@ from waiting import eventually
 from colla.api.volumes import DirectoryImportProgress
 from colla.capture.file_import import TEMPORARY_NAME
 from colla.model.errors import CollaError
-from colla.node.volumes.directory_import import DirectoryImport
-from colla.node.volumes.import_service import open_local_import
+from colla.node.volumes.transfer.directory_import import DirectoryImport
+from colla.node.volumes.transfer.import_service import open_local_import
 
 pytestmark = pytest.mark.extended
 

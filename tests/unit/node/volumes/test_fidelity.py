@@ -32,7 +32,7 @@ from colla.capture.attribute_tracker import AttributeTracker
 from colla.capture.file_tree import CaptureLedger, FileTree, LedgerEntry, VolumeScope
 from colla.capture.materialize import VolumeMaterializer
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
-from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
+from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
 
 ACL = struct.pack("<I", 2) + b"".join(
     struct.pack("<HHi", *rule) for rule in [(1, 6, -1), (2, 4, 1234), (4, 4, -1), (16, 4, -1), (32, 0, -1)]

@@ -22,8 +22,8 @@ from waiting import eventually
 from colla.capture import protocol
 from colla.core.contract.events import VolumeReplicaFailed
 from colla.model.errors import CollaError
-from colla.node.volumes import replication
-from colla.node.volumes.budget import Room
+from colla.node.volumes.replica.budget import Room
+from colla.node.volumes.replication import segments as replication
 
 pytestmark = pytest.mark.extended
 
@@ -43,7 +43,7 @@ async def service(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Service]:
     monkeypatch.setattr(replication, "RETRY_MAX_S", 0.05)
-    monkeypatch.setattr("colla.node.volumes.budget.NodeSpace.deletion_reserve_bytes", RESERVE_BYTES)
+    monkeypatch.setattr("colla.node.volumes.replica.budget.NodeSpace.deletion_reserve_bytes", RESERVE_BYTES)
     async with three_hosts(tmp_path) as hosts:
         primary, *standbys = hosts
         await primary.become_primary(*standbys)

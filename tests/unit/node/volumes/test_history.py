@@ -16,11 +16,11 @@ from colla.capture.protocol import FileChange, PageWrite, PathDeletion
 from colla.core.contract.effects import DropVolumeReplica, SaveBranch
 from colla.core.contract.events import VolumeOperationFailed
 from colla.model.errors import CollaError
-from colla.node.volumes.chunks import ChunkTable
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.history import STANDBY_DELAY_S, VolumeHistory, release_history
 from colla.node.volumes.snapshots.retention import HOUR_S, WEEK_S
-from colla.node.volumes.store import VolumeStore
+from colla.node.volumes.storage.chunks import ChunkTable
+from colla.node.volumes.storage.store import VolumeStore
 from colla.tasks import race
 
 PHOTO_BYTES = 500_000

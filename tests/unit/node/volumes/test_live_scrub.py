@@ -31,7 +31,7 @@ from colla.capture.scrub_reader import read_for_scrub
 from colla.core.volumes.requests import SuspendProgram
 from colla.node.volumes import live_scrub, warm_cache
 from colla.node.volumes.manager import SUSPEND_S
-from colla.node.volumes.scrub_schedule import LIVE_SCRUB_MARKER
+from colla.node.volumes.storage.scrub_schedule import LIVE_SCRUB_MARKER
 
 PHOTO = randbytes(1_300_000)
 OLD = b"old"

@@ -15,7 +15,8 @@ from volume_replicas import apply_changes, file, three_hosts
 
 from colla.capture.protocol import FileChange, PathDeletion
 from colla.core.contract.effects import FenceVolume
-from colla.node.volumes import store, volume_replica
+from colla.node.volumes.replica import volume_replica
+from colla.node.volumes.storage import store
 
 pytestmark = pytest.mark.skipif(bool(power.UNAVAILABLE_REASON), reason=power.UNAVAILABLE_REASON)
 

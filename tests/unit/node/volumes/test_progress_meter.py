@@ -20,7 +20,8 @@ from colla.core.contract.events import (
     ReplicaProgressed,
     VolumeTransferProgressed,
 )
-from colla.node.volumes import progress_meter, wire
+from colla.node.volumes.replica import progress_meter
+from colla.node.volumes.replication import wire
 
 
 def test_only_steps_beyond_all_earlier_attempts_are_reported() -> None:

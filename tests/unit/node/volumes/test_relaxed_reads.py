@@ -15,8 +15,9 @@ from waiting import eventually
 from colla.capture.protocol import ConsistencyPoint, FlushBarrierAck
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
-from colla.node.volumes import ingest, relaxed_reads
-from colla.node.volumes.request_bodies import VolumeRequestPolicy
+from colla.node.volumes.ingest import change_ingest as ingest
+from colla.node.volumes.uploads import relaxed_reads
+from colla.node.volumes.uploads.request_bodies import VolumeRequestPolicy
 
 GET = b"GET / HTTP/1.1\r\n\r\n"
 STORED = b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nstored"

@@ -21,9 +21,10 @@ if sys.platform != "linux":
 
 from colla.capture import protocol, stat_cache
 from colla.capture.attribute_files import NO_ATTRIBUTES, NOTES, decode_records, is_attribute_file
-from colla.node.volumes import replication, warm_cache
-from colla.node.volumes.ingest import ChangeIngest
-from colla.node.volumes.store import VolumeStore
+from colla.node.volumes import warm_cache
+from colla.node.volumes.ingest.change_ingest import ChangeIngest
+from colla.node.volumes.replication import segments as replication
+from colla.node.volumes.storage.store import VolumeStore
 
 pytestmark = pytest.mark.extended
 

@@ -33,9 +33,12 @@ from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.model.ids import ServiceId
 from colla.model.volume import GateState
-from colla.node.volumes import chunk_transfer, ingest, request_bodies, spools
-from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
-from colla.node.volumes.store import RESERVE_BYTES
+from colla.node.volumes.ingest import change_ingest as ingest
+from colla.node.volumes.replica import spools
+from colla.node.volumes.replication import chunk_transfer
+from colla.node.volumes.storage.store import RESERVE_BYTES
+from colla.node.volumes.uploads import request_bodies
+from colla.node.volumes.uploads.request_bodies import BlockExtractor, VolumeRequestPolicy
 
 FILM = randbytes(1_500_000)
 PHOTO = randbytes(200_000)

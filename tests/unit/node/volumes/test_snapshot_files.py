@@ -23,8 +23,8 @@ from colla.node.dashboard.downloads import send_snapshot
 from colla.node.volumes.snapshots.archived import ArchivedHistory
 from colla.node.volumes.snapshots.files import check_page
 from colla.node.volumes.snapshots.rpc import DirectoryPage, ListedFile, PathRequest
-from colla.node.volumes.snapshots.tar import VolumeArchive
-from colla.node.volumes.store import CorruptStoreError, VolumeStore
+from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
+from colla.node.volumes.transfer.tar import VolumeArchive
 
 PHOTO = Random(1).randbytes(200_000)
 HOLES = bytes(8192) + b"x" * 4096 + bytes(3 << 20)

@@ -33,14 +33,14 @@ from colla.model.service import AllowedNodes, Service, SignedSpecification
 from colla.model.volume import VolumeReplicaStatus
 from colla.node.backups.committed_state import READ_CHANGES, CommittedStateReader
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.volumes import import_service
-from colla.node.volumes.import_service import IMPORT_FILES, ImportCall, ImportService
 from colla.node.volumes.snapshots.maintenance import SnapshotMaintenance
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S
 from colla.node.volumes.snapshots.rpc import MANAGE_VOLUME, READ_VOLUME, SnapshotRequest, VolumeRequest
 from colla.node.volumes.snapshots.service import SnapshotService
-from colla.node.volumes.snapshots.tar import SECRETS_FILE, VolumeArchive, write_archive
-from colla.node.volumes.snapshots.tree_stream import validated_changes
+from colla.node.volumes.transfer import import_service
+from colla.node.volumes.transfer.import_service import IMPORT_FILES, ImportCall, ImportService
+from colla.node.volumes.transfer.tar import SECRETS_FILE, VolumeArchive, write_archive
+from colla.node.volumes.transfer.tree_stream import validated_changes
 
 NOISE = Random(1).randbytes(3 << 20)
 ODD = b"data/\xff\n\\" + b"x" * 200

@@ -29,7 +29,9 @@ from colla.capture.materialize import VolumeMaterializer
 from colla.capture.protocol import DIRECTORY, STAT_CACHE, FileChange, FileEntry
 from colla.core.contract.effects import FenceVolume
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
-from colla.node.volumes import scrub_schedule, volume_replica, warm_cache
+from colla.node.volumes import warm_cache
+from colla.node.volumes.replica import volume_replica
+from colla.node.volumes.storage import scrub_schedule
 
 PHOTO = randbytes(200_000)
 OTHER = randbytes(200_000)

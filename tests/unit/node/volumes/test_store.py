@@ -27,10 +27,10 @@ from colla.capture.protocol import (
     VolumeInventory,
 )
 from colla.model.volume import NO_POSITION
-from colla.node.volumes import store as stores
-from colla.node.volumes import wire
-from colla.node.volumes.chunks import VolumeChunk
-from colla.node.volumes.store import (
+from colla.node.volumes.replication import wire
+from colla.node.volumes.storage import store as stores
+from colla.node.volumes.storage.chunks import VolumeChunk
+from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
     ChunkWrite,
     CorruptStoreError,

@@ -19,8 +19,8 @@ from colla.model.service import Service
 from colla.node.replicas.release_output import ReleaseOutputStore
 from colla.node.replicas.release_phase import ReleasePhaseRunner
 from colla.node.volumes import warm_cache
+from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.snapshots.service import SnapshotService
-from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 
 pytestmark = pytest.mark.extended
 MARKER = ReleaseMarker(7, 2)

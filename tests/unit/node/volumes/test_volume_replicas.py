@@ -45,8 +45,11 @@ from colla.core.contract.events import (
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, GateState, VolumeBallot, VolumeContents, VolumePosition
 from colla.node.links import LinkError
-from colla.node.volumes import chunk_transfer, ingest, replication, warm_cache, wire
-from colla.node.volumes import volume_replica as volume_replicas
+from colla.node.volumes import warm_cache
+from colla.node.volumes.ingest import change_ingest as ingest
+from colla.node.volumes.replica import volume_replica as volume_replicas
+from colla.node.volumes.replication import chunk_transfer, wire
+from colla.node.volumes.replication import segments as replication
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
 PHOTO = randbytes(300_000)
@@ -175,7 +178,7 @@ async def test_large_batch_uses_little_memory_and_space_is_reclaimed(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A standby sizes its requests by the measured speed, which would move the peak by a megabyte.
-    monkeypatch.setattr("colla.node.volumes.chunk_transfer.REQUEST_S", 0.0)
+    monkeypatch.setattr("colla.node.volumes.replication.chunk_transfer.REQUEST_S", 0.0)
     a, b, _, program = group
     await a.feed(b)
     tracemalloc.start()

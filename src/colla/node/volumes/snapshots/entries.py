@@ -13,7 +13,7 @@ from colla.model.encrypted_variables import as_secret
 from colla.model.ids import MemberId, ServiceId, digest
 from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
 from colla.model.volume import VolumeBranch
-from colla.node.volumes.store import VolumeVersion
+from colla.node.volumes.storage.store import VolumeVersion
 
 
 class KeyValueState(msgspec.Struct, frozen=True, array_like=True):

@@ -26,9 +26,9 @@ from colla.capture.protocol import (
 from colla.model.errors import CollaError
 from colla.model.manifest import ChunkSlice, ManifestEntry
 from colla.node.objects import ObjectStore
+from colla.node.volumes.ingest.trial import MARKER_PATH
 from colla.node.volumes.snapshots.rpc import PAGE_ENTRIES_MAX, DirectoryPage, ListedFile, PathRequest
-from colla.node.volumes.snapshots.tree_stream import TreeStream, bad_data_error, validated_changes
-from colla.node.volumes.trial import MARKER_PATH
+from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_changes
 
 PROGRAM_DIRECTORY: Final = b"program"
 """Where the snapshot of a service without a volume has its files."""

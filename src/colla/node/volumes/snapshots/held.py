@@ -38,8 +38,8 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.volumes import VolumeManager
-from colla.node.volumes.budget import count_available_bytes
 from colla.node.volumes.manager import ReadView
+from colla.node.volumes.replica.budget import count_available_bytes
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
 from colla.node.volumes.snapshots.entries import ServiceDefinition, SnapshotEntry

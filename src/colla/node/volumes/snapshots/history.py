@@ -25,6 +25,7 @@ from colla.core.contract.effects import LocalEvent
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
+from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.entries import (
     HistoryRecord,
@@ -32,8 +33,7 @@ from colla.node.volumes.snapshots.entries import (
     SnapshotEntry,
     compute_snapshot_id,
 )
-from colla.node.volumes.store import OldContent, VolumeStore, VolumeVersion
-from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.storage.store import OldContent, VolumeStore, VolumeVersion
 
 log = logging.getLogger(__name__)
 

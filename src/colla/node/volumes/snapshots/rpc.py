@@ -24,8 +24,8 @@ from colla.model.service import SECRETS_MAX, Service
 from colla.model.volume import Count, VolumePosition
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.volumes.snapshots.entries import ServiceDefinition
-from colla.node.volumes.snapshots.tree_stream import TreeStream, bad_data_error, validated_batches
-from colla.node.volumes.store import DIGEST_BYTES
+from colla.node.volumes.storage.store import DIGEST_BYTES
+from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
 
 CHUNK_BYTES_MAX: Final = 4 << 20
 RPCS_MAX: Final = 8

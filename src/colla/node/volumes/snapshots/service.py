@@ -20,9 +20,10 @@ from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.service import Service
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes import VolumeManager
-from colla.node.volumes.restore import check_room_for_tree, check_room_for_version
+from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.entries import SnapshotEntry
+from colla.node.volumes.snapshots.restore import check_room_for_tree, check_room_for_version
 from colla.node.volumes.snapshots.retention import DAY_S
 from colla.node.volumes.snapshots.rpc import (
     IDLE_TIMEOUT_S,
@@ -44,8 +45,7 @@ from colla.node.volumes.snapshots.rpc import (
     encode_tree,
 )
 from colla.node.volumes.snapshots.timeline import shorten_id
-from colla.node.volumes.snapshots.tree_stream import TreeStream, validated_changes
-from colla.node.volumes.volume_replica import StorageRole
+from colla.node.volumes.transfer.tree_stream import TreeStream, validated_changes
 from colla.tasks import BackgroundTasks, run_all
 
 log = logging.getLogger(__name__)

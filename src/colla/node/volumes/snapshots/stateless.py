@@ -25,7 +25,7 @@ from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.snapshots.history import SnapshotHistory
 from colla.node.volumes.snapshots.retention import HOUR_S
-from colla.node.volumes.store import DIGEST_BYTES, EMPTY_VERSION, VolumeTotals, VolumeVersion
+from colla.node.volumes.storage.store import DIGEST_BYTES, EMPTY_VERSION, VolumeTotals, VolumeVersion
 from colla.platforms.files import sync_directory
 
 log = logging.getLogger(__name__)

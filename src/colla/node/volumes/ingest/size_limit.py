@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE, SizeLimit, encode
 from colla.model.ids import short_id
 from colla.model.volume import add_reserve
-from colla.node.volumes.store import VolumeTotals
-from colla.node.volumes.volume_replica import VolumeReplica
+from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.storage.store import VolumeTotals
 from colla.platforms.files import open_descriptor
 
 log = logging.getLogger(__name__)

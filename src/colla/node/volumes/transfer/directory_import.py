@@ -37,8 +37,8 @@ from colla.capture.protocol import (
     is_valid_path,
 )
 from colla.model.errors import CollaError
-from colla.node.volumes.import_channel import import_error
-from colla.node.volumes.import_service import ImportCall, ImportCaller
+from colla.node.volumes.ingest.import_channel import import_error
+from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
 
 PIECE_BYTES: Final = 4 * BLOCK_BYTES
 BATCH_BYTES: Final = 700 << 10

@@ -26,9 +26,9 @@ from colla.files.bounded_tar import open_tar
 from colla.files.source_files import walk
 from colla.model.errors import CollaError
 from colla.model.service import CONTAINER_ID_MAX, VolumeSpec
-from colla.node.volumes.directory_import import PIECE_BYTES, ImportSender
-from colla.node.volumes.import_service import ImportCall, ImportCaller
-from colla.node.volumes.snapshots.tar import ARCHIVE_ERRORS, PATH_ENCODING, XATTR_HEADER, TarListing
+from colla.node.volumes.transfer.directory_import import PIECE_BYTES, ImportSender
+from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
+from colla.node.volumes.transfer.tar import ARCHIVE_ERRORS, PATH_ENCODING, XATTR_HEADER, TarListing
 from colla.platforms.files import NO_FOLLOW, open_descriptor, read_xattrs
 
 SQLITE_SUFFIXES: Final = ("-wal", "-journal")

@@ -40,7 +40,7 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import Count, VolumeBallot, VolumePosition
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
-from colla.node.volumes.store import (
+from colla.node.volumes.storage.store import (
     ChunkWrite,
     CorruptPageError,
     PageSpan,

@@ -25,11 +25,11 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.service import IMPORTS_MAX, VolumeSpec
 from colla.model.volume import Count
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
-from colla.node.volumes.import_channel import import_error
+from colla.node.volumes.ingest.import_channel import import_error
 from colla.node.volumes.manager import VolumeManager
+from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
-from colla.node.volumes.store_import import StoreImporter
-from colla.node.volumes.volume_replica import VolumeReplica
+from colla.node.volumes.transfer.store_import import StoreImporter
 
 FRAME_BYTES_MAX: Final = protocol.DATA_BYTES_MAX + 1024
 BACKLOG_S: Final = 0.5

@@ -52,13 +52,19 @@ from colla.model.volume import (
 )
 from colla.node.links import LinkStream
 from colla.node.storage.durable_files import path_exists
-from colla.node.volumes import invariants, wire
-from colla.node.volumes.budget import NO_SPACE, NodeBudget, count_available_bytes, count_storable_bytes
-from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
+from colla.node.volumes.replica import invariants
+from colla.node.volumes.replica.budget import (
+    NO_SPACE,
+    NodeBudget,
+    count_available_bytes,
+    count_storable_bytes,
+)
+from colla.node.volumes.replica.spools import Spool
+from colla.node.volumes.replica.standby_room import QuorumRoom
+from colla.node.volumes.replication import wire
 from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
-from colla.node.volumes.spools import Spool
-from colla.node.volumes.standby_room import QuorumRoom
-from colla.node.volumes.store import (
+from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
+from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
     CorruptPageError,
     CorruptStoreError,

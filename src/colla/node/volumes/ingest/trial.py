@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from colla.capture.protocol import LOCAL_PREFIX, SYMLINK, FileEntry
 from colla.model.volume import VolumeBallot
-from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 
 MARKER_PATH: Final = LOCAL_PREFIX + b"release"
 MARKER_FORMAT_VERSION: Final = 2

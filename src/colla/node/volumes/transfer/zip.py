@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import IO, Any, Final
 
 from colla.capture.protocol import DIRECTORY, FileEntry
-from colla.node.volumes.snapshots.tree_stream import TreeStream, fill_holes
+from colla.node.volumes.transfer.tree_stream import TreeStream, fill_holes
 
 _UNSAFE_PATTERN: Final = re.compile(
     r'[\x00-\x1f\x7f\\:*?"<>|\u202a-\u202e\u2066-\u2069\udc80-\udcff]|[. ](?=/|\Z)|%(?=[0-9A-F]{2})'

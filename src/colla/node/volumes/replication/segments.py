@@ -28,14 +28,15 @@ from colla.capture.protocol import CaptureFrameDecoder, MalformedMessageError, V
 from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
-from colla.node.volumes import invariants, wire
-from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.chunks import VolumeChunk
-from colla.node.volumes.progress_meter import ByteCounter, ProgressMeter
-from colla.node.volumes.standby_room import StandbyRoom
-from colla.node.volumes.store import NoRoomError, PageSpan, VolumeVersion, diff_inventories
-from colla.node.volumes.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
-from colla.node.volumes.wire import ReplicationChannel, SegmentChange
+from colla.node.volumes.replica import invariants
+from colla.node.volumes.replica.progress_meter import ByteCounter, ProgressMeter
+from colla.node.volumes.replica.standby_room import StandbyRoom
+from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
+from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.wire import ReplicationChannel, SegmentChange
+from colla.node.volumes.storage.chunks import VolumeChunk
+from colla.node.volumes.storage.store import NoRoomError, PageSpan, VolumeVersion, diff_inventories
 from colla.tasks import race
 
 log = logging.getLogger(__name__)

@@ -42,11 +42,17 @@ from colla.gateway.visitors import ADDRESS_CHARACTERS_MAX
 from colla.http.head import HEAD_END
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
-from colla.node.volumes.budget import count_available_bytes
-from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import BULK_BYTES, GATE_POLL_S, NO_ROOM, ChangeIngest, VolumeOverLimitError
-from colla.node.volumes.relaxed_reads import RelaxedRead
-from colla.node.volumes.spools import Spool, choose_spool_to_evict
+from colla.node.volumes.ingest.change_ingest import (
+    BULK_BYTES,
+    GATE_POLL_S,
+    NO_ROOM,
+    ChangeIngest,
+    VolumeOverLimitError,
+)
+from colla.node.volumes.replica.budget import count_available_bytes
+from colla.node.volumes.replica.spools import Spool, choose_spool_to_evict
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.uploads.relaxed_reads import RelaxedRead
 from colla.tasks import spawn
 
 log = logging.getLogger(__name__)

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, Protocol
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId, short_id
 from colla.model.volume import STORE_SLACK_BYTES
-from colla.node.volumes.store import RESERVE_BYTES
+from colla.node.volumes.storage.store import RESERVE_BYTES
 
 log = logging.getLogger(__name__)
 

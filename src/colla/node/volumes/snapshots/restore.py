@@ -18,13 +18,15 @@ from colla.core.contract.events import WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.volume import NO_POSITION, VolumePosition, add_reserve
-from colla.node.volumes import wire
 from colla.node.volumes.account import estimate_plain_bytes
-from colla.node.volumes.budget import STORE_COST, compute_room, count_storable_bytes
-from colla.node.volumes.ingest import wait_at_gate
+from colla.node.volumes.ingest.change_ingest import wait_at_gate
+from colla.node.volumes.ingest.trial import MARKER_PATH
+from colla.node.volumes.replica.budget import STORE_COST, compute_room, count_storable_bytes
+from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.replication import wire
 from colla.node.volumes.snapshots.entries import SnapshotEntry
 from colla.node.volumes.snapshots.history import VolumeHistory
-from colla.node.volumes.store import (
+from colla.node.volumes.storage.store import (
     BATCH_ROWS,
     BLOCK_PAGES,
     NoRoomError,
@@ -34,8 +36,6 @@ from colla.node.volumes.store import (
     VolumeVersion,
     diff_inventories,
 )
-from colla.node.volumes.trial import MARKER_PATH
-from colla.node.volumes.volume_replica import VolumeReplica
 from colla.node.volumes.warm_cache import revoke_stat_cache
 
 ROW_BYTES = 128

@@ -25,11 +25,11 @@ from functools import partial
 from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
-from colla.node.volumes import wire
-from colla.node.volumes.budget import STORE_COST
-from colla.node.volumes.chunks import VolumeChunk
-from colla.node.volumes.store import ZERO_PAGE_HASH, NoRoomError, VolumeStore
-from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.replica.budget import STORE_COST
+from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.replication import wire
+from colla.node.volumes.storage.chunks import VolumeChunk
+from colla.node.volumes.storage.store import ZERO_PAGE_HASH, NoRoomError, VolumeStore
 from colla.tasks import race, run_all
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from colla.capture.protocol import WriteAllowance, encode
-from colla.node.volumes.volume_replica import FULL_BELOW_BYTES, VolumeReplica
+from colla.node.volumes.replica.volume_replica import FULL_BELOW_BYTES, VolumeReplica
 
 POLL_S = 1.0
 MEASURE_DIVISOR = 8

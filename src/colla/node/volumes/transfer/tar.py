@@ -39,7 +39,7 @@ from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.node.volumes.snapshots.tree_stream import (
+from colla.node.volumes.transfer.tree_stream import (
     BATCH_BYTES,
     TreeBatch,
     TreeStream,

@@ -38,10 +38,10 @@ from colla.capture.protocol import (
 from colla.core.contract.events import WriteAcknowledged
 from colla.model.service import VolumeSpec
 from colla.model.volume import VolumePosition
-from colla.node.volumes.import_channel import import_error
-from colla.node.volumes.ingest import wait_at_gate
+from colla.node.volumes.ingest.change_ingest import wait_at_gate
+from colla.node.volumes.ingest.import_channel import import_error
 from colla.node.volumes.manager import run_fenceable
-from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.warm_cache import revoke_stat_cache
 
 UNCONFIRMED_MAX: Final = 32

@@ -44,16 +44,17 @@ from colla.core.contract.events import (
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId, short_id
 from colla.model.volume import VolumeBallot, VolumeBlocker, VolumePosition, add_reserve
-from colla.node.volumes import invariants, wire
-from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.import_channel import ImportChannel
+from colla.node.volumes.ingest.import_channel import ImportChannel
+from colla.node.volumes.ingest.size_limit import send_size_limits
+from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.live_scrub import LiveScrub, ScrubSession
-from colla.node.volumes.progress_meter import ProgressMeter
-from colla.node.volumes.size_limit import send_size_limits
-from colla.node.volumes.store import CorruptPageError, NoRoomError, VolumeVersion, diff_inventories
-from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
-from colla.node.volumes.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
-from colla.node.volumes.write_allowance import AllowanceSender
+from colla.node.volumes.mount.write_allowance import AllowanceSender
+from colla.node.volumes.replica import invariants
+from colla.node.volumes.replica.progress_meter import ProgressMeter
+from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
+from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.storage.store import CorruptPageError, NoRoomError, VolumeVersion, diff_inventories
 from colla.node.watchdog import ROUND_S
 from colla.tasks import race
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from colla.capture.protocol import ImportRequest, ImportResult, encode
 from colla.model.errors import CollaError
-from colla.node.volumes.volume_replica import VolumeReplica
+from colla.node.volumes.replica.volume_replica import VolumeReplica
 
 
 class ImportChannel:

@@ -78,9 +78,9 @@ from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.node.volumes import chunks
-from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
-from colla.node.volumes.tree_diff import EntryRow, EntryUpdate, diff_trees
+from colla.node.volumes.storage import chunks
+from colla.node.volumes.storage.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
+from colla.node.volumes.storage.tree_diff import EntryRow, EntryUpdate, diff_trees
 from colla.platforms.files import open_descriptor, sync_directory, sync_file
 
 STORE_VERSION = 5

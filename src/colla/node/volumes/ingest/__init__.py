@@ -1,0 +1,1 @@
+"""Holds a program's output until its writes are replicated."""

@@ -1,0 +1,1 @@
+"""Copies versions and chunks between nodes."""

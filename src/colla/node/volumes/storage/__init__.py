@@ -1,0 +1,1 @@
+"""The store of one volume replica: its versions in a SQLite file."""

@@ -1,0 +1,1 @@
+"""Passes large request bodies to a program without delaying other requests."""
