@@ -29,9 +29,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from .attribute_files import is_attribute_file
-from .attribute_restorer import AttributeRestorer, separate_hard_link
-from .file_tree import (
+from ..attribute_files import is_attribute_file
+from ..attribute_restorer import AttributeRestorer, separate_hard_link
+from ..file_tree import (
     RACY_WINDOW_NS,
     UNKNOWN_HASH,
     CaptureLedger,
@@ -45,7 +45,7 @@ from .file_tree import (
     parent_path,
     strip_sqlite_suffix,
 )
-from .protocol import (
+from ..protocol import (
     APP,
     BLOCK_BYTES,
     DATA_BYTES_MAX,
@@ -71,7 +71,7 @@ from .protocol import (
     hash_block,
     is_valid_path,
 )
-from .stat_cache import StatCache
+from ..stat_cache import StatCache
 
 DEPLOY_MANIFEST: Final = METADATA_DIR + b"/deployed"
 DEPLOY_MANIFEST_VERSION: Final = 2

@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from .file_tree import METADATA, OPEN, SUSPECT, WRITTEN
+from ..file_tree import METADATA, OPEN, SUSPECT, WRITTEN
 
 MAPPED: Final = WRITTEN + 1
 ANY_INODE: Final = -1

@@ -21,7 +21,7 @@ from functools import cached_property
 from typing import Final
 
 from .engine import CaptureEngine
-from .file_tree import (
+from ..file_tree import (
     METADATA,
     OPEN,
     RACY_WINDOW_NS,
@@ -36,8 +36,8 @@ from .file_tree import (
     make_stamp,
 )
 from .inotify import ANY_INODE, MAPPED, InotifyWatcher, probe_mmap_updates_ctime
-from .protocol import CaptureMessage, FileCopy, FileEntry
-from .wal_index import resembles_wal_index
+from ..protocol import CaptureMessage, FileCopy, FileEntry
+from ..wal_index import resembles_wal_index
 
 PRECOPY_GROWTH_BYTES_MIN: Final = 4 << 20
 """A file that is still being written is read only during the freeze, unless it has grown by this much."""

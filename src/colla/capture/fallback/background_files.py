@@ -19,8 +19,8 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, Protocol
 
-from .file_tree import WRITTEN, CaptureLedger, FileTree, VolumeScope, ignore_missing, make_stamp
-from .protocol import BLOCK_BYTES, ENTRIES_MAX, HASH_BYTES, CaptureMessage, PrecopyData, hash_block
+from ..file_tree import WRITTEN, CaptureLedger, FileTree, VolumeScope, ignore_missing, make_stamp
+from ..protocol import BLOCK_BYTES, ENTRIES_MAX, HASH_BYTES, CaptureMessage, PrecopyData, hash_block
 
 QUIET_S: Final = 0.5
 """Killing a program closes its files too, so a file counts as closed only if the program outlives that."""

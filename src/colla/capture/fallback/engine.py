@@ -20,11 +20,11 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
-from .attribute_files import is_attribute_file
-from .attribute_tracker import AttributeTracker
+from ..attribute_files import is_attribute_file
+from ..attribute_tracker import AttributeTracker
 from .background_files import BackgroundFiles
 from .block_comparison import compare_blocks
-from .file_tree import (
+from ..file_tree import (
     KINDS,
     MISSING_ERRNOS,
     SUSPECT,
@@ -39,7 +39,7 @@ from .file_tree import (
     strip_sqlite_suffix,
 )
 from .materialize import APP_PREFIX
-from .protocol import (
+from ..protocol import (
     BLOCK_BYTES,
     DIRECTORY,
     ENTRIES_MAX,
@@ -57,7 +57,7 @@ from .protocol import (
     is_valid_path,
     measure_listed_bytes,
 )
-from .stat_cache import StampVerifier
+from ..stat_cache import StampVerifier
 
 DIRTY_PATHS_MAX: Final = 100_000
 SQLITE_MODE_OFFSET: Final = 19

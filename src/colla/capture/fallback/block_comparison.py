@@ -9,8 +9,8 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from .file_tree import LedgerEntry, find_data_blocks
-from .protocol import BLOCK_BYTES, count_blocks, find_differing_blocks, hash_block, hash_zeros, locate_hash
+from ..file_tree import LedgerEntry, find_data_blocks
+from ..protocol import BLOCK_BYTES, count_blocks, find_differing_blocks, hash_block, hash_zeros, locate_hash
 
 ZERO_BLOCK: Final = bytes(BLOCK_BYTES)
 """All new holes share this object, so that the caller can keep many of them in memory."""
