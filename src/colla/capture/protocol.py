@@ -66,6 +66,13 @@ TEXT_BYTES_MAX: Final = 4095
 """The maximum length of a symlink target or a user-facing text."""
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + PATH_BYTES_MAX + 64
 FILE_BYTES_MAX: Final = 1 << 44
+XATTRS_BYTES_MAX: Final = 128 << 10
+"""The maximum total length of the names and values of one entry's extended attributes."""
+USER_PREFIX: Final = b"user."
+HOST_LABELS: Final = (b"security.selinux", b"security.SMACK64", b"security.ima", b"security.evm")
+"""Attributes that the host's kernel gives to every file. They belong to the node, not to the program."""
+MTIME_NS_MIN: Final = -(2**63)
+MTIME_NS_MAX: Final = 2**63 - 1
 DENSE_BYTES: Final = 64 << 20
 """This much of a file counts toward a volume's size by its length, and the rest without its holes."""
 ENTRIES_MAX: Final = 500_000
@@ -80,7 +87,7 @@ SCRUB_BLOCKS: Final = 16
 """How many blocks one `ScrubRequest` covers. A flush barrier may have to wait while they are read."""
 LINGER_S: Final = 2.0
 HEARTBEAT_INTERVAL_S: Final = 2.0
-# The kinds of entries. Sockets, pipes and devices are not captured. See also `attribute_files`.
+# The kinds of entries. Sockets, pipes and devices are not captured.
 FILE = 0
 DIRECTORY = 1
 SYMLINK = 2
@@ -142,10 +149,20 @@ class FileEntry:
     """The owner's user ID inside the container, or 0 for single-user workloads. `gid` is analogous."""
     gid: int = 0
     mtime_ns: int = 0
-    """The modification time. It and `size` apply to files only, and later page writes do not change it."""
+    """The modification time. Later page writes and changes within a directory do not change it."""
     size: int = 0
     target: bytes = b""
     """The target of a symlink. It may be any bytes and must never be followed."""
+    xattrs: tuple[tuple[bytes, bytes], ...] = ()
+    """The names and values of the `user.*` extended attributes, sorted by name."""
+    link: bytes = b""
+    """As in tar, an earlier path of which this file or symlink is a hard link. The other fields repeat those
+    of that entry, and no pages follow. An entry without it updates an existing file under all its names."""
+
+    @property
+    def content_bytes(self) -> int:
+        """The length of the content that belongs to this entry in a stream. A hard link has none."""
+        return 0 if self.link else self.size
 
 
 @dataclass(frozen=True, slots=True)
@@ -427,16 +444,18 @@ CaptureMessage = (
 
 LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
-    FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
+    FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
     SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", ScrubRequest: "yI", ScrubResponse: "qy",
     SidecarHeartbeat: "", PathRename: "yy", WriteCount: "q", WriteAllowance: "qq",
 }  # fmt: skip
-"""Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
+"""Each message's field formats: `struct` codes, `y` for bytes, `t` for text, `x` for extended attributes.
+Add new kinds at the end."""
+_XATTR_LENGTHS: Final = struct.Struct("<BI")
 _KINDS: Final = list(_FIELDS)
 _HEADERS: Final = {
-    kind: struct.Struct("<B" + format_codes.replace("y", "I").replace("t", "I"))
+    kind: struct.Struct("<B" + format_codes.replace("y", "I").replace("t", "I").replace("x", "I"))
     for kind, format_codes in _FIELDS.items()
 }
 
@@ -448,7 +467,9 @@ def encode(message: CaptureMessage) -> bytes:
     tails = []
     for name, format_code in zip(kind.__match_args__, _FIELDS[kind], strict=True):
         value = getattr(message, name)
-        if format_code in "yt":
+        if format_code == "x":
+            value = b"".join(_XATTR_LENGTHS.pack(len(key), len(data)) + key + data for key, data in value)
+        if format_code in "ytx":
             tails.append(value.encode(errors="replace")[:TEXT_BYTES_MAX] if format_code == "t" else value)
             value = len(tails[-1])
         numbers.append(value)
@@ -471,16 +492,38 @@ def decode(body: bytes) -> CaptureMessage:
         raise MalformedMessageError("unknown or truncated capture message") from None
     at = _HEADERS[kind].size
     for index, format_code in enumerate(_FIELDS[kind]):
-        if format_code in "yt":
+        if format_code in "ytx":
             if values[index] > (TEXT_BYTES_MAX if format_code == "t" else DATA_BYTES_MAX):
                 raise MalformedMessageError("capture message is too long")
             tail = body[at : at + values[index]]
             at = at + values[index]
             values[index] = _printable(tail) if format_code == "t" else tail
+            if format_code == "x":
+                values[index] = tuple(_decode_xattrs(tail))
     message = kind(*values)
     if at != len(body) or not _is_well_formed(message):
         raise MalformedMessageError(f"malformed {kind.__name__} message")
     return message
+
+
+def _decode_xattrs(encoded: bytes) -> Iterator[tuple[bytes, bytes]]:
+    end = 0
+    while end + _XATTR_LENGTHS.size <= len(encoded):
+        name_bytes, value_bytes = _XATTR_LENGTHS.unpack_from(encoded, end)
+        value_at = end + _XATTR_LENGTHS.size + name_bytes
+        end = value_at + value_bytes
+        yield encoded[value_at - name_bytes : value_at], encoded[value_at:end]
+    if end != len(encoded):
+        raise MalformedMessageError("truncated extended attributes")
+
+
+def _are_valid_xattrs(xattrs: tuple[tuple[bytes, bytes], ...]) -> bool:
+    names = [name for name, _ in xattrs]
+    return (
+        names == sorted(set(names))
+        and all(name.startswith(USER_PREFIX) and b"\0" not in name for name in names)
+        and sum(len(name) + len(value) for name, value in xattrs) <= XATTRS_BYTES_MAX
+    )
 
 
 def _printable(text: bytes) -> str:
@@ -511,6 +554,8 @@ def _is_well_formed(message: CaptureMessage) -> bool:
             and bool(message.target) == (message.kind == SYMLINK)
             and len(message.target) <= TEXT_BYTES_MAX
             and b"\0" not in message.target
+            and (not message.xattrs or _are_valid_xattrs(message.xattrs))
+            and (not message.link or (message.kind != DIRECTORY and is_valid_path(message.link)))
         )
     if isinstance(message, FileCopy | PathRename):
         return is_valid_path(message.path) and is_valid_path(message.source)
