@@ -87,7 +87,7 @@ class Siege:
         return self.victim.data.get_history(SERVICE).entries
 
     async def read(self, entry: SnapshotEntry) -> Tree:
-        with self.victim.data.read_version(SERVICE, entry.version) as view:
+        with self.victim.data.get_history(SERVICE).read_version(entry.version) as view:
             return apply_changes({}, [change async for change in view.changes()])
 
     async def send(self, *batch: FileChange, attacker: VolumeHost | None = None) -> None:
@@ -137,7 +137,7 @@ class Siege:
         await self.victim.data.budget.restore_headroom()
 
     async def delete_all(self) -> None:
-        await self.victim.data.delete_snapshots(SERVICE, [entry.id for entry in self.entries])
+        await self.victim.data.histories.delete(SERVICE, [entry.id for entry in self.entries])
 
     async def take_over_repeatedly(self) -> None:
         for _ in range(retention.EVENT_SNAPSHOTS_MAX + retention.PROTECTED_SNAPSHOTS_MAX):
@@ -167,7 +167,7 @@ class Siege:
     async def settle(self) -> None:
         """Run the victim's maintenance, delete all that it does not retain, and note what it stores."""
         victim = self.victim
-        await victim.data.update_history(SERVICE)
+        await victim.data.histories.update(SERVICE)
         if victim.volume_replica.exists:
             victim.volume_replica._recent.clear()
             victim.volume_replica.committed = victim.volume_replica.head
@@ -332,7 +332,7 @@ async def test_a_write_fails_before_a_protected_snapshot_goes(siege: Siege) -> N
     await siege.send(*file(b"notes", Random(2).randbytes(600_000)))
     assert siege.refusals
     ids = [entry.id for entry in siege.entries]
-    await siege.victim.data.delete_snapshots(SERVICE, ids, including_protected=True)
+    await siege.victim.data.histories.delete(SERVICE, ids, including_protected=True)
     await siege.settle()
     await siege.send(*file(b"more", b"fits"))
     assert b"more" in await siege.victim.tree()

@@ -203,7 +203,7 @@ class VolumeHost:
         if snapshot_id:
             entry = self.data.get_history(SERVICE).find(snapshot_id)
             assert entry is not None
-            with self.data.read_version(SERVICE, entry.version) as view:
+            with self.data.get_history(SERVICE).read_version(entry.version) as view:
                 return apply_changes({}, [change async for change in view.changes()])
         async with self.data.read_view(SERVICE) as snapshot:
             return apply_changes({}, [change async for change in snapshot.changes()])

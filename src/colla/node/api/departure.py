@@ -297,7 +297,7 @@ class GroupDeparture:
         node = self._node
         others = [peer for peer in self._list_staying_nodes() if may_keep(node.core, peer)]
         found = []
-        for history in node.volumes.list_histories():
+        for history in node.volumes.histories.list_histories():
             service = node.core.catalog.service(history.service)
             if service is None:
                 continue

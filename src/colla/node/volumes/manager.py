@@ -17,12 +17,12 @@ import contextlib
 import logging
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, assert_never
+from typing import Any, assert_never
 
-from colla.capture.protocol import CaptureStatus, FileChange, FileEntry, MalformedMessageError
+from colla.capture.protocol import CaptureStatus, MalformedMessageError
 from colla.core.contract.effects import (
     BecomePrimary,
     DropVolumeReplica,
@@ -51,9 +51,10 @@ from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.ingest.size_limit import write_capture_memory, write_size_limit
-from colla.node.volumes.ingest.trial import MARKER_PATH, VolumeTrial
+from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.live_scrub import LiveScrub
 from colla.node.volumes.replica.budget import NodeBudget
+from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.volume_replica import (
     CORRUPT_STORE_FILE,
     HALTED,
@@ -66,10 +67,10 @@ from colla.node.volumes.replica.volume_replica import (
 from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
-from colla.node.volumes.snapshots import restore
-from colla.node.volumes.snapshots.entries import SnapshotEntry
-from colla.node.volumes.snapshots.history import VolumeHistory, release_history
-from colla.node.volumes.storage.store import NoRoomError, VolumeStore, VolumeVersion
+from colla.node.volumes.snapshots.history import VolumeHistory
+from colla.node.volumes.snapshots.volume_histories import VolumeHistories
+from colla.node.volumes.storage.store import NoRoomError
+from colla.node.volumes.transfer.read_view import ReadView
 from colla.node.volumes.warm_cache import (
     LIVE_DIRECTORY,
     WarmCache,
@@ -91,60 +92,10 @@ STREAMS_MAX = 48
 COMMIT_WAIT_S = 3.0
 CAPTURE_WAIT_S = 10.0
 SUSPEND_S = 600.0
-HISTORY_CHECK_S = 1.0
-HISTORY_RETRY_S = 10.0
 
-T = TypeVar("T")
 AwaitedVolumeEffect = (
     FenceVolume | FetchVolumeState | ReplicateFromPrimary | BecomePrimary | SaveBranch | DropVolumeReplica
 )
-
-
-class ReadView:
-    """A read-only view of a volume at one point in time. Later writes do not affect it."""
-
-    def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion) -> None:
-        self._volume_replica = volume_replica
-        self._store = volume_replica.store
-        self._version = version
-        self.position = version.position
-        self.size_bytes = version.totals.size_bytes
-        self.version = version
-
-    async def changes(self) -> AsyncIterator[FileChange]:
-        """Yield the volume's full contents as the changes that would recreate it in an empty directory.
-
-        The metadata of each file, directory or link comes in path order. A file's metadata is followed by its
-        data, without the 4 KiB pages that hold only zeros.
-
-        Raises:
-            CollaError: The stored data is corrupt or cannot be read.
-        """
-        # Listing verifies the rows against the digest.
-        await self._volume_replica.build_inventory(self._version, invalidate_corrupt=False, store=self._store)
-        async for batch in self._volume_replica.read(
-            self._version, self._store.plan_contents(self._version.number), self._store
-        ):
-            for change in batch:
-                if change.path != MARKER_PATH:
-                    yield change
-
-    async def get_entry(self, path: bytes) -> FileEntry | None:
-        """Return the metadata of `path`, or None if it does not exist."""
-        return await self._volume_replica.run(lambda: self._store.get_entry(self._version.number, path))
-
-    async def list_directory(self, path: bytes, after: bytes, count_max: int) -> list[FileEntry]:
-        """Return the first entries directly in `path` whose names sort after `after`."""
-        return await self._volume_replica.run(
-            lambda: self._store.list_directory(self._version.number, path, after, count_max)
-        )
-
-    async def read_path(self, path: bytes) -> AsyncIterator[FileChange]:
-        """Yield `path` and everything below it as `changes` would, without reading anything else."""
-        plan = self._store.plan_subtree(self._version.number, path)
-        async for batch in self._volume_replica.read(self._version, plan, self._store):
-            for change in batch:
-                yield change
 
 
 class VolumeManager:
@@ -162,7 +113,9 @@ class VolumeManager:
         self._submit = submit
         self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
         self._transfers: dict[ServiceId, ChunkTransfer] = {}
-        self._histories: dict[ServiceId, VolumeHistory] = {}
+        self.histories = VolumeHistories(
+            lambda service: self._locks[service].locked(), self._delete_if_unused
+        )
         self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._scrubs: dict[ServiceId, LiveScrub] = {}
         self._suspension_locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -176,13 +129,9 @@ class VolumeManager:
         self._background = BackgroundTasks()
         self._warm_caches: dict[ServiceId, WarmCache] = {}
         self._accounts: dict[ServiceId, VolumeAccount] = {}
-        self.budget = NodeBudget(
-            directory, context.contributed_bytes, partial(release_history, self._histories.values())
-        )
+        self.budget = NodeBudget(directory, context.contributed_bytes, self.histories.release)
         self._background.spawn_restarting(self.budget.run)
         self._loop = asyncio.get_running_loop()
-        self.on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None] = lambda service, entry: None
-        """Is called when this node, as the primary, has taken an hourly snapshot or one before a restore."""
         for left in (
             *directory.glob(f"{TEMPORARY_PREFIX}*"),
             *directory.glob(f"[0-9a-f]*/{TEMPORARY_PREFIX}*"),
@@ -213,10 +162,7 @@ class VolumeManager:
                 service, self._directory / service.hex(), self._context, self.budget
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
-            history = VolumeHistory(
-                self._volume_replicas[service], lambda entry: self.on_snapshot_taken(service, entry)
-            )
-            self._histories[service] = history
+            history = self.histories.add(self._volume_replicas[service])
             account = VolumeAccount(history, partial(self._is_idle, service), self._delete_now)
             self._accounts[service] = account
             self.budget.consumers[service] = account
@@ -225,9 +171,8 @@ class VolumeManager:
                 self._volume_replicas[service],
                 lambda: self._background.spawn(self._restart_to_repair(service)),
             )
-            self._volume_replicas[service].before_advance = history.before_advance
             self._background.spawn_restarting(self._volume_replicas[service].watch_disk)
-            self._background.spawn_restarting(partial(self._maintain_history, history))
+            self._background.spawn_restarting(partial(self.histories.maintain, history))
         return self._volume_replicas[service]
 
     def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer:
@@ -254,11 +199,7 @@ class VolumeManager:
 
     def get_history(self, service: ServiceId) -> VolumeHistory:
         """Return the object that holds this node's snapshots of the service's volume."""
-        return self._histories[self.get_volume_replica(service).service]
-
-    def list_histories(self) -> list[VolumeHistory]:
-        """Return that object for each open volume replica that has snapshots."""
-        return [history for history in self._histories.values() if history.entries]
+        return self.histories.get(self.get_volume_replica(service).service)
 
     async def open_all(self) -> bool:
         """Open every store on the disk, including those of volumes that the core has forgotten.
@@ -269,61 +210,12 @@ class VolumeManager:
         is_complete = True
         for path in await asyncio.to_thread(lambda: sorted(self._directory.glob(f"[0-9a-f]*/{STORE_FILE}"))):
             try:
-                await self._open_existing(ServiceId(bytes.fromhex(path.parent.name)))
+                await self.open_existing(ServiceId(bytes.fromhex(path.parent.name)))
             except (CollaError, ValueError) as error:
                 log.warning("cannot read the snapshots in %s: %s", path, error)
                 if isinstance(error, CollaError) and error.code != "format_too_old":
                     is_complete = False
         return is_complete
-
-    @contextlib.contextmanager
-    def read_version(self, service: ServiceId, version: VolumeVersion) -> Iterator[ReadView]:
-        """Provide a read-only view of a snapshot's version, which stays readable in the context.
-
-        Raises:
-            CollaError: `not_found` if the snapshot is gone. Reading its remains would look like corruption.
-        """
-        volume_replica = self.get_volume_replica(service)
-        if all(entry.version != version for entry in self.get_history(service).entries):
-            hint = "Run `colla snapshot ls` to find another one."
-            raise CollaError("not_found", "The node no longer has this snapshot.", hint)
-        with volume_replica.pinned(version):
-            yield ReadView(volume_replica, version)
-
-    async def update_history(self, service: ServiceId) -> None:
-        """Take and expire the volume's snapshots as they are due. Raises `CollaError`."""
-        history = self.get_history(service)
-        had_entries = bool(history.entries)
-        # During a removal, the data would look as if they had come back after their last snapshot.
-        if not self._locks[service].locked():
-            await history.update_and_measure()
-        if had_entries and not history.entries:
-            await self._delete_if_unused(history.volume_replica)
-        await history.save()
-
-    async def delete_snapshots(
-        self, service: ServiceId, ids: Collection[str], *, including_protected: bool = False
-    ) -> None:
-        """Delete snapshots and free their space. Only this computer's owner may include protected ones."""
-        await self._open_existing(service)
-        history = self.get_history(service)
-        if not any(map(history.find, ids)):
-            return
-        await history.delete(ids, including_protected=including_protected)
-        await self._delete_if_unused(history.volume_replica)
-
-    async def _maintain_history(self, history: VolumeHistory) -> None:
-        volume_replica = history.volume_replica
-        while True:
-            await volume_replica.wait_until(lambda: volume_replica.exists)
-            await volume_replica.wait_until(lambda: not history.is_saved, HISTORY_CHECK_S)
-            try:
-                if history.poll() or not history.is_saved:
-                    await self.update_history(volume_replica.service)
-            except CollaError as error:
-                name = short_id(volume_replica.service)
-                log.warning("volume of %s: cannot store its snapshots: %s", name, error)
-                await asyncio.sleep(HISTORY_RETRY_S)
 
     async def _delete_if_unused(self, volume_replica: VolumeReplica) -> None:
         """Delete a store that was kept only for snapshots that are now gone."""
@@ -431,7 +323,7 @@ class VolumeManager:
                 volume_replica.authorized_peers = (reader,) if reader and not is_superseded() else ()
             case FetchVolumeState(source=source, position=position):
                 if is_superseded():
-                    raise _fenced_error()
+                    raise make_fenced_error()
                 volume_replica.authorized_peers = (source,)
                 transfer = self._transfers[volume_replica.service]
                 await run_fenceable(volume_replica, replication.fetch(transfer, source, position))
@@ -773,7 +665,8 @@ class VolumeManager:
 
     # -- user operations ------------------------------------------------------------------------------------
 
-    async def _open_existing(self, service: ServiceId) -> VolumeReplica:
+    async def open_existing(self, service: ServiceId) -> VolumeReplica:
+        """Return the service's volume replica, after opening its store if there is one on the disk."""
         volume_replica = self.get_volume_replica(service)
         if not volume_replica.exists:
             async with self._locks[service]:
@@ -790,7 +683,7 @@ class VolumeManager:
         Raises:
             CollaError: `no_data` if this node does not store the volume.
         """
-        volume_replica = await self._open_existing(service)
+        volume_replica = await self.open_existing(service)
         with volume_replica.pinned(volume_replica.head) as version:
             is_committed = await volume_replica.wait_until(
                 lambda: (
@@ -808,63 +701,6 @@ class VolumeManager:
                 volume_replica.committed if knows_committed and not is_committed else version
             ) as chosen:
                 yield ReadView(volume_replica, chosen)
-
-    async def replace(
-        self, service: ServiceId, full_tree: AsyncIterable[FileChange], size_bytes: int = 0
-    ) -> str:
-        """Restore a volume: replace all of its contents with `full_tree`, and wait for a quorum.
-
-        This node must be the volume's primary. The new contents are first read and validated, and only then
-        is the service suspended. The previous contents become a snapshot, so that the restore can be undone.
-
-        Args:
-            full_tree: The complete new contents. Any exception that it raises is propagated.
-            size_bytes: Their expected size. If there is no room for that, they are not even read.
-
-        Returns:
-            The ID of that snapshot, or "" if the volume had never been written.
-
-        Raises:
-            CollaError: The data is invalid or too large, there is no room (`disk_full`), the disk fails, or
-                this node is no longer primary.
-        """
-        volume_replica = await self._open_existing(service)
-        await restore.check_room_for_tree(volume_replica, size_bytes)
-        # The program starts only after the staged copy is gone, because its files may need that space.
-        async with contextlib.AsyncExitStack() as suspension, self._open_staging(volume_replica) as staged:
-            version = await restore.stage_tree(volume_replica, staged, full_tree)
-            await suspension.enter_async_context(self.suspend_program(service))
-            return await run_fenceable(volume_replica, self._write_version(service, staged, version))
-
-    async def restore_version(self, service: ServiceId, version: VolumeVersion) -> str:
-        """Like `replace`, for a version that this node retains now. No copy of it is made."""
-        volume_replica = self.get_volume_replica(service)
-        store = volume_replica.store
-        with self.read_version(service, version):
-            restore.check_size_limit(volume_replica, version.totals.size_bytes)
-            await restore.check_room_for_version(volume_replica, version)
-            async with self.suspend_program(service):
-                return await run_fenceable(volume_replica, self._write_version(service, store, version))
-
-    @contextlib.asynccontextmanager
-    async def _open_staging(self, volume_replica: VolumeReplica) -> AsyncIterator[VolumeStore]:
-        directory = self._directory / _temporary_name()
-        staged = await volume_replica.run(partial(VolumeStore, directory / "staged.db"))
-        volume_replica.staged_restores.append(staged)
-        try:
-            yield staged
-        finally:
-            try:
-                await volume_replica.run(staged.close)
-                await _delete(directory)
-            finally:
-                volume_replica.staged_restores.remove(staged)
-
-    async def _write_version(self, service: ServiceId, source: VolumeStore, version: VolumeVersion) -> str:
-        history = self.get_history(service)
-        if history.volume_replica.role is not StorageRole.PRIMARY:
-            raise _fenced_error()
-        return await restore.write_version(history, source, version, self.on_snapshot_taken)
 
 
 def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
@@ -921,34 +757,6 @@ async def _serve(
             assert_never(request)
 
 
-async def run_fenceable(
-    volume_replica: VolumeReplica, work: Coroutine[Any, Any, T], *, writes: bool = True
-) -> T:
-    """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens.
-
-    With `writes`, the task has the store's open version to itself.
-    """
-    outcome: list[T | Exception] = []
-
-    async def fenceable() -> None:
-        try:
-            async with volume_replica.write_lock if writes else contextlib.nullcontext():
-                outcome.append(await work)
-        except Exception as error:
-            outcome.append(error)
-
-    running = volume_replica.fenceable_tasks.spawn(fenceable())
-    running.add_done_callback(lambda _: work.close())
-    try:
-        await asyncio.wait([running])
-    finally:
-        running.cancel()
-    result = outcome[0] if outcome else _fenced_error()
-    if isinstance(result, Exception):
-        raise result
-    return result
-
-
 def _temporary_name() -> str:
     return TEMPORARY_PREFIX + secrets.token_hex(8)
 
@@ -957,14 +765,6 @@ def _move_aside(directory: Path) -> Path | None:
     # Rename it within its parent. Moving it elsewhere requires write permission on the directory itself,
     # which directories owned by containers do not grant.
     return directory.rename(directory.with_name(_temporary_name())) if directory.exists() else None
-
-
-def _fenced_error() -> CollaError:
-    return CollaError(
-        "no_primary",
-        "The volume's primary changed during the operation.",
-        "Check the volume with `colla volume inspect`, then try again.",
-    )
 
 
 async def _delete(directory: Path) -> None:

@@ -63,7 +63,7 @@ def list_ids(host: VolumeHost, reason: SnapshotReason) -> list[str]:
 
 async def wait(host: VolumeHost, seconds: float) -> None:
     host.boot_offset_s += seconds
-    await host.data.update_history(SERVICE)
+    await host.data.histories.update(SERVICE)
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ async def test_a_standby_takes_its_own_hourly_snapshot_unless_it_is_asked(
 ) -> None:
     primary, standby, _ = group
     taken = []
-    primary.data.on_snapshot_taken = lambda service, entry: taken.append(entry)
+    primary.data.histories.on_snapshot_taken = lambda service, entry: taken.append(entry)
     await group.commit(*file(b"note", b"first"))
     await wait(primary, HOUR_S)
     await group.commit(*file(b"note", b"second"))
@@ -147,7 +147,7 @@ async def test_deleting_frees_the_space_at_once_and_spares_protected_entries(gro
     primary = group.primary
     ids = [await group.take(), await group.keep_photo(1)]
     before_bytes = primary.volume_replica.disk_bytes
-    await primary.data.delete_snapshots(SERVICE, ids)
+    await primary.data.histories.delete(SERVICE, ids)
     assert before_bytes - primary.volume_replica.disk_bytes > 0.95 * PHOTO_BYTES
     assert [(entry.id, entry.is_protected) for entry in get_history(primary).entries] == [(ids[0], True)]
 
@@ -182,7 +182,7 @@ async def test_only_what_helps_gives_way_and_a_manual_snapshot_goes_last(group: 
     assert history.entries == entries
     assert await release_history([history], PHOTO_BYTES // 2)
     assert list_ids(primary, "update") == [free_of_charge]
-    with primary.data.read_version(SERVICE, history.find(manual).version):
+    with primary.data.get_history(SERVICE).read_version(history.find(manual).version):
         assert not await release_history([history], PHOTO_BYTES // 2)
     assert "snapshot_pruned" not in primary.notices
     assert await release_history([history], PHOTO_BYTES // 2)
@@ -266,7 +266,7 @@ async def test_reading_a_snapshot_that_has_just_gone_is_no_corruption(group: Sna
     await history.delete([entry.id])
     with (
         pytest.raises(CollaError, match="no longer"),
-        group.primary.data.read_version(SERVICE, entry.version) as view,
+        group.primary.data.get_history(SERVICE).read_version(entry.version) as view,
     ):
         await anext(view.changes())
     assert group.primary.volume_replica.exists

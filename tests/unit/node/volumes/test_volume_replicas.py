@@ -220,7 +220,7 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
     assert await a.tree() == successor.tree
     await a.do(DropVolumeReplica, False)
     a.boot_offset_s += 100 * 86400
-    await a.data.update_history(SERVICE)
+    await a.data.histories.update(SERVICE)
     await a.volume_replica.collect_garbage()
     assert (await restart(a)).position == NO_POSITION and await a.tree(branch.name) == program.tree
     assert (

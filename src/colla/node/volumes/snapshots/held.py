@@ -37,8 +37,6 @@ from colla.model.service import Service
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
-from colla.node.volumes import VolumeManager
-from colla.node.volumes.manager import ReadView
 from colla.node.volumes.replica.budget import count_available_bytes
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
@@ -46,6 +44,7 @@ from colla.node.volumes.snapshots.entries import ServiceDefinition, SnapshotEntr
 from colla.node.volumes.snapshots.files import ProgramFiles, SnapshotFiles, list_page, read_subtree
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.key_values import KeyValueRecorder
+from colla.node.volumes.snapshots.local_volumes import LocalVolumes
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
@@ -67,6 +66,7 @@ from colla.node.volumes.snapshots.rpc import (
 )
 from colla.node.volumes.snapshots.stateless import StatelessHistorySet
 from colla.node.volumes.snapshots.timeline import shorten_id
+from colla.node.volumes.transfer.read_view import ReadView
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +124,7 @@ class HeldSnapshots:
         self,
         directory: Path,
         core: Callable[[], Core],
-        volumes: VolumeManager,
+        volumes: LocalVolumes,
         objects: ObjectStore,
         object_service: ObjectService,
         rpc: PeerRpc,
@@ -157,7 +157,7 @@ class HeldSnapshots:
     async def list_local(self) -> list[VolumeHistory]:
         """Return the volume replicas on this node that have snapshots, once all have been opened."""
         await self._opened.wait()
-        return self._volumes.list_histories()
+        return self._volumes.histories.list_histories()
 
     async def _list_held(self) -> list[HeldHistory]:
         volumes = await self.list_local()
@@ -180,7 +180,7 @@ class HeldSnapshots:
         """
         for held in await self._list_holding(ref):
             if isinstance(held, VolumeHistory):
-                await self._volumes.delete_snapshots(
+                await self._volumes.histories.delete(
                     ref.service, [ref.id], including_protected=including_protected
                 )
             else:
@@ -217,7 +217,7 @@ class HeldSnapshots:
         """Return whether a snapshot has this program or value. It may until all stores are open."""
         if not self._are_all_open or object_id in self.stateless.programs:
             return True
-        volumes = self._volumes.list_histories()
+        volumes = self._volumes.histories.list_histories()
         for history in (*volumes, *self.stateless.list_histories()):
             declared_bytes = history.values.get(object_id)
             if declared_bytes and 0 < self._core().holdings.get_size_bytes(object_id) <= declared_bytes:
@@ -389,7 +389,7 @@ class HeldSnapshots:
             async with held.open_view(entry) as view:
                 yield view
         else:
-            with self._volumes.read_version(held.service, entry.version) as view:
+            with self._volumes.get_history(held.service).read_version(entry.version) as view:
                 yield view
 
     @contextlib.asynccontextmanager

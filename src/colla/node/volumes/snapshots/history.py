@@ -10,11 +10,12 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -34,6 +35,7 @@ from colla.node.volumes.snapshots.entries import (
     compute_snapshot_id,
 )
 from colla.node.volumes.storage.store import OldContent, VolumeStore, VolumeVersion
+from colla.node.volumes.transfer.read_view import ReadView
 
 log = logging.getLogger(__name__)
 
@@ -481,6 +483,19 @@ class VolumeHistory(SnapshotHistory):
         is_clock_due = with_clock or self.clock_s - self._store.clock_s >= CLOCK_SAVE_INTERVAL_S
         if not self.is_saved or (current.entries and is_clock_due):
             await self.volume_replica.save_history(self.clock_s)
+
+    @contextlib.contextmanager
+    def read_version(self, version: VolumeVersion) -> Iterator[ReadView]:
+        """Provide a read-only view of a snapshot's version, which stays readable in the context.
+
+        Raises:
+            CollaError: `not_found` if the snapshot is gone. Reading its remains would look like corruption.
+        """
+        if all(entry.version != version for entry in self.entries):
+            hint = "Run `colla snapshot ls` to find another one."
+            raise CollaError("not_found", "The node no longer has this snapshot.", hint)
+        with self.volume_replica.pinned(version):
+            yield ReadView(self.volume_replica, version)
 
     # -- taking snapshots -----------------------------------------------------------------------------------
 

@@ -19,10 +19,10 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.service import Service
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.volumes import VolumeManager
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.entries import SnapshotEntry
+from colla.node.volumes.snapshots.local_volumes import LocalVolumes
 from colla.node.volumes.snapshots.restore import check_room_for_tree, check_room_for_version
 from colla.node.volumes.snapshots.retention import DAY_S
 from colla.node.volumes.snapshots.rpc import (
@@ -59,14 +59,14 @@ class SnapshotService:
     """Acts on the current state of a volume, on this node or on another. Methods raise `CollaError`."""
 
     def __init__(
-        self, core: Callable[[], Core], volumes: VolumeManager, snapshots: SnapshotClient, rpc: PeerRpc
+        self, core: Callable[[], Core], volumes: LocalVolumes, snapshots: SnapshotClient, rpc: PeerRpc
     ) -> None:
         self._core = core
         self._volumes = volumes
         self._snapshots = snapshots
         self._rpc = rpc
         self._background = BackgroundTasks()
-        volumes.on_snapshot_taken = self._share_later
+        volumes.histories.on_snapshot_taken = self._share_later
         rpc.register(READ_VOLUME, self._send_tree, authorize=self._authorize_reading)
         rpc.register(MANAGE_VOLUME, self._execute, authorize=self._authorize_operation)
         rpc.register(TAKE_SNAPSHOT, self._take_for_caller, authorize=self._authorize_taking)
