@@ -11,7 +11,18 @@ wins). It may also contain unchanged pages, because the sidecar compares whole b
 before it replicates. An incomplete batch is discarded when the connection ends.
 
 **Connections.** The node connects to the socket that the environment's `follow` call returns. A new
-connection replaces the previous one. If the workload has not started yet:
+connection replaces the previous one. `SidecarHello` says whether the volume is mounted or has plain files.
+
+**A mounted volume** sends no changes here, because its server sends them to the node (`volume_fs`).
+
+1. The node answers every hello with `AttachServer`, and adds `StartWorkload` unless it is `materialized`.
+2. The sidecar adds seeds and deployed files. Only then does it ask the server for the first consistency
+   point, and send a `CaptureStatus`.
+3. The sidecar passes each `FlushBarrier` on to the server, which acknowledges it. The sidecar itself sends
+   a `FlushBarrierAck` only with an error.
+4. `WorkloadExited` follows once the node has stored the last point.
+
+**Plain files.** If the workload has not started yet:
 
 1. The sidecar sends `SidecarHello(materialized=False)` and its inventory, ending with `InventoryEnd`.
 2. The node sends the changes from `diff_inventories` and `StartWorkload()`, or only
@@ -234,10 +245,20 @@ class SidecarHello:
 
     If `materialized` is False, the node must first send the volume's files so that the program can start. If
     it is True, they are already on disk, and the node sends a listing of its own copy, so that the sidecar
-    can report the differences.
+    can report the differences. If the volume is `mounted` from the node's store, neither is sent, and
+    `materialized` says whether the sidecar has already received `StartWorkload`.
     """
 
     materialized: bool
+    mounted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class AttachServer:
+    """The node's first message to the sidecar of a mounted volume, which it sends with `socket.send_fds`.
+
+    It carries one end of a new pair of stream sockets, which the sidecar passes on to the volume's server.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -421,6 +442,7 @@ CaptureMessage = (
     CapturedChange
     | ConsistencyPoint
     | SidecarHello
+    | AttachServer
     | BlockHashes
     | InventoryEnd
     | StartWorkload
@@ -444,11 +466,12 @@ CaptureMessage = (
 
 LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
-    FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
+    FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "??",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
     SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", ScrubRequest: "yI", ScrubResponse: "qy",
     SidecarHeartbeat: "", PathRename: "yy", WriteCount: "q", WriteAllowance: "qq",
+    AttachServer: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text, `x` for extended attributes.
 Add new kinds at the end."""

@@ -215,6 +215,9 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
             `capture`). All replicas of the service on this node use the same directory, and only one runs at
             a time. The caller never reads it, but talks to the capture sidecar (the `capture` call); the
             program starts only after that. `COLLA_DATA` tells the program where its first volume path is.
+        volume_store: The absolute path of the volume's store, which the caller keeps open, or "". Unless the
+            environment reports `uses_capture_fallback`, it mounts the volume from this file, which it only
+            reads, and `volume_dir` stays empty. Otherwise, or without a store, `volume_dir` has plain files.
         labels: The caller's own key-value pairs, which are returned unchanged in the replica's status.
         own_hosts: The host names of the service's local URL. If the replica has a network of its own, they
             resolve to 127.0.0.1 there.
@@ -230,6 +233,7 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     contributed_cpus: float = 0.0
     workload_api: WorkloadApiAccess | None = None
     volume_dir: str = ""
+    volume_store: str = ""
     labels: dict[str, str] = {}
     own_hosts: tuple[str, ...] = ()
     own_ports: tuple[int, ...] = ()
