@@ -47,10 +47,10 @@ from colla.core.volumes.messages import BallotRange
 from colla.model.ids import MemberId, ObjectId, ServiceId
 from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.api.restore import _with_replicated_paths
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.replica.volume_replica import STORE_FILE, VolumeReplica
 from colla.node.volumes.snapshots import held, history, retention
 from colla.node.volumes.snapshots.client import SnapshotClient
-from colla.node.volumes.snapshots.entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.snapshots.held import _summarize
 from colla.node.volumes.snapshots.key_values import record_key_values
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S, WEEK_S

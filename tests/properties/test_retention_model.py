@@ -23,9 +23,9 @@ from colla.model import volume as volume_model
 from colla.model.errors import CollaError
 from colla.model.volume import VolumePosition
 from colla.node.volumes.replica.budget import NodeBudget, VolumeSpace
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots import history, retention
-from colla.node.volumes.snapshots.entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeTotals, VolumeVersion
 
 HOUR_S = 3600

@@ -40,7 +40,7 @@ from colla.model.volume import GateState, VolumeBallot, VolumePosition
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.ingest.change_ingest import SidecarSocket
 from colla.node.volumes.ingest.trial import VolumeTrial
-from colla.node.volumes.snapshots.entries import ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.tasks import BackgroundTasks
 
 SERVICE = ServiceId(b"s" * 16)

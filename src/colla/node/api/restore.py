@@ -46,7 +46,7 @@ from colla.node.api.volumes import (
 )
 from colla.node.backups.backup_tree import BackupManifest
 from colla.node.objects.service import PLACE_TIMEOUT_S, no_capacity_error
-from colla.node.volumes.snapshots.entries import ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.held import may_restore
 from colla.node.volumes.snapshots.timeline import NodeReport, TimelineRow
 from colla.tasks import run_all

@@ -22,7 +22,7 @@ from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.api.snapshots import locate_snapshot
 from colla.node.api.volumes import READ_ERRORS, commit_at_end
 from colla.node.objects import ObjectStore
-from colla.node.volumes.snapshots.entries import ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.files import (
     PROGRAM_DIRECTORY,
     ProgramFiles,

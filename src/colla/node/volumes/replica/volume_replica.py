@@ -59,10 +59,10 @@ from colla.node.volumes.replica.budget import (
     count_available_bytes,
     count_storable_bytes,
 )
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.replica.spools import Spool
 from colla.node.volumes.replica.standby_room import QuorumRoom
 from colla.node.volumes.replication import wire
-from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.storage.store import (
     EMPTY_VERSION,

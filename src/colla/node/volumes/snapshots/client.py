@@ -17,7 +17,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.model.secret_encryption import decrypt_value
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.volumes.snapshots.entries import ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.files import check_page, validate_subtree
 from colla.node.volumes.snapshots.held import may_restore, open_definition_keys
 from colla.node.volumes.snapshots.rpc import (

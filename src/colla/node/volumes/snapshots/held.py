@@ -38,9 +38,9 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.volumes.replica.budget import count_available_bytes
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition, SnapshotEntry
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
-from colla.node.volumes.snapshots.entries import ServiceDefinition, SnapshotEntry
 from colla.node.volumes.snapshots.files import ProgramFiles, SnapshotFiles, list_page, read_subtree
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.key_values import KeyValueRecorder

@@ -15,7 +15,7 @@ from colla.core.objects.names import SERVICE_PATTERN, ObjectNameBody
 from colla.core.services.secrets import seal_keys
 from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_MEMBERSHIP, TOPIC_PROGRAMS
-from colla.node.volumes.snapshots.entries import KeyValueState, ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import KeyValueState, ServiceDefinition
 
 ENTRIES_BYTES_MAX: Final = 1 << 20
 """The encoded size of the keys in one snapshot. A key takes about 130 bytes more than its name."""

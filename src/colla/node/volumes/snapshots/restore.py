@@ -22,9 +22,9 @@ from colla.node.volumes.account import estimate_plain_bytes
 from colla.node.volumes.ingest.change_ingest import wait_at_gate
 from colla.node.volumes.ingest.trial import MARKER_PATH
 from colla.node.volumes.replica.budget import STORE_COST, compute_room, count_storable_bytes
+from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication import wire
-from colla.node.volumes.snapshots.entries import SnapshotEntry
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.storage.store import (
     BATCH_ROWS,

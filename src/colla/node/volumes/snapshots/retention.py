@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from colla.api.snapshots import PROTECTION_DAYS
 from colla.model.ids import ObjectId
-from colla.node.volumes.snapshots.entries import ServiceDefinition, SnapshotEntry
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition, SnapshotEntry
 from colla.node.volumes.storage.store import OldContent
 
 HOUR_S: Final = 3600

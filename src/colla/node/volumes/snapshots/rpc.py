@@ -23,7 +23,7 @@ from colla.model.ids import KEY, NAME_PATTERN, MemberId, NodeId, ServiceId
 from colla.model.service import SECRETS_MAX, Service
 from colla.model.volume import Count, VolumePosition
 from colla.node.links.peer_rpc import RpcMethod
-from colla.node.volumes.snapshots.entries import ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.storage.store import DIGEST_BYTES
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
 

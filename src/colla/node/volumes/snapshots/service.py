@@ -19,9 +19,9 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.service import Service
 from colla.node.links.peer_rpc import PeerRpc
+from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.client import SnapshotClient
-from colla.node.volumes.snapshots.entries import SnapshotEntry
 from colla.node.volumes.snapshots.local_volumes import LocalVolumes
 from colla.node.volumes.snapshots.restore import check_room_for_tree, check_room_for_version
 from colla.node.volumes.snapshots.retention import DAY_S

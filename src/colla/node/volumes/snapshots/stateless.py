@@ -21,8 +21,8 @@ from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.snapshots import retention
-from colla.node.volumes.snapshots.entries import HistoryRecord, ServiceDefinition
 from colla.node.volumes.snapshots.history import SnapshotHistory
 from colla.node.volumes.snapshots.retention import HOUR_S
 from colla.node.volumes.storage.store import DIGEST_BYTES, EMPTY_VERSION, VolumeTotals, VolumeVersion

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Collection
 
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId, short_id
+from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.snapshots.entries import SnapshotEntry
 from colla.node.volumes.snapshots.history import VolumeHistory, release_history
 
 log = logging.getLogger(__name__)
