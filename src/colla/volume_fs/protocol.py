@@ -1,0 +1,246 @@
+"""The protocol between a volume's server and its node, which is the store's only writer.
+
+The node passes one end of a socket pair to the server through the sidecar (see `capture.server_protocol`).
+
+| The server sends | The node answers |
+| --- | --- |
+| `ServerHello`, first | `MountAccepted`, or it restarts the replica |
+| `Epoch`, numbered without gaps | `EpochStored` or `EpochRefused` |
+| `BarrierReached`, if a barrier needs no epoch | |
+| `PrecopyRequest`, one at a time | `PrecopyDone` |
+| `RepairRequest` | `RepairResult` |
+| `CaptureStatus`, at first and when it changes | |
+| `SizeLimit`, to confirm the node's | |
+| `WorkloadExited`, once the last point is stored | |
+
+After `MountAccepted`, the server resends the epochs after the stored one, and then sends a consistency point
+unprompted, even if it is empty. The node may send `SizeLimit` and `WriteAllowance` at any time.
+
+The server parses what the program sends, so the node does not trust it.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from typing import Final
+
+from colla.capture.protocol import (
+    LENGTH,
+    TEXT_BYTES_MAX,
+    CaptureStatus,
+    MalformedMessageError,
+    PrecopyDone,
+    SizeLimit,
+    WorkloadExited,
+    WriteAllowance,
+)
+
+MOUNT_FRAME_BYTES_MAX: Final = 32 << 20
+"""An epoch has about 4 MiB at most, but one that replaces refused epochs holds the whole write buffer."""
+PRECOPY_FILES_MAX: Final = 128
+
+
+@dataclass(frozen=True, slots=True)
+class ServerHello:
+    """The server's first message.
+
+    Attributes:
+        generation: That of the `MountState` which the server read at its start.
+        stored_epoch: The last epoch that the server has forgotten. A store with an earlier one has a gap.
+        written_bytes: The write count at the end of that epoch.
+        bytes_max: The size limit in force.
+    """
+
+    generation: int
+    stored_epoch: int
+    written_bytes: int
+    bytes_max: int
+
+
+@dataclass(frozen=True, slots=True)
+class MountAccepted:
+    """The node's reply to `ServerHello`, with the last epoch that the store has."""
+
+    stored_epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class Epoch:
+    """Row changes that the node stores in one transaction, in the open version.
+
+    Attributes:
+        number: One more than that of the previous epoch.
+        changes: The result of `changes.encode_changes`. It may be empty.
+        is_point: Whether it ends at a consistency point, so that the node commits.
+        barrier: The highest `FlushBarrier` of this connection that the point answers, or 0.
+        written_bytes: The write count at its end, to which a `WriteAllowance` refers.
+        pause_us: How long the program was frozen for the point.
+        rules: The new encoded rules for local names, or b"" if they stay.
+    """
+
+    number: int
+    changes: bytes
+    is_point: bool = False
+    barrier: int = 0
+    written_bytes: int = 0
+    pause_us: int = 0
+    rules: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class BarrierReached:
+    """Says that the point at the end of `epoch` also has all writes before the `FlushBarrier` `barrier`."""
+
+    barrier: int
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class EpochStored:
+    """Says that other connections to the store see all epochs up to `number`. They need not be synced."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class EpochRefused:
+    """Says that the node has no room for an epoch, and has stored nothing of it.
+
+    Until it gets this number again, the node drops later epochs without a reply. It fails their barriers, and
+    those of a `BarrierReached` for an epoch that is not stored. The server merges all its epochs into one
+    with this number, and sends that at the next barrier or after a second.
+    """
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class PrecopyRequest:
+    """Asks the node to send the chunks of closed background files to the standbys, at the lowest priority.
+
+    The inodes are local, and their epochs are stored. They may have changed or be gone since. After
+    `PrecopyDone`, which promises nothing, the server publishes the unchanged ones in an ordinary epoch.
+    """
+
+    inodes: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RepairRequest:
+    """Asks the node to fetch a corrupt page of the newest rows. The program's request waits meanwhile."""
+
+    inode: int
+    page: int
+    page_hash: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class RepairResult:
+    """The reply to a `RepairRequest`. Unless the page `is_repaired`, the program gets EIO."""
+
+    inode: int
+    page: int
+    is_repaired: bool
+
+
+MountMessage = (
+    ServerHello
+    | MountAccepted
+    | Epoch
+    | BarrierReached
+    | EpochStored
+    | EpochRefused
+    | PrecopyRequest
+    | PrecopyDone
+    | RepairRequest
+    | RepairResult
+    | CaptureStatus
+    | SizeLimit
+    | WriteAllowance
+    | WorkloadExited
+)
+
+_FIELDS: Final[dict[type[MountMessage], str]] = {
+    ServerHello: "Qqqq", MountAccepted: "q", Epoch: "qy?QqQy", BarrierReached: "Qq", EpochStored: "q",
+    EpochRefused: "q", PrecopyRequest: "n", PrecopyDone: "", RepairRequest: "qIy", RepairResult: "qI?",
+    CaptureStatus: "tttt", SizeLimit: "Q", WriteAllowance: "qq", WorkloadExited: "",
+}  # fmt: skip
+"""Each message's field formats: `struct` codes, `y` for bytes, `t` for text and `n` for inode numbers."""
+_TAIL_CODES: Final = "ytn"
+_KINDS: Final = list(_FIELDS)
+_HEADERS: Final = {
+    kind: struct.Struct("<B" + "".join("I" if code in _TAIL_CODES else code for code in codes))
+    for kind, codes in _FIELDS.items()
+}
+_INODE: Final = struct.Struct("<q")
+
+
+def encode_mount_message(message: MountMessage) -> bytes:
+    """Serialize a message as one frame, including its `LENGTH`."""
+    kind = type(message)
+    numbers = [_KINDS.index(kind)]
+    tails = []
+    for name, code in zip(kind.__match_args__, _FIELDS[kind], strict=True):
+        value = getattr(message, name)
+        if code == "t":
+            value = value.encode(errors="replace")[:TEXT_BYTES_MAX]
+        elif code == "n":
+            value = b"".join(map(_INODE.pack, value))
+        if code in _TAIL_CODES:
+            tails.append(value)
+            value = len(value)
+        numbers.append(value)
+    head = _HEADERS[kind].pack(*numbers)
+    return b"".join((LENGTH.pack(len(head) + sum(map(len, tails))), head, *tails))
+
+
+def decode_mount_message(body: bytes | memoryview) -> MountMessage:
+    """Parse a frame without its length, or raise `MalformedMessageError`. Row changes stay encoded."""
+    try:
+        kind = _KINDS[body[0]]
+        values = list(_HEADERS[kind].unpack_from(body)[1:])
+    except (IndexError, struct.error):
+        raise MalformedMessageError("unknown or truncated mount message") from None
+    at = _HEADERS[kind].size
+    for index, code in enumerate(_FIELDS[kind]):
+        if code in _TAIL_CODES:
+            end = at + values[index]
+            values[index] = _decode_tail(code, bytes(body[at:end]))
+            at = end
+    if at != len(body):
+        raise MalformedMessageError(f"malformed {kind.__name__} message")
+    return kind(*values)
+
+
+def _decode_tail(code: str, tail: bytes) -> bytes | str | tuple[int, ...]:
+    if code == "y":
+        return tail
+    if code == "t":
+        text = tail[:TEXT_BYTES_MAX].decode(errors="replace")
+        return "".join(character if character.isprintable() else "?" for character in text)
+    if len(tail) % _INODE.size or len(tail) > PRECOPY_FILES_MAX * _INODE.size:
+        raise MalformedMessageError("malformed list of inodes")
+    return tuple(number for (number,) in _INODE.iter_unpack(tail))
+
+
+class MountFrameDecoder:
+    """Incrementally decodes a byte stream into mount messages."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> list[MountMessage]:
+        """Buffer `data`, and return the messages that are now complete. Raises `MalformedMessageError`."""
+        self._buffer += data
+        messages = []
+        while len(self._buffer) >= LENGTH.size:
+            end = LENGTH.size + LENGTH.unpack_from(self._buffer)[0]
+            if end > MOUNT_FRAME_BYTES_MAX:
+                raise MalformedMessageError("mount frame is too long")
+            if end > len(self._buffer):
+                break
+            with memoryview(self._buffer)[LENGTH.size : end] as body:
+                messages.append(decode_mount_message(body))
+            del self._buffer[:end]
+        return messages
