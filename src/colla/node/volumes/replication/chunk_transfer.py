@@ -26,8 +26,10 @@ from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.node.volumes.replica.budget import STORE_COST
+from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.repair import repair_page
 from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.store import ZERO_PAGE_HASH, NoRoomError, VolumeStore
 from colla.tasks import race, run_all
@@ -127,6 +129,7 @@ class ChunkTransfer:
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self.volume_replica = volume_replica
+        volume_replica.repair_page = partial(repair_page, volume_replica)
         self.fetch_failed = False
         """Whether a sender could not deliver a chunk, so the next first segment must not name any."""
         # The primary's state.
@@ -223,7 +226,7 @@ class ChunkTransfer:
                 volume_replica.notify_waiters()
 
         request = wire.StartPrecopy(volume_replica.service, volume_replica.ballot)
-        async with volume_replica.connect(node, request) as channel:
+        async with wire.connect(volume_replica.context, node, request) as channel:
             self._queues[node] = queue
             try:
                 await race(self._send_notices(queue, channel), receive_acks())
@@ -392,7 +395,7 @@ class ChunkTransfer:
                 log.info("volume of %s: cannot fetch chunks from %s: %r", service, short_id(upstream), error)
             self._cascade_until_s = time.monotonic() + CASCADE_VALID_S if len(found) == len(names) else 0.0
         if rest := [name for name in names if name not in found]:
-            await self._request(sender, rest, found, wire.IDLE_TIMEOUT_S)
+            await self._request(sender, rest, found, IDLE_TIMEOUT_S)
         fitting = int(len(names) * REQUEST_S / max(time.monotonic() - began_s, 1e-3))
         self._request_chunks = max(
             REQUEST_CHUNKS_MIN, min(fitting, 2 * self._request_chunks, REQUEST_CHUNKS_MAX)
@@ -406,7 +409,10 @@ class ChunkTransfer:
         expected = deque(names)
         request = wire.VolumeChunkRequest(volume_replica.service, tuple(names))
         loop = asyncio.get_running_loop()
-        async with asyncio.timeout(idle_s) as timeout, volume_replica.connect(node, request) as channel:
+        async with (
+            asyncio.timeout(idle_s) as timeout,
+            wire.connect(volume_replica.context, node, request) as channel,
+        ):
             last_chunk_s = loop.time()
             while expected:
                 # An upstream gets one short period per response, so that even a slow one is abandoned.

@@ -119,8 +119,10 @@ class ReplicationSender:
         try:
             while volume_replica.ballot == self._ballot:
                 try:
-                    async with volume_replica.connect(
-                        self._node, wire.StartReplication(volume_replica.service, self._ballot)
+                    async with wire.connect(
+                        volume_replica.context,
+                        self._node,
+                        wire.StartReplication(volume_replica.service, self._ballot),
                     ) as channel:
                         await self._replicate(channel)
                 except SESSION_ERRORS as error:
@@ -471,8 +473,8 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
     writes. The call fails if `source` is not at exactly that state.
     """
     volume_replica = transfer.volume_replica
-    async with volume_replica.connect(
-        source, wire.FetchStateRequest(volume_replica.service, position)
+    async with wire.connect(
+        volume_replica.context, source, wire.FetchStateRequest(volume_replica.service, position)
     ) as channel:
         meter = _make_meter(volume_replica, source)
         await _send_local_state(transfer, channel, meter.advance)
