@@ -1,6 +1,6 @@
 """Places imported files into the volume's directories while the program runs.
 
-This runs in the capture sidecar, which has the workload's privileges. The engine then captures the files as
+This runs in the capture sidecar, which has the workload's privileges. The files are then captured as
 if the program had written them. An `ImportRequest` has one of three steps:
 
 - `COMPARE` returns what would happen to each `FileEntry`.
@@ -18,13 +18,12 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+from collections.abc import Callable
 from typing import Final
 
-from .background_files import BackgroundFiles
 from .file_tree import (
     KINDS,
     MISSING_ERRNOS,
-    CaptureLedger,
     FileTree,
     VolumeScope,
     format_path,
@@ -55,12 +54,22 @@ class FileImporter:
     """The state of imports during one connection to the node."""
 
     def __init__(
-        self, tree: FileTree, scope: VolumeScope, ledger: CaptureLedger, background: BackgroundFiles
+        self,
+        tree: FileTree,
+        scope: VolumeScope,
+        is_pending: Callable[[FileEntry], bool],
+        lacks_room: Callable[[], bool],
     ) -> None:
+        """Prepare to write into `tree`.
+
+        Args:
+            is_pending: Whether an imported background entry would be missing from the next version.
+            lacks_room: Whether background files are held back because they do not fit into the volume.
+        """
         self._tree = tree
         self._scope = scope
-        self._ledger = ledger
-        self._background = background
+        self._is_pending = is_pending
+        self._lacks_room = lacks_room
         self._entry: FileEntry | None = None
         """The file that is being written under `TEMPORARY_NAME`."""
         self._file = -1
@@ -118,7 +127,7 @@ class FileImporter:
         if KINDS.get(stat.S_IFMT(found.st_mode)) != entry.kind:
             return False
         if entry.kind == SYMLINK:
-            return _is_same(entry, self._tree.make_entry(entry.path, found))
+            return is_same_content(entry, self._tree.make_entry(entry.path, found))
         return entry.kind == DIRECTORY or (found.st_size, found.st_mtime_ns) == (entry.size, entry.mtime_ns)
 
     def _track(self, entry: FileEntry) -> None:
@@ -214,18 +223,18 @@ class FileImporter:
         self.close()
         while self._uncaptured:
             path, entry = self._uncaptured.popitem()
-            known = self._ledger.entries.get(path)
             found = self._tree.stat(path)
             # A file that the program has changed or removed since is no longer the import's concern.
-            if not (known and _is_same(entry, known.entry)) and found and self._matches(entry, found):
+            if found and self._matches(entry, found) and self._is_pending(entry):
                 self._uncaptured[path] = entry
-                if self._background.without_room:
+                if self._lacks_room():
                     return ImportResult(number, error=f"{format_path(path)} does not fit into the volume")
                 return ImportResult(number, bytes([PENDING]))
         return ImportResult(number)
 
 
-def _is_same(entry: FileEntry, other: FileEntry | None) -> bool:
+def is_same_content(entry: FileEntry, other: FileEntry | None) -> bool:
+    """Return whether an import takes two entries for equal, by kind, size, target and a file's mtime."""
     return (
         other is not None
         and (entry.kind, entry.size, entry.target) == (other.kind, other.size, other.target)

@@ -1,0 +1,154 @@
+"""A sidecar's connections to its node and to its supervisor. This module uses only the standard library."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import select
+import socket
+import sys
+import time
+from collections import deque
+from typing import Final
+
+from .protocol import (
+    DATA_BYTES_MAX,
+    HEARTBEAT_INTERVAL_S,
+    CaptureFrameDecoder,
+    CaptureMessage,
+    SidecarHeartbeat,
+    encode,
+)
+
+WORKLOAD_EXIT_FD: Final = 0
+"""Standard input, which becomes readable when the workload has exited."""
+STALLED_S_MAX: Final = 20.0
+"""The final batch is abandoned if the node reads nothing for this many seconds."""
+SEND_BYTES: Final = 256 << 10
+
+
+class NodeDisconnectedError(Exception):
+    """The connection to the node was closed or replaced by a newer one."""
+
+
+class SidecarConnection:
+    """A connection to the node, as seen by the sidecar (the process that reports a volume's file changes).
+
+    The constructor accepts it from `listener`. Methods raise `NodeDisconnectedError` when the connection ends
+    or the node opens a new one. Methods that receive also raise `MalformedMessageError`.
+    """
+
+    def __init__(self, listener: socket.socket) -> None:
+        self._listener = listener
+        self._socket, _ = listener.accept()
+        self._socket.setblocking(False)
+        self._frames = CaptureFrameDecoder()
+        self._unsent = bytearray()
+        self.received: deque[CaptureMessage] = deque()
+        self._progress_due_s = math.inf
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def send(self, message: CaptureMessage) -> None:
+        """Queue a message for the node. Once 256 KiB are queued, this blocks until all of it is sent."""
+        self._unsent += encode(message)
+        if len(self._unsent) >= SEND_BYTES:
+            self.flush()
+        self.report_progress()
+
+    def begin_work(self) -> None:
+        """Start the time after which `report_progress` sends a heartbeat.
+
+        Short work sends none, because that would hide a part which fails its probe.
+        """
+        self._progress_due_s = time.monotonic() + HEARTBEAT_INTERVAL_S
+
+    def report_progress(self) -> None:
+        """Send a heartbeat if the work since `begin_work` takes long."""
+        if time.monotonic() >= self._progress_due_s:
+            self._unsent += encode(SidecarHeartbeat())
+            self.flush()
+            self.begin_work()
+
+    def flush(self) -> None:
+        """Block until all queued messages for the node are written to the socket.
+
+        Raises `NodeDisconnectedError` if the node disconnects or opens a new connection, or if it reads
+        nothing for 20 seconds and the service's program has exited.
+        """
+        while self._unsent:
+            try:
+                del self._unsent[: self._socket.send(self._unsent)]
+            except BlockingIOError:
+                reconnecting, writable, _ = select.select([self._listener], [self._socket], [], STALLED_S_MAX)
+                if reconnecting or (not writable and has_workload_exited()):
+                    raise NodeDisconnectedError from None
+            except ConnectionError:
+                raise NodeDisconnectedError from None
+
+    def wait(self, timeout_s: float, *files: int) -> bool:
+        """Send the queued messages, and then wait for data from the node or for one of `files` to be
+        readable.
+
+        `files` are file descriptors. Complete messages that arrive are appended to `received`.
+
+        Returns:
+            False if `timeout_s` seconds passed without either.
+        """
+        self.flush()
+        ready = select.select(
+            [self._socket.fileno(), self._listener.fileno(), *files], [], [], max(0.0, timeout_s)
+        )[0]
+        if self._listener.fileno() in ready:
+            raise NodeDisconnectedError
+        if self._socket.fileno() in ready:
+            try:
+                data = self._socket.recv(DATA_BYTES_MAX)
+            except ConnectionError:
+                data = b""
+            if not data:
+                raise NodeDisconnectedError
+            self.received += self._frames.feed(data)
+        return bool(ready)
+
+    def receive(self, wait_after_exit: bool) -> CaptureMessage:
+        """Block until the node's next message arrives, and return it.
+
+        Args:
+            wait_after_exit: What to do once the service's program has exited. If False, this raises
+                `NodeDisconnectedError` at once. If True, it does so only after 20 seconds without data.
+        """
+        while not self.received:
+            has_activity = self.wait(STALLED_S_MAX, *(() if wait_after_exit else (WORKLOAD_EXIT_FD,)))
+            if not (has_activity and wait_after_exit) and has_workload_exited():
+                raise NodeDisconnectedError
+        return self.received.popleft()
+
+
+def has_workload_exited() -> bool:
+    """Return whether the service's program, whose file changes this process captures, has exited.
+
+    The parent process signals that by closing this process's standard input, which also happens if it dies.
+    """
+    return bool(select.select([WORKLOAD_EXIT_FD], [], [], 0)[0])
+
+
+class SupervisorClient:
+    """The sidecar's side of the line protocol that `supervisor` describes."""
+
+    def __init__(self, line: socket.socket) -> None:
+        self._line = line.makefile("rwb")
+
+    def call(self, command: str) -> str:
+        """Send a one-line command, such as `freeze` or `thaw`, to the parent process, and return its reply.
+
+        The parent (the supervisor) controls the service's processes. If it is gone, this process exits with
+        code 1, because it could no longer tell whether the service is running.
+        """
+        with contextlib.suppress(ConnectionError):
+            self._line.write(" ".join(command.split())[:1000].encode(errors="replace") + b"\n")
+            self._line.flush()
+            if answer := self._line.readline():
+                return answer.decode().strip()
+        sys.exit(1)
